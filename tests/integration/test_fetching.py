@@ -84,7 +84,7 @@ class Fetching:
 
 @pytest.fixture
 def sandbox(cluster: Cluster, prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sandbox]:
-    monkeypatch.setattr(fetching, "_FETCH_STALL_S", STALL_S)
+    monkeypatch.setattr(fetching, "_RECORDS_OVERDUE_S", STALL_S)
     with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
         sandbox.apply()
         yield sandbox

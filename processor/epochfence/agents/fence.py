@@ -1,13 +1,15 @@
 """`Fence`: the entry point that connects an agent's tools to the log.
 
-The call runtime (`Calls`) does the work on a single event loop. `Fence` opens it and offers async and blocking methods
-that any thread may use: steps and rollbacks for applications, `around` and `missed` for framework adapters, and
-`call_function` for the `@fenced` wrapper.
+A booking that times out may still succeed, after the model was told that it failed. A fence therefore records each tool
+call in a log, and undoes the calls whose results did not arrive in time.
 
-`NotDone` means that a call produced no result; its message is written for the model. `FenceAwayError` means that the
-log is unavailable. `TakenBack` is a rollback report. A bookmark is an opaque position in a conversation. A *site* is
-the scope (step, transaction or tool call) from which a call gets its identity. An *exclusive* agent run supersedes the
-older runs of its conversation. `tool.was` lists a tool's former names.
+1. The application opens the fence with `open` or `start`.
+2. A framework adapter wraps each of the model's tool calls in `around`; an application without one uses `step`. Both
+   give the calls inside stable ids, so that a retry after a crash gets the logged result instead of booking again.
+3. The tool's `@fenced` wrapper calls `call_function` or `call_plain_function`, which logs and runs the call.
+4. Before the next model request, `missed` finds what happened without the model's knowledge, such as a `rollback`.
+
+The work is done by the call runtime (`Calls`) on one event loop. `RuntimeBridge` hands it over from any other thread.
 """
 
 import asyncio
@@ -187,12 +189,13 @@ class Fence(LegacyRunMixin):
             registrations.callback(fence._monitor.mark_closed)
             await stack.enter_async_context(fence._monitor.running(has_journal=journal is not None))
             if any(tool.key is not None for tool in tools_by_name.values()):
-                await runtime.say_how_long_keys_last()
+                await runtime.say_how_long_keys_last()  # warns if the log expires deduplication keys too soon
             for fences in (OPEN_FENCES, *(tool.fences for tool in tools_by_name.values())):
                 fences.append(fence)
                 registrations.callback(fences.remove, fence)
             try:
                 yield fence
+                # Only after a clean exit: an application that failed may have lost the results that it was given.
                 stack.push_async_callback(fence._record_step_outcomes)
             finally:
                 if close_timeout is not None:
@@ -318,8 +321,9 @@ class Fence(LegacyRunMixin):
     ) -> TakenBack:
         """Undo a conversation's calls, newest first: all of them, or those after a call_id (`after`) or `bookmark`.
 
-        `after_turn` supports a chat UI's Edit and Regenerate. Pass the id of the last turn to keep, or None to keep
-        none; an unknown id raises UsageError. This also supersedes the conversation's exclusive run.
+        A bookmark is a position in the conversation, as returned by `missed`. `after_turn` supports a chat UI's Edit
+        and Regenerate. Pass the id of the last turn to keep, or None to keep none; an unknown id raises UsageError.
+        This also supersedes the conversation's exclusive run, which can then start no more tools.
 
         Waits like `undo`, and any replica can complete the rollback. A tool that requests a rollback is not undone
         itself. Raises UnknownConversationError.
@@ -364,6 +368,7 @@ class Fence(LegacyRunMixin):
         return [call_descriptions.to_listed_call(call, tools, stands=call.may_stand) for call in calls]
 
     def _index_tools_by_log_name(self) -> dict[str, FencedTool]:
+        """Include each tool's former names (`was`), under which older calls were logged."""
         return {self.in_log(name): tool for tool in self.tools.values() for name in (tool.name, *tool.was)}
 
     # ---- adapter interface -------------------------------------------------------------------------------------------
@@ -383,11 +388,14 @@ class Fence(LegacyRunMixin):
     async def around(self, call: ModelCall, handler: Callable[[], Awaitable[Any]]) -> Any:
         """Run a framework's `handler` for a model's tool call, and return its result.
 
-        Fenced functions called inside derive their identity from `call`. Calls whose results will not reach the model
-        are rolled back. `handler` must return an ErrorAnswer if the framework reports a failure without raising.
+        1. Run `handler`. Fenced functions called inside derive their ids from `call`. If the framework reports a
+           failure without raising, `handler` must return an ErrorAnswer.
+        2. Roll back the calls whose results will not reach the model, for example because the framework timed out.
+        3. If a fenced call has left the tool without a result, raise NotDone with a message for the model. It lists the
+           nested calls that stay in effect, so that the model does not repeat them.
 
-        Raises NotDone with a message for the model. Raises FenceAwayError and SupersededError even if a sub-agent
-        swallowed them, because they must end the run.
+        Raises FenceAwayError (the log is unavailable) and SupersededError (a newer run has taken over the conversation)
+        even if a sub-agent swallowed them, because they must end the run.
         """
         site = call_sites.create_model_call_site(self, call)
         if site.exclusive_run is not None:
@@ -399,10 +407,11 @@ class Fence(LegacyRunMixin):
                 result = await handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
-        undelivered = find_undelivered_calls(site.model_calls[-1], result, error)
+        innermost_call = site.model_calls[-1]  # in a sub-agent, its parents' tool calls precede this one
+        undelivered = find_undelivered_calls(innermost_call, result, error)
         rollback_errors = [await fenced_call.roll_back() for fenced_call in undelivered]
         try:
-            return get_result_or_raise(site.model_calls[-1], result, error, rollback_errors)
+            return get_result_or_raise(innermost_call, result, error, rollback_errors)
         except NotDone as not_done:
             if not may_have_nested_effects(site):
                 raise
@@ -421,10 +430,11 @@ class Fence(LegacyRunMixin):
                 result = handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
-        undelivered = find_undelivered_calls(site.model_calls[-1], result, error)
+        innermost_call = site.model_calls[-1]
+        undelivered = find_undelivered_calls(innermost_call, result, error)
         rollback_errors = [fenced_call.roll_back_blocking() for fenced_call in undelivered]
         try:
-            return get_result_or_raise(site.model_calls[-1], result, error, rollback_errors)
+            return get_result_or_raise(innermost_call, result, error, rollback_errors)
         except NotDone as not_done:
             if not may_have_nested_effects(site):
                 raise
@@ -432,7 +442,7 @@ class Fence(LegacyRunMixin):
             raise self._bridge.run_blocking(describe_effects, call.name) from not_done.__cause__
 
     async def _enter_exclusive_run(self, site: call_sites.CallSite) -> None:
-        """Check that the run has not been superseded, and register it if necessary.
+        """Register the top-level agent's run as the only one of its conversation. Raise if a newer run has taken over.
 
         A run normally registers at its first model request, but one resumed after an approval calls a tool first.
         """
@@ -452,9 +462,11 @@ class Fence(LegacyRunMixin):
     ) -> Missed:
         """Fetch what the model must learn before its next request: calls missing from its history, and rollbacks.
 
-        `is_known(tool_call_id, name)` reports whether the history contains the result of a model's or step's call. By
-        default, a step's call after the bookmark counts as missing unless its result was just returned by this process,
-        or by one that has since closed its fence. Inside a sub-agent, only its own calls are returned.
+        Pass the `bookmark` of the previous result to continue from there. A sub-agent gets only its own calls.
+
+        `is_known(tool_call_id, name)` reports whether the history contains a call's result. Without it, a call made in
+        a `step` counts as missing if a crash could have lost its result: that is, unless the result was just returned
+        by this process, or by one that has since closed its fence.
         """
         return await self._bridge.run(self._prepare_missed_query(conversation, bookmark, is_known), "the conversation")
 
@@ -522,16 +534,19 @@ class Fence(LegacyRunMixin):
         raise call.results.to_caller_error(not_done)
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Run a sync tool as a fenced call. May return a coroutine if the tool is a sync wrapper of an `async def`."""
+        """Run a sync tool as a fenced call, and block until it ends.
+
+        A sync decorator around an `async def` may return either a result or a coroutine. If it is called on an event
+        loop, `call_wrapper` blocks until it shows which. It is treated as async from the start if it has returned a
+        coroutine before, or if the loop is the fence's own, where blocking would deadlock.
+        """
         loop = find_running_loop() if tool.wraps_coroutine_function else None
-        # Never block the fence's own loop. `returns_awaitable` is set once the wrapper has returned a coroutine.
         if loop is not None and (loop is self._bridge.owner.loop or tool.returns_awaitable):
             return self.call_function(tool, args, named)
         call = self._create_call(tool, dict(tool.signature.bind(*args, **named).arguments))
         is_in_transaction = is_in_database_transaction(tool)
         try:
             if loop is not None:
-                # Blocks until the wrapper returns either its result or a coroutine.
                 return call_wrapper(call, call.invocation.build_body(args, named), loop)
             return call.results.get_sync_result(call.run_blocking(call.invocation.build_body(args, named)))
         except NotDone as error:

@@ -1,7 +1,11 @@
 """Implements `epochfence audit find`: searches calls by text, tool and state.
 
-The text is matched against ids, labels, arguments, results and errors. Matches go into a temporary SQLite index, so
-memory use does not grow with the log. Summaries (`Story`) are then read for the newest ones only.
+To find "order 4711", `find_calls` takes three steps:
+
+1. Scan the events' ids, labels, arguments, results and errors. Matches go into a temporary SQLite index, so memory use
+   does not grow with the log.
+2. Pick the newest candidates from the index.
+3. Read their summaries (`Story`), and filter these by tool and state.
 """
 
 import json
@@ -37,6 +41,7 @@ _WORD_SEPARATOR = r"""[\s"=:,{}\\]+"""
 """Lets the query `order 4711` also match `order=4711` and `"order":4711`."""
 _MAX_TOOLS = 10_000
 _MAX_SUGGESTIONS = 8
+_NO_FILTER = OutcomeFilter()
 
 
 class SearchResult(NamedTuple):
@@ -50,7 +55,7 @@ class SearchResult(NamedTuple):
 def find_calls(
     log: Archive,
     text: str = "",
-    call_filter: OutcomeFilter = OutcomeFilter(),  # noqa: B008 - a tuple
+    call_filter: OutcomeFilter = _NO_FILTER,
     within: TimeRange = ALL_TIME,
     *,
     limit: int = DEFAULT_LIMIT,
@@ -69,19 +74,19 @@ def find_calls(
             matches = chain(_scan_for_text(log, _TextMatcher(text), within), uuid_matches)
             match_count, whole_word_count = index.add_matches(matches)
         whole_word = whole_word_count > 0 and not anywhere
-        count = whole_word_count if whole_word else match_count
-        if text and count <= _MAX_DIRECT_READS:
-            # Take all matches, and filter their summaries below.
+        eligible_count = whole_word_count if whole_word else match_count
+        if text and eligible_count <= _MAX_DIRECT_READS:
+            # Take every match, since the filter may yet reject the newest ones.
             candidates = index.find_newest_matches(max(limit, _MAX_DIRECT_READS), whole_word=whole_word)
-        elif text and call_filter == OutcomeFilter():
+        elif text and call_filter == _NO_FILTER:
             candidates = index.find_newest_matches(limit, whole_word=whole_word)
+        elif text:
+            # Too many to read, so filter in SQL. A matching call may have reached its state after the range ended.
+            _index_call_states(index, log, TimeRange(within.since_ms))
+            candidates, eligible_count = index.find_newest(call_filter, limit, whole_word=whole_word)
         else:
-            # No text, or too many matches to read: index the state of every call, and filter in SQL.
-            # `whole_word=None` ignores the text.
-            for partition in log.partitions:
-                for decided in read_decisions(log, partition, TimeRange(within.since_ms) if text else within):
-                    index.add(decided.decision)
-            candidates, count = index.find_newest(call_filter, limit, whole_word=whole_word if text else None)
+            _index_call_states(index, log, within)
+            candidates, eligible_count = index.find_newest(call_filter, limit, whole_word=None)  # ignore the text
     since_ms = max(0, min((timestamp_ms for _, timestamp_ms in candidates), default=0) - MAX_CLOCK_SKEW_MS)
     summaries = list(filter(call_filter.matches, read_summaries(log, [call_id for call_id, _ in candidates], since_ms)))
     uuid_call_ids = {call_id for call_id, _, _ in uuid_matches}
@@ -89,8 +94,15 @@ def find_calls(
     summaries = [summary for summary in summaries if summary.call_id not in uuid_call_ids or summary.uuid == uuid]
     if not summaries and call_filter.tool is not None:
         require_known_tool(call_filter.tool, read_tool_names(log))
-    total = len(summaries) if len(candidates) == count else count  # exact if every match was read
-    return SearchResult(summaries[-limit:], total, match_count - whole_word_count if whole_word else 0)
+    has_read_all = len(candidates) == eligible_count
+    total = len(summaries) if has_read_all else eligible_count
+    return SearchResult(summaries[-limit:], total, partial_matches=match_count - whole_word_count if whole_word else 0)
+
+
+def _index_call_states(index: CallIndex, log: Archive, within: TimeRange) -> None:
+    for partition in log.partitions:
+        for decided in read_decisions(log, partition, within):
+            index.add(decided.decision)
 
 
 class _TextMatcher:

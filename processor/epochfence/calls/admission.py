@@ -1,18 +1,13 @@
-"""Admission control: delay opening a call until the earlier calls that conflict with it have *settled*.
+"""Delays opening a call until conflicting earlier calls have *settled*: neither tool nor undo has work left.
 
-A call has settled once neither its tool nor its undo has work left.
+If `book(12)` times out and the model repeats it at once, the first call's undo could cancel the second booking. The two
+are duplicates: they have the same *target*, by default the tool and its arguments. `admit` therefore waits for:
 
-- A call with `resources` waits for their holders (see `resources.py`).
-- A call with `alone_on` waits for all unfinished calls with those *targets* (by default, tool and arguments).
-- Any other call waits for an aborted duplicate (a call with the same target), whose undo could remove the new effect.
-  It also waits for a duplicate in its own conversation whose process may have died.
+1. Earlier calls. A request can name its conflicts, as locks (`resources`) or as targets (`alone_on`). Otherwise it
+   waits for duplicates that may be undone. Targets are looked up in this process's view of the log, once it is current.
+2. A thread slot, if the tool is synchronous. This comes last, so that blocked calls cannot use up the tool's threads.
 
-The last two checks use this process's view of the log, so they first wait for it to catch up.
-
-A synchronous tool also needs a thread slot. The slot is acquired last, without leaving the resource queues, so that
-calls blocked on a busy resource cannot exhaust the tool's threads.
-
-`deadline_s` is a time on the event loop's clock, or NO_WAIT (None) for a non-blocking check.
+`deadline_s` is a time on the event loop's clock, or None to check without waiting.
 """
 
 import asyncio
@@ -54,7 +49,7 @@ class EarlierCallWait:
         self.follows_undo = False
         """Whether the request waited for a duplicate call's undo."""
         self._slot: ThreadSlot | None = None
-        self._is_overloaded = False
+        self._has_slot_wait_failed = False
 
     def release(self) -> None:
         self._resource_wait.leave_queues()
@@ -71,12 +66,13 @@ class EarlierCallWait:
             slot.release()
 
     async def admit(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
-        """Return the free resources once the call is unblocked and has a slot. Raise BusyError at the deadline.
+        """Return the resources for the call to claim, or None for "call again". Raise BusyError at the deadline.
 
-        With NO_WAIT, return None instead of waiting. Also return None after waiting for a slot: the caller must
-        check everything again, since another replica may even have made the call meanwhile.
+        `Call._open_run` alternates between checking and waiting. After a check returns None, it looks whether another
+        replica has made the call, whose result it could reuse. That can also happen during a wait for a slot, so such a
+        wait always returns None. If it failed, only the next wait raises OverloadedError.
         """
-        if self._is_overloaded and deadline_s is not None:
+        if self._has_slot_wait_failed and deadline_s is not None:
             log.warning("a call was refused, because all threads of its tool are busy", tool=self._request.tool.name)
             raise OverloadedError
         free_resources = await self._wait_for_earlier_calls(call_id, deadline_s)
@@ -89,11 +85,11 @@ class EarlierCallWait:
         if deadline_s is None:
             self.release_slot()
         else:
-            self._is_overloaded = not await self._wait_for_slot(self._slot, deadline_s)
+            self._has_slot_wait_failed = not await self._wait_for_slot(self._slot, deadline_s)
         return None
 
     async def _wait_for_slot(self, slot: ThreadSlot, deadline_s: float) -> bool:
-        """Return whether the slot was acquired. Stop early if the backend is stalled after a full tool timeout."""
+        """Return whether the slot was acquired. After each tool timeout, give up if all slot holders are overdue."""
         timeout_s = remaining_s = self._request.tool.timeout_ms / 1000
         while not await slot.wait(min(timeout_s, remaining_s)):
             remaining_s = deadline_s - asyncio.get_running_loop().time()
@@ -115,7 +111,7 @@ class EarlierCallWait:
     async def _wait_for_exclusive_targets(self, call_id: str, deadline_s: float | None) -> bool:
         """Wait until no other unfinished call has one of the `alone_on` targets. Local calls queue in order.
 
-        Raise BusyError at the deadline. With NO_WAIT, return False instead of waiting.
+        Raise BusyError at the deadline. Without one, return False instead of waiting.
         """
         targets = [hash_target(self._request.tool, value) for value in self._request.alone_on]
         scope, digest = targets[0]
@@ -136,20 +132,21 @@ class EarlierCallWait:
         if target is not None or self._request.tool.finishes:  # an undo could interfere, or in_doubt="finish"
             await self._wait_until_current()
         for other_id in self._open_calls.find_by_target(target):
-            if other_id != call_id and await self._is_blocking(other_id):
+            if other_id != call_id and await self._may_be_undone(other_id):
                 return other_id
         return None
 
-    async def _is_blocking(self, call_id: str) -> bool:
-        """Whether a duplicate is aborted, overdue, or open in this conversation in another, possibly dead, process."""
+    async def _may_be_undone(self, call_id: str) -> bool:
+        """Whether a duplicate is aborted, or may soon be because its process has died."""
         call = self._open_calls.calls.get(call_id)
         if call is None or call.aborted_at_ms is not None:
             return True
         run = self._open_calls.runs.get(call_id)
-        if run is not None:
+        if run is not None:  # it runs in this process
             return run.is_aborted
         if self._call_log.now_ms() >= (call.opened_at_ms or 0) + call.timeout_ms:
             return True
+        # If the conversation has moved here while its call is open elsewhere, that process may have crashed.
         tool_call = await self._call_log.fetch_tool_call(call_id, call.token.incarnation)
         conversation = self._request.conversation
         return conversation is not None and tool_call.labels.get(CONVERSATION_LABEL) == to_label(conversation)

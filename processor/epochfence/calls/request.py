@@ -1,4 +1,8 @@
-"""The input (`Request`) and result (`Ended`) of a fenced call, and the `Services` shared by a process's calls."""
+"""The input (`Request`) and result (`Ended`) of a fenced call, and the `Services` shared by a process's calls.
+
+The `@fenced` wrapper or the MCP proxy passes a `Request` to `Calls.run`, which waits for conflicting calls, opens the
+call in the log, and awaits `execute`. Requests with the same `identity` share one call and its outcome.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
@@ -32,38 +36,36 @@ class OuterCallEndedError(EpochfenceError):
 
 @dataclass(slots=True)
 class Request:
-    """A request to run a tool. Its callbacks run on the connection's event loop.
-
-    - `execute`: runs the tool and returns its result, or raises NoEffect if the tool did nothing. A NoEffect payload
-      that is a JSON object with `"asks"` means that the tool needs input; its next run inherits the nested calls.
-    - `outer`: the parent run, if this call is nested in another tool or a transaction.
-    - `before`: reads the state that an undo would restore, as UTF-8. Called once `resources` are claimed.
-    - `alone_on`: *targets* (keys derived from arguments), its own first. It waits for open calls with these. Unlike
-      `resources`, this needs no log request, but it sees another process's call only after consuming its decision.
-    - `last_arguments`: recomputes the arguments once nothing blocks the call.
-    - `target`: this call's target, if already computed.
-    - `note`: extra fields for the call's entry in the conversation ledger.
-    - `undo_if_cancelled`: abort the call when the last request waiting for it is cancelled.
-    - `needs_thread`: each attempt first waits for one of the tool's thread slots.
-    - `exclusive_run`: the tool does not start if a newer agent run has superseded this one.
-    """
+    """A request to run a tool. Its callbacks run on the connection's event loop."""
 
     tool: Tool
     arguments: bytes
     execute: Callable[[RunningCall], Awaitable[bytes]]
+    """Runs the tool. Raises NoEffect if it did nothing. The payload `{"asks": true}` means that it stopped for user
+    input, so the calls nested in it are kept for when it resumes."""
     identity: Identity = field(default_factory=Identity)
     conversation: str | None = None
     outer: Run | None = None
+    """The running tool or transaction in which this call is nested."""
     resources: Collection[str] = ()
+    """Names to lock through the log, such as "seat/12"."""
     before: Callable[[], Awaitable[bytes]] | None = None
+    """Reads the state that an undo would restore, as UTF-8, once `resources` are locked."""
     labels: Mapping[str, str] = field(default_factory=dict)
     note: Mapping[str, Any] = field(default_factory=dict)
+    """Extra fields for the call's entry in the conversation's list of calls."""
     undo_if_cancelled: bool = False
+    """Abort the call when the last request waiting for it is cancelled."""
     alone_on: Sequence[bytes] = ()
+    """Wait for unfinished calls whose `target` is one of these. Put this call's own first. Unlike `resources`, this
+    locks nothing in the log, so two processes can miss each other."""
     last_arguments: Callable[[], Awaitable[bytes]] | None = None
+    """Recomputes `arguments` once nothing blocks the call."""
     target: bytes | None = None
+    """The key of what the call's undo would affect: `tool.target(arguments)`, if already computed."""
     needs_thread: bool = False
     exclusive_run: ExclusiveRun | None = None
+    """The tool does not start once a newer agent run has superseded this one."""
 
 
 class Ended(NamedTuple):
@@ -91,6 +93,7 @@ class Services:
         """Queue for a thread if the tool needs one. Retries have priority, since their timeout is already running."""
         if not request.needs_thread:
             return None
+        # Each depth has its own slots, or parents could hold them all while waiting for their nested calls.
         ancestors = [] if request.outer is None else request.outer.chain
         depth = sum(run.slot is not None for run in ancestors)
         return self.thread_slots.request(request.tool.name, depth, has_priority=is_retry)
@@ -100,7 +103,6 @@ class Services:
         return self.running_tools.spawn(coroutine)
 
     def create_driver(self, history: CallHistory) -> CallDriver:
-        """Create the driver that sends the events of the call watched by `history`."""
         log = self.call_log
         return CallDriver(log.connection, history, log.source, log.answer_timeout_ms, self.running_tools)
 

@@ -1,11 +1,12 @@
 """Drive one call of a planner (the client that requests calls) to its outcome, and run its tool in this process.
 
-Several planners may request the same call, but only the one with the *right to start* may run the tool. The right
-belongs to an event: the opening ToolCall if it was decided while its sender was still waiting, and otherwise the first
-state query that claims it. See `protocol.conventions.start_election`. If a caller stops waiting, its event ids go to
-`ABANDONED_START_RIGHTS`, so that the next caller in this process can inherit the right.
+Two replicas may request the same booking, but only one may run it. So the log's order gives one event the *right to
+start*, and only that event's sender runs the tool (see `protocol.conventions.start_election`).
 
-A `Permit` represents an open call's current epoch. To *fence* the call is to start a new epoch, which invalidates it.
+1. `CallDriver.open` sends the ToolCall. While the call is in flight, its state is a `Permit` for the current attempt,
+   or epoch. If this planner has the right to start, `RunningTools` runs the tool in a task and logs its result.
+2. `CallDriver.wait_for_outcome` follows the processor's decisions. At the deadline it sends a Timeout, which *fences*
+   the call: a new epoch starts, and a result under the old permit is rejected.
 """
 
 import asyncio
@@ -230,12 +231,15 @@ class CallDriver:
         self._local_tool: tuple[ToolFunction, ToolCall] | None = None
         """The function and the call, if this planner runs the tool."""
         self._own_ids: set[str] = set()
-        """The event_ids of the timeouts sent, and the execution_ids of the tools started, by this driver."""
+        """Recognizes decisions that this driver caused: its tools' execution_ids and its Timeouts' event_ids."""
 
     # ---- starting the tool -------------------------------------------------------------------------------------------
 
     async def open(self, call: ToolCall, function: ToolFunction | None, *, idempotent: bool) -> PermitOrOutcome:
         """Open the call and return its state. Start the tool if this planner has the right, or if `idempotent`.
+
+        The right normally goes to the ToolCall that opened the call. If that was decided so late that its sender may
+        have stopped waiting, it goes to the first state query that claims it.
 
         If `function` is None, only `has_started` is set, and the caller must then start the tool immediately.
         """
@@ -259,7 +263,8 @@ class CallDriver:
             return state
         finally:
             if state is None or isinstance(state, Unknown):
-                # One of our events may hold the right, or get it later. Let the next caller use it.
+                # We leave without starting the tool, but one of our events may hold the right or get it later. Nobody
+                # could then run the tool, so let the next caller in this process claim the right of these events.
                 ABANDONED_START_RIGHTS.add(own_event_ids)
 
     async def _find_start_right_holder(self, permit: Permit) -> str | None:
@@ -304,7 +309,7 @@ class CallDriver:
 
     @property
     def has_started(self) -> bool:
-        """Whether `open` has started the tool."""
+        """Whether `open` has started the tool. Read it before `wait_for_outcome`, which adds to `_own_ids`."""
         return bool(self._own_ids)
 
     async def wait_for_outcome(self, permit: Permit, get_deadline_s: Callable[[], float] | None = None) -> CallOutcome:
@@ -319,11 +324,13 @@ class CallDriver:
         try:
             while True:
                 committed = await wait_for_decision(self._history, wait_until_s)
-                if committed is None and is_fence_requested:
-                    return Unknown(permit.call_id, f"no decision within {decision_timeout_s:.0f} s after the deadline")
-                if committed is None and get_deadline_s is not None and get_deadline_s() > wait_until_s:
-                    wait_until_s = get_deadline_s()
-                elif committed is None:
+                if committed is None:  # the wait has timed out
+                    if is_fence_requested:
+                        reason = f"no decision within {decision_timeout_s:.0f} s after the deadline"
+                        return Unknown(permit.call_id, reason)
+                    if get_deadline_s is not None and get_deadline_s() > wait_until_s:
+                        wait_until_s = get_deadline_s()
+                        continue
                     await self._request_fence(permit)
                     wait_until_s = asyncio.get_running_loop().time() + decision_timeout_s
                     is_fence_requested = True
@@ -331,7 +338,7 @@ class CallDriver:
                     state = await self._history.resolve_state(committed)
                     if not isinstance(state, Permit):
                         return state
-                    permit = state
+                    permit = state  # the call is replayed in a new epoch
                     wait_until_s = state.deadline_s
                     is_fence_requested = False
                     self._replay_if_initiator(committed.decision, permit)

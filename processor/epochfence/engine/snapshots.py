@@ -1,11 +1,15 @@
-"""Schedules a partition's snapshots, and rebuilds their index after a restart or an abort.
+"""Writes a partition's snapshots, which let a new client find the unfinished calls without reading the whole log.
 
-A snapshot is a Kafka header on a decision. It lists the unfinished calls with *marks* (references to their decisions),
-so that readers need not scan the whole log. A call is identified by its incarnation, the offset that opened it.
+A snapshot is a Kafka header on a decision. It has an entry for each unfinished call, with the sequence numbers (`seq`)
+of that call's decisions, its *marks*: `[7, 9]` for a booking that opened and timed out.
 
-The restored call records have no marks, so these are read from the last snapshot and the decisions after it. A legacy
-log has no snapshot and is scanned from its oldest unfinished call. That can be slow, so it runs in a thread while the
-partition keeps deciding without snapshots.
+The processor keeps these entries in memory. After a restart or an aborted transaction, it knows which calls are
+unfinished, but must restore their marks from the log. That can be slow, so the partition keeps deciding meanwhile:
+
+1. The partition's task calls `SnapshotWriter.reset`, which creates entries that collect the marks of new decisions.
+2. `BackgroundRestores` runs `read_entries` in a thread, to find the earlier marks.
+3. The task calls `build_header_if_due` in each transaction. It returns no snapshot until `_finish_restore` has joined
+   the earlier and the new marks.
 """
 
 import threading
@@ -43,6 +47,7 @@ class PartialEntry(NamedTuple):
 
 
 EntriesByIncarnation = dict[int, SnapshotEntry]
+"""Keyed by the offset of the event that opened the call, because a call_id can be reused."""
 StartRestore = Callable[[list[PartialEntry], int], Future[EntriesByIncarnation]]
 """Starts `read_entries` in the background for the given calls, up to the given seq."""
 
@@ -73,11 +78,12 @@ class SnapshotWriter:
                 entry.add(record.seq)
             else:
                 self._partial_entries.append(PartialEntry(record.call_id, record.opened_at_ms, entry))
-        if self._partial_entries and seq >= self._interval:
+        is_snapshot_due_soon = seq >= self._interval  # otherwise `_finish_restore` starts the restore on demand
+        if self._partial_entries and is_snapshot_due_soon:
             self._restore_future = self._start_restore(self._partial_entries, seq)
 
     def build_header_if_due(self, checkpoint: Checkpoint, transaction_bytes: int, available_bytes: int) -> bytes | None:
-        """Return a snapshot header for the last decision, if one is due and fits. Call this once per transaction."""
+        """Return a snapshot header for the last decision, if one is due and fits."""
         self._interval_bytes += transaction_bytes
         max_entries = min(len(self.index.entries), MAX_ENTRIES)
         interval = self._interval * max(1, max_entries // _ENTRIES_PER_INTERVAL)
@@ -147,7 +153,7 @@ def read_entries(
         restored = _make_empty_entries(partial_entries) if lists_all_calls else {}
         restored |= {entry.incarnation: entry for entry in newest.snapshot.entries}
         _add_marks(restored, read_decisions(partial_entries, newest.offset))
-    # 2. For calls that it does not cover, seek to the time when they were opened.
+    # 2. For calls that no snapshot covers, seek to the time when they were opened.
     remaining = [call for call in partial_entries if call.entry.incarnation not in restored]
     if remaining and isinstance(history, TimedHistory):
         since_ms = max(0, min(call.opened_at_ms for call in remaining) - _CLOCK_SKEW_MS)

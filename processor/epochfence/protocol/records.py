@@ -1,9 +1,13 @@
 """The processor's state for one call. It mirrors schemas/call_record.avsc, which documents every field.
 
-- The *live epoch* is the only one whose responses are accepted.
-- An *orphan* is a rejected result that may have had an effect, such as a booking that succeeded after its timeout. The
-  call's `orphans` policy either compensates it or only reports it.
-- A *clean-up* is a compensation epoch started for an orphan after the call committed. It *settles* when it succeeds.
+Each attempt to run the tool or its undo (compensation) has a number, its *epoch*. Only responses for the newest, live
+epoch are accepted. For a booking that succeeds too late:
+
+1. Epoch 1 runs the tool (INFLIGHT) and times out.
+2. Epoch 2 runs the undo, which finds nothing. Its OK becomes the call's final outcome (COMMITTED).
+3. The booking's result arrives and is rejected. Such a result, which may have left an effect, is an *orphan*.
+4. With `orphans = REPORT`, the effect is left to an operator. With COMPENSATE, the call is `unsettled` until the undo
+   succeeds again in epoch 3. An undo after the commit is a *clean-up*; it "settles" when it succeeds.
 
 `fold` modifies a copy of the record, never the original, so aborting a transaction only needs the old reference.
 """
@@ -42,11 +46,14 @@ class CallRecord:
     live_since_ms: int
     kind: Kind  # whether the live epoch runs the tool or a compensation
     status: Status
+
     committed_epoch: int | None
     committed_by: CommittedBy | None
     committed_outcome: Outcome | None
     commit_seq: int | None
     content_digest: bytes | None  # of the committed payload
+
+    # From the ToolCall.
     call_digest: bytes | None
     tool: str
     arguments: bytes | None
@@ -56,14 +63,15 @@ class CallRecord:
     timeout_ms: int
     max_epochs: int
     runner: str
+
     suspected: bool
     """An orphan arrived while the call was INFLIGHT, so a later FAILURE does not prove that there is no effect."""
     evidence: bytes | None
     """The newest payload that reported an effect. It is passed to the compensator."""
     unsettled: bool
-    """An orphan still awaits compensation."""
     orphan_epoch: int | None  # the live epoch when the newest orphan arrived
     remembered_orphans: tuple[RememberedOrphan, ...]
+
     key_number: int
     """The generation of `compensation_key`, or 0 before the first compensation."""
     key_first_epoch: int | None
@@ -162,7 +170,10 @@ class CallRecord:
 
     @property
     def has_reported_effect(self) -> bool:
-        """Whether an orphan arrived after the commit under `orphans = REPORT`, and has not been compensated since."""
+        """Whether an orphan was left to an operator, and no clean-up that started after it has settled.
+
+        Under REPORT, `fold` sets `orphan_epoch` only for an orphan that arrives after the commit.
+        """
         if self.orphans is not Orphans.REPORT or self.orphan_epoch is None:
             return False
         return self.settled_epoch is None or self.settled_epoch <= self.orphan_epoch
@@ -174,7 +185,7 @@ class CallRecord:
 
     @property
     def has_flagged_effect(self) -> bool:
-        """Whether an effect may remain that cannot be compensated, because rules version 1 dropped the arguments.
+        """The legacy form of `has_reported_effect`. Rules version 1 dropped the arguments, so no undo is possible.
 
         This is approximate. Version 1 did not record when an orphan arrived, so one from before the commit also counts
         if the call has any later decision. Calls that never had arguments are missed.

@@ -1,10 +1,17 @@
-"""The lease that a process must hold to run an attempt of a call's tool.
+"""The lease that tells other replicas that an attempt of a call's tool is still running.
 
-A retry acquires the lease by a compare-and-set on the call's attempt ledger, so two replicas never start the same
-attempt. The holder renews the lease while the tool runs. The first attempt's lease is implicit, so a fast call writes
-nothing.
+If a replica dies during a payment, another may retry it, but two must not start the same attempt. So the log stores the
+attempt count and the lease's expiry (`Attempts`). Once it also stores an `outcome`, no attempt may start.
 
-`finishes` is true for tools with `in_doubt="finish"`, and false for idempotent tools that are undone at their deadline.
+1. The first attempt's lease is implied by the opening of the call, so a fast call writes nothing. If it starts late, it
+   calls `acquire_first`. A retry calls `acquire_next`, a compare-and-set that only one replica wins.
+2. The tool runs inside `async with lease`, which renews the lease.
+3. Before the attempt resends its request, as after a rate limit, it calls `extend_for_request`.
+
+    a timed-out call is       lease lasts                        first renewal
+    completed (`finishes`)    the timeout                        at the deadline
+    undone                    less, to leave time for a retry    at half-life
+
 `_ms` timestamps use the log's clock, and `_s` timestamps use the event loop's.
 """
 
@@ -27,15 +34,12 @@ _AGE_TO_LEASE_RATIO = 8
 
 
 def lease_duration_ms(timeout_ms: int, *, finishes: bool) -> int:
-    """Return the lease duration. It is short for a call that is undone at its deadline, to leave time for a retry."""
     if finishes:
         return max(timeout_ms, _MIN_FINISHING_LEASE_MS)
     return min(max(timeout_ms // _LEASES_PER_TIMEOUT, _MIN_TAKEOVER_LEASE_MS), _MAX_TAKEOVER_LEASE_MS)
 
 
 class AttemptLease:
-    """The lease for one attempt of `run`. It is renewed in the background inside `async with`."""
-
     def __init__(self, call_log: CallLog, ledger: AttemptLedger, run: Run) -> None:
         self._call_log = call_log
         self._ledger = ledger
@@ -47,13 +51,13 @@ class AttemptLease:
     async def acquire_first(self) -> bool:
         """Record the lease of a first attempt that starts late. Return False if another process has taken over."""
         attempts = await self._renew(self._duration_ms)
-        return attempts.started_count == 1 and attempts.outcome is None  # an outcome forbids further attempts
+        return attempts.started_count == 1 and attempts.outcome is None
 
     async def extend_for_request(self, attempt_number: int) -> bool:
         """Restart the attempt's timeout before it resends. Return False if another process has taken over."""
         requested_at_s = asyncio.get_running_loop().time()
         expires_ms = self._call_log.now_ms() + self._duration_ms
-        self._run.restart_timeout(self._run.tool.longest_ms / 1000)  # the limit up to which heartbeats can extend it
+        self._run.restart_timeout(max_timeout_s=self._run.tool.longest_ms / 1000)
         attempts = await self._renew(self._duration_ms)
         is_current = attempts.started_count == attempt_number and attempts.outcome is None
         return is_current and self._is_confirmed_in_time(requested_at_s, expires_ms)
@@ -63,7 +67,7 @@ class AttemptLease:
         tool = self._run.tool
         requested_at_s = asyncio.get_running_loop().time()
         expires_ms = self._call_log.now_ms() + self._duration_ms
-        self._run.restart_timeout(tool.longest_ms / 1000)
+        self._run.restart_timeout(max_timeout_s=tool.longest_ms / 1000)
         started = rules.start_attempt(snapshot.attempts, expires_ms, tool.settle_ms)
         updated = self._with_landing_time(started, self._duration_ms)
         if not await self._ledger.compare_and_set(snapshot, updated):
@@ -104,7 +108,7 @@ class AttemptLease:
     async def _renew_periodically(self) -> None:
         """Renew at half-life. Leases grow with the attempt's age, so a tool that hangs for days writes few entries."""
         started_ms = self._call_log.now_ms()
-        while self._call_log.has_ledgers:
+        while self._call_log.has_ledgers:  # false while an upgrade holds the processor at older rules
             duration_ms = max(self._duration_ms, (self._call_log.now_ms() - started_ms) // _AGE_TO_LEASE_RATIO)
             with suppress(ClusterError):
                 if (await self._renew(duration_ms)).outcome is not None:
@@ -118,9 +122,9 @@ class AttemptLease:
         )
 
     def _with_landing_time(self, attempts: Attempts, duration_ms: int) -> Attempts:
-        """Add the latest time at which this attempt's request can take effect at the backend.
+        """Record until when the request can still land at the backend: its latest deadline plus the tool's `settle_ms`.
 
-        A finishing call does not need this, because its lease already covers its whole timeout.
+        With `finishes`, the lease covers the whole timeout, so readers derive this time from its expiry.
         """
         if self._ledger.finishes:
             return attempts

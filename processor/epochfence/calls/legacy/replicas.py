@@ -1,19 +1,14 @@
-"""Detects, and where possible repairs, incorrect behaviour by replicas of older releases that share the log.
+"""Detects three mistakes by replicas of older releases that share the log, as during a rolling upgrade.
 
-Version 0.2.0 ignores `settle`, the time for which a timed-out request can still take effect. It undoes an aborted call
-immediately and reports OK, so a request that lands later is never undone. A replica with a shorter `settle` has the
-same problem. The replica that made the call repairs this:
+1. An undo that comes too early. A timed-out booking can still take effect for the tool's `settle` time, so the final
+   undo must wait that long. Version 0.2.0, or a replica with a shorter `settle`, closes the call sooner, and a booking
+   that lands afterwards would stay. The replica that made the call repairs this in `_request_another_undo`.
+2. A stale result. Version 0.2.0 answers a repeated request from the call's record, even after a rollback. A rollback
+   is logged as a separate *undo call*, and leaves that record unchanged. See `_check_repeated_call`.
+3. An unwanted undo. A call with `in_doubt="finish"` is to be completed, and a log entry (the *undo barrier*) forbids
+   undoing it. Version 0.2.0 ignores the entry, and 0.3.0 may start before it is written. See `_report_unwanted_undo`.
 
-1. It sees an OK before the final undo was due, for a call whose tool ended without a result.
-2. It indexes the call by its *target* (what its undo affects), so that duplicates of the call wait for it.
-3. After the settle time it reports an unknown outcome again, which makes the processor dispatch another undo.
-
-Two other problems cannot be repaired, so every replica that detects one logs an error:
-
-- Version 0.2.0 replays the result of a call that was rolled back. It reads only the call's own record, which a rollback
-  does not change.
-- A legacy replica undoes an `in_doubt="finish"` call. Version 0.2.0 ignores the *undo barrier*, a log entry that
-  forbids this, and 0.3.0 may start before it is written.
+The last two cannot be repaired, so every replica that detects one logs an error.
 """
 
 import asyncio
@@ -55,14 +50,13 @@ class LegacyReplicaMonitor:
     def __init__(self, call_log: CallLog, open_calls: OpenCalls) -> None:
         self._call_log = call_log
         self._open_calls = open_calls
-        self._fenced_ms_by_undo_id: BoundedDict[str, int] = BoundedDict(_MAX_UNDO_CALLS)
-        """When each of this agent's recent undo calls was fenced, which is when its rollback started."""
+        self._rollback_ms_by_undo_id: BoundedDict[str, int] = BoundedDict(_MAX_UNDO_CALLS)
 
     def check_decision(self, committed: CommittedDecision) -> FollowUp | None:
         """If the decision may indicate a problem, return a coroutine that repairs or reports it."""
         decision = committed.decision
         if decision.event is EventType.TIMEOUT:
-            self._record_undo_call(committed)
+            self._record_rollback_start(committed)
         elif decision.event is EventType.TOOL_CALL and decision.committed_outcome is Outcome.SUCCESS:
             return self._check_repeated_call(committed)
         elif decision.event is EventType.COMPENSATION and _is_closed_by_undo(decision):
@@ -73,24 +67,26 @@ class LegacyReplicaMonitor:
         call = self._open_calls.calls.get(committed.decision.call_id)
         if call is None:
             return None
-        run = self._open_calls.runs.get(call.call_id)  # the tool's execution, if it was in this process
-        if run is not None and run.phase is RunPhase.IN_DOUBT and _is_closed_early(call, committed.timestamp_ms):
-            return self._reopen(call, run)  # IN_DOUBT: the tool ended without a result
-        if call.is_finishing and not call.is_cancelled and self._is_recent(committed):
-            return self._report_legacy_undo(call)  # an `in_doubt="finish"` call whose effect is still wanted
+        local_run = self._open_calls.runs.get(call.call_id)
+        if local_run is not None and _has_ended_without_result(local_run) and _is_closed_early(call, committed):
+            return self._request_another_undo(call, local_run)
+        is_effect_wanted = call.is_finishing and not call.is_cancelled
+        if is_effect_wanted and self._is_recent(committed):
+            return self._report_unwanted_undo(call)
         return None
 
     def _is_recent(self, committed: CommittedDecision) -> bool:
         return self._call_log.now_ms() - committed.timestamp_ms < _REPORT_WINDOW_MS
 
-    async def _reopen(self, call: UnfinishedCall, run: Run) -> None:
-        """Trigger another undo after the settle time (steps 2 and 3 above)."""
+    async def _request_another_undo(self, call: UnfinishedCall, run: Run) -> None:
+        """After the settle time, report a late UNKNOWN result, to which the processor responds with another undo."""
         log.error(
             "another replica has closed a call before its requests could land. This replica asks for the undo again",
             call_id=call.call_id,
             what_to_do="upgrade or end the replicas of epochfence 0.2.0, and give all replicas the same settle",
         )
         if call.undo_decision is not None and call.undo_decision.decision.dispatch is not None:
+            # Make repeats of the call wait, or that undo could remove their effect.
             target = compute_target(call.tool, call.undo_decision.decision.dispatch.arguments)
             self._open_calls.add_target(call.call_id, target)
         call_log = self._call_log
@@ -101,15 +97,16 @@ class LegacyReplicaMonitor:
         )
         await retry(lambda: call_log.connection.append(event))  # a late result for epoch 1, in which the tool ran
 
-    def _record_undo_call(self, committed: CommittedDecision) -> None:
+    def _record_rollback_start(self, committed: CommittedDecision) -> None:
+        """A rollback starts by timing out its undo call, which makes the processor dispatch the undo."""
         call_id = committed.decision.call_id
         if committed.decision.verdict is Verdict.FENCE and is_undo(call_id) and call_id in self._open_calls.calls:
-            self._fenced_ms_by_undo_id.setdefault(call_id, committed.timestamp_ms)
+            self._rollback_ms_by_undo_id.setdefault(call_id, committed.timestamp_ms)
 
     def _check_repeated_call(self, committed: CommittedDecision) -> FollowUp | None:
         """Check whether a repeated ToolCall was given the result of a call that has been rolled back."""
         decision = committed.decision
-        rolled_back_ms = self._fenced_ms_by_undo_id.get(to_undo_id(decision.call_id))
+        rolled_back_ms = self._rollback_ms_by_undo_id.get(to_undo_id(decision.call_id))
         if rolled_back_ms is None or committed.timestamp_ms < rolled_back_ms or not self._is_recent(committed):
             return None
         kind = parse_call_kind(decision.call_id)  # what the id is derived from: a business key, or a model's step
@@ -129,7 +126,7 @@ class LegacyReplicaMonitor:
                     what_to_do="end the replicas of 0.2.0, and make the call again if its caller relies on it",
                 )
 
-    async def _report_legacy_undo(self, call: UnfinishedCall) -> None:
+    async def _report_unwanted_undo(self, call: UnfinishedCall) -> None:
         """Log an error unless the undo came from this version, which writes the barrier and an outcome first."""
         ref = CallRef(call.call_id, call.token.incarnation)
         with suppress(EpochfenceError):
@@ -150,21 +147,27 @@ def _is_closed_by_undo(decision: Decision) -> bool:
     return parse_resolution(decision).closed_by is Closer.UNDO  # not by an operator or the fence itself
 
 
-def _is_closed_early(call: UnfinishedCall, closed_ms: int) -> bool:
-    return _must_wait_for_final_undo(call) and closed_ms + _CLOCK_SKEW_MS < _final_undo_due_ms(call)
+def _has_ended_without_result(run: Run) -> bool:
+    return run.phase is RunPhase.IN_DOUBT
+
+
+def _is_closed_early(call: UnfinishedCall, closing: CommittedDecision) -> bool:
+    return _must_wait_for_final_undo(call) and closing.timestamp_ms + _CLOCK_SKEW_MS < _final_undo_due_ms(call)
 
 
 def _must_wait_for_final_undo(call: UnfinishedCall) -> bool:
     """Whether `_final_undo_due_ms` is the earliest time at which this version would close the call."""
     dispatch = None if call.undo_decision is None else call.undo_decision.decision.dispatch
-    if dispatch is None or dispatch.evidence is not None or call.had_no_effect:  # `evidence`: a late result
-        return False
+    if dispatch is None or dispatch.evidence is not None or call.had_no_effect:
+        return False  # no undo was dispatched, or the tool's outcome became known, which can end the wait early
     if get_block_kind(call.call_id, call.tool.name) is not None:
         return False  # a transaction sends no request of its own
     return call.tool.undo is not None and call.tool.in_doubt != "finish"
 
 
 def _final_undo_due_ms(call: UnfinishedCall) -> int:
-    timeout_ms, longest_ms = call.timeouts_ms  # heartbeats can extend the timeout up to `longest_ms`
+    """Return the settle time after the tool's latest possible deadline, or after its last result if that is later."""
+    # Until the abort, each heartbeat could restart the timeout, up to `longest_ms` in total.
+    timeout_ms, longest_ms = call.timeouts_ms
     deadline_ms = min((call.opened_at_ms or 0) + longest_ms, (call.aborted_at_ms or 0) + timeout_ms)
     return max(deadline_ms, call.last_result_at_ms or 0) + call.tool.settle_ms

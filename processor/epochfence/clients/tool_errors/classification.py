@@ -1,16 +1,14 @@
-"""Classifies a tool's exception by whether its request may have been executed.
+"""Classifies a tool's exception by whether its request may have been executed, and so may need an undo.
 
-A booking that fails with a read timeout may exist and need an undo: the request is LOST. One that gets a 400 (REFUSED)
-or cannot connect (TRANSIENT, so retriable) was not executed: both are *refusals*. UNKNOWN means no evidence. Classes
-and status codes are looked up in `table.py`. Message text can rule out a refusal, but never prove one.
+    ErrorKind    example               executed?
+    REFUSED      HTTP 400              no
+    TRANSIENT    connection refused    no, and a retry may succeed
+    LOST         read timeout          possibly
+    UNKNOWN      KeyError              no evidence
 
-1. The first error along `__cause__` that has a status or a table entry determines the result. A status on a
-   user-defined class is only a fallback, since it is often meant for the application's own caller. It proves a refusal
-   only if the tool declares `is_refusal` and the class does not hard-code it.
-2. An error raised after a lost request is LOST too: a retry may have failed because the first attempt succeeded.
-3. An exception group is never a refusal, because sibling tasks may have sent requests.
-4. If an SDK's retry behavior is unknown, a status that an earlier write could explain, such as 409, is UNKNOWN.
-5. A rate-limited read is LOST, because it may have been polling after the write.
+`is_refusal` covers both kinds of "no". A wrong "no" leaves a booking that nobody undoes, so every doubt is resolved
+towards LOST or UNKNOWN. `classify_single` judges one exception by its status code or else its class (see `table.py`).
+`classify` applies it along the exception chain.
 """
 
 from collections.abc import Callable, Iterator
@@ -84,7 +82,11 @@ def is_refusal(error: BaseException) -> bool:
 
 
 def classify(error: BaseException, *, trust_user_status: bool = False) -> Classification:
-    """Classify an exception and its chain. Set `trust_user_status` if the tool declares `is_refusal`."""
+    """Classify by the first error along `__cause__` that has a status or a known class.
+
+    A status on a user-defined class is only a fallback, since it is often meant for the application's own caller. It
+    proves a refusal only with `trust_user_status` (the tool declares `is_refusal`), and if it is not hard-coded.
+    """
     fallback = Classification(ErrorKind.UNKNOWN)
     for cause in _walk_chain(error, lambda current: current.__cause__):
         kind = classify_single(cause)
@@ -92,14 +94,18 @@ def classify(error: BaseException, *, trust_user_status: bool = False) -> Classi
         if kind is ErrorKind.UNKNOWN and response is None:
             continue
         if _follows_lost_request(cause, kind):
-            kind = ErrorKind.LOST
-        if response is None or response.has_known_retries or not is_user_class(type(cause)):
+            kind = ErrorKind.LOST  # a retry may have failed just because the first attempt succeeded
+        if response is None or _is_from_known_sdk(response) or not is_user_class(type(cause)):
             return Classification(kind, response)
-        # The status is on a user-defined class, so it counts only if no cause has better evidence.
+        # Only a user-defined status is left. Keep looking for better evidence.
         if kind is ErrorKind.REFUSED and not (trust_user_status and may_come_from_backend(cause, response.status)):
             kind = ErrorKind.UNKNOWN
         fallback = Classification(kind, response)
     return fallback
+
+
+def _is_from_known_sdk(response: HttpResponse) -> bool:
+    return response.has_known_retries
 
 
 def indicates_lost_request(error: BaseException, *, is_deliberate: bool) -> bool:
@@ -115,14 +121,15 @@ def indicates_lost_request(error: BaseException, *, is_deliberate: bool) -> bool
         if classification.kind is ErrorKind.LOST and not (is_deliberate and is_refused_read):
             return True
         if classification.is_refusal and classify_single(current) is not ErrorKind.UNKNOWN:
-            # `classify` has checked the rest of the chain, where a connect timeout could pass for a lost request.
+            # This error is itself the refusal, and `classify` found no lost request before it. Going on would mistake
+            # the TimeoutError inside a connect failure for one.
             return False
         if (
             not classification.is_refusal
             and not is_user_class(type(current))
             and responses.hints_at_server_error(current)
         ):
-            return True
+            return True  # a library's error with a code that looks like 408 or 5xx
     return False
 
 
@@ -161,6 +168,7 @@ def _is_socket_error(error: BaseException) -> bool:
 def classify_single(error: BaseException) -> ErrorKind:
     """Classify one exception without walking its chain."""
     if isinstance(error, BaseExceptionGroup):
+        # A group is never a refusal, because sibling tasks may have sent requests.
         is_lost = any(classify(member).kind is ErrorKind.LOST for member in error.exceptions)
         return ErrorKind.LOST if is_lost else ErrorKind.UNKNOWN
     try:
@@ -171,7 +179,7 @@ def classify_single(error: BaseException) -> ErrorKind:
 
 def _classify_by_code(error: BaseException) -> ErrorKind | None:
     if (response := extract_http_response(error)) is not None:
-        if response.has_known_retries:  # it comes from an SDK whose retry behavior is known
+        if _is_from_known_sdk(response):
             return _classify_response(response)
         return _classify_unknown_sdk_response(error, response)
     if get_top_package(type(error)) == "mcp":
@@ -186,16 +194,18 @@ def _classify_by_code(error: BaseException) -> ErrorKind | None:
 def _classify_response(response: HttpResponse) -> ErrorKind:
     kind = table.BY_SERVICE_CODE.get(response.service_code) or table.BY_HTTP_STATUS.get(response.status, ErrorKind.LOST)
     if kind is ErrorKind.REFUSED and response.retry_after is not None:
+        # "Conflict, retry later" suggests that an earlier request with this idempotency key is still running.
         is_key_in_use = response.status == HTTPStatus.CONFLICT
         kind = ErrorKind.LOST if is_key_in_use else ErrorKind.TRANSIENT
     if response.may_follow_write or (response.hides_retries and kind is ErrorKind.TRANSIENT):
         return ErrorKind.LOST  # the SDK sent, or may silently have sent, an earlier request that could have run
     is_rate_limit = response.status == HTTPStatus.TOO_MANY_REQUESTS or response.retry_after is not None
-    return ErrorKind.LOST if is_rate_limit and response.is_read_request else kind  # rule 5
+    # A rate-limited read may have been polling for the result of a write that did run.
+    return ErrorKind.LOST if is_rate_limit and response.is_read_request else kind
 
 
 def _classify_unknown_sdk_response(error: BaseException, response: HttpResponse) -> ErrorKind:
-    """Classify conservatively: the SDK may have retried, so the response may be to a duplicate request."""
+    """Accept only "invalid request" as a refusal. The SDK may have retried, and conflicted with its own first write."""
     kind = _classify_response(response)
     if ErrorKind.LOST in (kind, _classify_by_class(error)):
         return ErrorKind.LOST

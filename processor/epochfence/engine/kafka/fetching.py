@@ -1,12 +1,19 @@
-"""Feeds fetched records into each partition's merge, and tracks when an input topic is fully fetched.
+"""Feeds fetched records into each partition's merge, and tells it when an input topic has no more records.
 
-The merge (engine/merge.py) orders four input topics by timestamp, so it waits for an empty input until that input is
-marked as at its *end*. An end-of-partition (EOF) event sets the mark, but can be outdated at once. The mark is cleared
-in two cases:
-1. The high watermark of the last fetch shows later records. The end is then *suspect*, and the merge waits for them,
-   but at most SUSPECT_END_WAIT_S, because an open transaction may be hiding them. After that only Timeouts wait
-   (engine/timeout_gate.py).
-2. The process was suspended or stalled. Any input may have new records, so fresh EOF events are requested.
+The merge (engine/merge.py) orders four input topics by timestamp. If it has a Timeout but no result buffered, it must
+know whether an earlier result is still on its way. So it waits for an empty input until that input has an *end mark*.
+The worker's loop maintains these marks:
+
+1. `fetch` buffers records, and sets the mark on an end-of-partition (EOF) event. If the process stalled since the last
+   fetch, any input may have new records, so it clears the marks and requests fresh EOF events.
+2. `check_ends` clears a mark if the high watermark shows later records. That end is now *suspect*: the records may be
+   about to arrive, or hidden behind an open transaction. If they do not arrive:
+
+       after 0.1 s   results and compensations get their mark back, provided that the consumer is drained
+       after 1 s     any input gets it back. Only Timeouts go on waiting (engine/timeout_gate.py)
+       after 60 s    `_raise_if_overdue` raises, unless an open transaction or an outage explains the delay
+
+3. `apply_backpressure` pauses the inputs whose buffers are full.
 """
 
 import time
@@ -29,7 +36,7 @@ log = Logger()
 
 SUSPECT_END_WAIT_S: Final = 1.0
 _SUSPECT_REPLY_WAIT_S: Final = 0.1
-"""The shorter wait for replies (results, compensations) once the consumer is drained. TimeoutGate covers the rest."""
+_RECORDS_OVERDUE_S: Final = 60.0
 PROCESS_STALL_S: Final = 1.0
 """A gap this long between two fetches invalidates all ends. It is far above any poll timeout."""
 _BATCH_SIZE: Final = 4_000
@@ -38,7 +45,6 @@ _SLICE_SIZE: Final = 250
 _BUFFERED_MAX_RECORDS: Final = 400_000
 _BUFFERED_MAX_BYTES: Final = 256 << 20
 """The limit for all merges of the process together."""
-_FETCH_STALL_S: Final = 60.0  # how long committed records may fail to arrive
 _REQUEST_TIMEOUT_S: Final = 5.0
 _EOF_WAIT_S: Final = 10.0
 _PROBE_TIMEOUT_S: Final = 10.0
@@ -55,7 +61,7 @@ class _SuspectEnd:
 
 
 class HiddenInput(NamedTuple):
-    """An input whose records from `offset` on have not arrived since `since_s`, in monotonic seconds."""
+    """A suspect end, for monitoring: no record from `offset` on has arrived since `since_s`, in monotonic seconds."""
 
     topic: str
     partition: int
@@ -111,7 +117,7 @@ class Fetcher:
         self._group = group
         self._topics = input_topics
         self._index_by_topic = {topic: input_index for input_index, topic in enumerate(input_topics)}
-        self._stall_detector = StallDetector()
+        self._connection_watch = StallDetector()
         self._paused: set[InputKey] = set()
         """Inputs paused for backpressure."""
         self._stopped: set[int] = set()  # partitions halted by a fault
@@ -120,7 +126,7 @@ class Fetcher:
         self._suspect_ends: dict[InputKey, _SuspectEnd] = {}
         self._eof_requested_at_s: dict[InputKey, float] = {}
         """Inputs that await a fresh EOF event after a process stall or an assignment."""
-        self._stalled_since_s: dict[InputKey, float] = {}
+        self._missing_since_s: dict[InputKey, float] = {}
         """Since when the high watermark shows records that do not arrive."""
         self._hidden: dict[InputKey, HiddenInput] = {}
         self._drained_at_s = 0.0
@@ -165,7 +171,7 @@ class Fetcher:
 
     def _check_connection(self, tasks: Tasks) -> None:
         """Raise ClusterError if this consumer is cut off from a cluster that a new consumer can reach."""
-        if not self._stall_detector.is_due:
+        if not self._connection_watch.is_due:
             return
         inputs = [(input_index, task) for task in tasks.values() for input_index in range(len(self._topics))]
         positions = {
@@ -173,7 +179,7 @@ class Fetcher:
             for input_index, task in inputs
             if (input_index, task.partition_id) not in self._paused and task.partition_id not in self._stopped
         }
-        reason = self._stall_detector.detect_stall(self._consumer, positions, self._reader_config)
+        reason = self._connection_watch.detect_stall(self._consumer, positions, self._reader_config)
         if reason is not None:
             raise ClusterError(f"the consumer has lost the cluster: {reason}. A new start connects again")
 
@@ -196,7 +202,7 @@ class Fetcher:
                         continue
                     self._eof_offsets[input_index, partition] = message.offset() or 0
                     self._eof_requested_at_s.pop((input_index, partition), None)
-                    self._stalled_since_s.pop((input_index, partition), None)
+                    self._missing_since_s.pop((input_index, partition), None)
                     task.merge.mark_end(input_index)
             elif task is not None:
                 input_index = self._index_by_topic[message.topic() or ""]
@@ -224,7 +230,10 @@ class Fetcher:
     # ---- end-of-input tracking ---------------------------------------------------------------------------------------
 
     def check_ends(self, task: PartitionTask) -> dict[int, InputEnd]:
-        """Update a partition's end marks from the cached high watermarks. Return the ends that its TimeoutGate needs.
+        """Update a partition's end marks from the cached high watermarks.
+
+        If Timeouts are buffered, return the marked ends of the reply inputs (results and compensations), from which
+        TimeoutGate judges whether a Timeout would overtake a hidden reply.
 
         Raises PartitionFaultError if records never arrive, as with a corrupt batch, which must not be skipped.
         """
@@ -234,22 +243,23 @@ class Fetcher:
         for input_index in range(len(self._topics)):
             input_key = (input_index, task.partition_id)
             if task.merge.get_records(input_index):
-                self._stalled_since_s.pop(input_key, None)
+                self._missing_since_s.pop(input_key, None)
                 if not task.merge.is_end_marked(input_index):
-                    continue
+                    continue  # it is working through a backlog, so there is no mark to check
             if now_s - self._eof_requested_at_s.get(input_key, -_EOF_WAIT_S) < _EOF_WAIT_S:
-                # A requested EOF is outstanding, so the cached high watermark predates the stall or the assignment.
+                # Until a requested EOF arrives, the cached high watermark predates the stall or the assignment.
+                # Without a request, the default makes this condition false.
                 continue
             high_watermark = self._update_high_watermark(input_key)
             fetched_to = self._get_fetched_offset(task, input_index)
             if high_watermark > fetched_to:
-                self._raise_if_stalled(input_key, fetched_to, now_s)
+                self._raise_if_overdue(input_key, fetched_to, now_s)
                 self._handle_suspect_end(task, input_key, now_s)
             else:
-                self._stalled_since_s.pop(input_key, None)
+                self._missing_since_s.pop(input_key, None)
                 self._suspect_ends.pop(input_key, None)
                 if task.merge.get_position(input_index) == high_watermark:
-                    task.merge.mark_end(input_index)
+                    task.merge.mark_end(input_index)  # the last record has arrived, so do not wait for the EOF event
             if has_timeouts and input_index in REPLY_INPUTS and task.merge.is_end_marked(input_index):
                 ends[input_index] = InputEnd(fetched_to, high_watermark)
         return ends
@@ -296,14 +306,14 @@ class Fetcher:
         self._hidden = hidden
         return list(hidden.values())
 
-    def _raise_if_stalled(self, input_key: InputKey, fetched_to: int, now_s: float) -> None:
+    def _raise_if_overdue(self, input_key: InputKey, fetched_to: int, now_s: float) -> None:
         """If committed records are overdue, raise ClusterError (a new consumer reads them) or PartitionFaultError."""
-        since_s = self._stalled_since_s.setdefault(input_key, now_s)
-        if now_s - since_s <= _FETCH_STALL_S:
+        since_s = self._missing_since_s.setdefault(input_key, now_s)
+        if now_s - since_s <= _RECORDS_OVERDUE_S:
             return
         position = self._to_topic_partition(input_key)
         topic, partition = position.topic, position.partition
-        self._stalled_since_s.pop(input_key)
+        self._missing_since_s.pop(input_key)
         try:
             # A read_committed consumer gets the last stable offset. Later records are in an open transaction and cannot
             # arrive yet. If the cluster does not answer, keep waiting.
@@ -319,13 +329,13 @@ class Fetcher:
         raise PartitionFaultError(
             partition,
             f"{topic}[{partition}]: there are records up to offset {stable_offset}, but none from offset {fetched_to} "
-            f"on could be read for {_FETCH_STALL_S:.0f} s: a batch there may be damaged. Nothing was skipped",
+            f"on could be read for {_RECORDS_OVERDUE_S:.0f} s: a batch there may be damaged. Nothing was skipped",
         )
 
     def _request_fresh_eofs(self, tasks: Tasks) -> None:
         """Seek each fully fetched input to its current position, which makes librdkafka report EOF again."""
-        self._stalled_since_s.clear()
-        self._stall_detector.on_process_suspended()
+        self._missing_since_s.clear()
+        self._connection_watch.on_process_suspended()
         log.info("the process stood still: asking for the ends of all inputs again")
         for task in tasks.values():
             for input_index in range(len(self._topics)):
@@ -389,7 +399,7 @@ class Fetcher:
                     if records > max_records or size > max_bytes:
                         self._consumer.pause([self._to_topic_partition(input_key)])
                         self._paused.add(input_key)
-                        self._stall_detector.on_pause((self._topics[input_index], task.partition_id))
+                        self._connection_watch.on_pause((self._topics[input_index], task.partition_id))
                 elif records < max_records // 4 and size < max_bytes // 4:
                     self._consumer.resume([self._to_topic_partition(input_key)])
                     self._paused.discard(input_key)
@@ -400,7 +410,7 @@ class Fetcher:
         """Reset all state and wait for fresh EOF events, because the consumer's cached high watermarks may be stale."""
         self._paused.clear()
         self._stopped.clear()
-        self._stall_detector = StallDetector()
+        self._connection_watch = StallDetector()
         self._reset_ends()
         for partition in partitions:
             for input_index in range(len(self._topics)):
@@ -408,12 +418,12 @@ class Fetcher:
 
     def on_rewind(self, partition: int) -> None:
         """Reset a partition's state after the worker has cleared its merge and rewound it to the last commit."""
-        self._stall_detector = StallDetector()
+        self._connection_watch = StallDetector()
         paused = [input_key for input_key in self._paused if input_key[1] == partition]
         if paused:
             self._consumer.resume([self._to_topic_partition(input_key) for input_key in paused])
             self._paused.difference_update(paused)
-        for state_by_input in (self._eof_offsets, self._suspect_ends, self._eof_requested_at_s, self._stalled_since_s):
+        for state_by_input in (self._eof_offsets, self._suspect_ends, self._eof_requested_at_s, self._missing_since_s):
             for input_key in [input_key for input_key in state_by_input if input_key[1] == partition]:
                 del state_by_input[input_key]
 
@@ -422,7 +432,7 @@ class Fetcher:
         self._high_watermarks.clear()
         self._suspect_ends.clear()
         self._eof_requested_at_s.clear()
-        self._stalled_since_s.clear()
+        self._missing_since_s.clear()
         self._fetched_at_s = time.monotonic()
 
     def stop_partition(self, partition: int) -> None:

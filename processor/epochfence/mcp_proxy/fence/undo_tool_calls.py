@@ -1,13 +1,13 @@
-"""Implements the call runtime's undo and lookup callbacks by calling other tools of the same MCP server.
+"""Undoes an aborted MCP tool call by calling other tools of the same server.
 
-For `create_issue`, the undo might call `delete_issue`. The lookup, which checks whether a call with a lost result took
-effect, might call `get_issue`. Both must use the credentials of the original client's account.
+Suppose that `create_issue` timed out. The call runtime passes that call, as an `Effect`, to three callbacks:
 
-The runtime passes the original call as an `Effect`, and understands these exceptions:
+1. `can_undo` is polled until this daemon has the credentials of the account that made the call.
+2. `lookup`, if configured and the result is missing, checks whether the issue exists, perhaps with `get_issue`.
+3. `undo` calls `delete_issue`.
 
-- `CannotUndoNow`: the undo has to wait.
-- `NotCompensated`: this attempt failed.
-- `PersonNeeded`: escalate to an operator.
+They raise `CannotUndoNow` to go back to polling, `PersonNeeded` to escalate the call to an operator, and
+`NotCompensated` to report a failed attempt. Repeated failures escalate the call too.
 """
 
 import asyncio
@@ -44,7 +44,6 @@ UndoSessionProvider = Callable[[str | None], Awaitable[Session]]
 _RESPONSE_TIMEOUT_S = 60.0
 _MAX_AUTH_BACKOFF_S = 15.0
 _ESCALATE_AFTER_MS = 900_000
-"""After waiting this long for credentials, an undo reports failures until the call is escalated, then waits again."""
 _MAX_TRACKED_REQUESTS = 10_000
 """Finished requests stay tracked, so that a later `epochfence undo` can reuse their sessions."""
 
@@ -64,7 +63,7 @@ class WaitingUndo(NamedTuple):
 
 @dataclass(slots=True)
 class LocalRequestState:
-    """In-memory state of a client's request, which only this daemon has. `is_started`: it was sent to the server."""
+    """What only this daemon knows about a request. `ProxiedCall` updates it, and sets `is_started` on sending it."""
 
     session: Session
     is_started: bool = False
@@ -90,12 +89,15 @@ class McpUndoer:
         self._legacy_journal = legacy_journal
         self._get_undo_session = get_undo_session
         self.request_states: BoundedDict[str, LocalRequestState] = BoundedDict(_MAX_TRACKED_REQUESTS)
-        """Keyed by the `request` field that is logged with the call's arguments."""
         self.waiting: dict[str, WaitingUndo] = {}
         """Keyed by the id of the call to undo."""
 
     def _load_values(self, effect: Effect) -> CallValues:
-        """Load the data for the config's JSON paths: the call's arguments, old state and result."""
+        """Load the call's `arguments`, old state (`before`) and `result`, to which the config's JSON paths refer.
+
+        The values also name the daemon that made the call (`by`), its id for the `request`, and a digest of the
+        client's credentials (`environment`).
+        """
         values = self._body_store.decode(effect.arguments) | self._body_store.decode(effect.before)
         return values if effect.answer is None else values | {"result": self._body_store.decode(effect.answer)}
 
@@ -107,19 +109,20 @@ class McpUndoer:
         state = self._find_request_state(values)
         if state is not None:
             return not state.is_started or (state.has_final_error and state.is_undone)
-        is_legacy_call = "environment" not in values and values.get("by") == self._daemon_name
-        is_rollback = is_undo(effect.run.idempotency_key)  # the key begins with the id of the compensated call
-        return is_legacy_call and not is_rollback and not self._legacy_journal.needs_undo(effect.call_id)
+        return self._legacy_needs_no_undo(effect, values)
 
     # ---- credentials and sessions ------------------------------------------------------------------------------------
 
     async def can_undo(self, runtime: Calls, server: ServerConfig, effect: Effect, call_id: str) -> bool:
-        """Whether this daemon can send the undo now, with the credentials of the call's account.
+        """Whether this daemon can send the undo now. It cannot while:
 
-        The daemon that made the call (`values["by"]`) has priority until the call's timeout in the log expires, which
-        takes at least half an hour, because the server's data may be local to its machine.
+        - another daemon made the call, and its timeout in the log (at least half an hour) has not expired. That daemon
+          goes first, because the server's data may be local to its machine;
+        - it is backing off after a rejected token;
+        - it has no valid credentials for the call's account.
 
-        Raises NotCompensated if the call should be escalated instead of waiting silently.
+        Nobody would notice the last two waits. So from `_ESCALATE_AFTER_MS` after the abort they raise NotCompensated,
+        until these failures have escalated the call.
         """
         values = self._load_values(effect)
         waiting = self.waiting.get(effect.call_id)
@@ -129,9 +132,10 @@ class McpUndoer:
         if values.get("by") != self._daemon_name and now_ms < takeover_at_ms:
             return False
         self._require_same_backend(server, values)
-        is_overdue = not call.is_escalated and now_ms >= (call.aborted_at_ms or now_ms) + _ESCALATE_AFTER_MS
+        should_escalate = not call.is_escalated and now_ms >= (call.aborted_at_ms or now_ms) + _ESCALATE_AFTER_MS
         if waiting is not None and asyncio.get_running_loop().time() < waiting.retry_at_s:
-            if is_overdue:  # the probe below may pass, because some servers list their tools without a token
+            # Raise here too: some servers answer `tools/list` without a token, so the check below may never fail.
+            if should_escalate:
                 raise NotCompensated(waiting.reason)
             return False
         try:
@@ -139,10 +143,10 @@ class McpUndoer:
                 session = await self._get_session(effect, values)
                 if waiting is not None and waiting.needs_sign_in:
                     async with timeout(_RESPONSE_TIMEOUT_S):
-                        await session.send_proxy_request("tools/list", {})
+                        await session.send_proxy_request("tools/list", {})  # tests the token
         except (NoClientError, SignInNeededError) as error:
             self._record_waiting(effect, error)
-            if is_overdue:
+            if should_escalate:
                 raise NotCompensated(str(error)) from None
             return False
         except (EpochfenceError, ServerGoneError, TimeoutError):
@@ -295,3 +299,9 @@ class McpUndoer:
             response = await self._call_tool(effect, values, ToolRequest(tool.lookup, fake_arguments))
             control = LookupExchange(fake_arguments, response)
         return classify_by_control(lookup, control, matches_absent_pattern=tool.lookup_absent is not None)
+
+    def _legacy_needs_no_undo(self, effect: Effect, values: CallValues) -> bool:
+        """For an aborted call that this daemon made under an older release, consult that release's journal."""
+        is_legacy_call = "environment" not in values and values.get("by") == self._daemon_name
+        is_rollback = is_undo(effect.run.idempotency_key)  # the key begins with the id of the compensated call
+        return is_legacy_call and not is_rollback and not self._legacy_journal.needs_undo(effect.call_id)
