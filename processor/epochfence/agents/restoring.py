@@ -1,14 +1,17 @@
 """Reconcile a framework's message history with the calls in the log. See docs/guides/adapters.md.
 
-After a crash or a fork, the history may be missing a booking that exists. After an undo, it shows one that no longer
-does. Before each model request, an adapter describes its messages as a `History` and calls `restored` to learn what to
-add; `history.ordering` says where. `rollback_to` does the reverse (a *rewind*): it undoes calls to match a history.
+An agent books a seat and crashes before its messages are saved. Unless the call is added back to the history, the model
+may book again. Likewise, it must learn that a booking which it sees has been undone. So a framework adapter:
 
-A *bookmark* is the position in the conversation up to which a history is known to be current. In public names, an
-"answer" is a tool result, and a "note" is a notice from the fence to the model.
+1. Calls `restored` before each model request. That reads the log from the history's *bookmark*, the position up to
+   which it is known to be current. `_build_additions` turns what was missed into tool calls and a text notice.
+2. Adds those to the history, with the new bookmark.
+3. Calls `end_turn` after the model's final reply.
 
-A `call_id` names a call in the log, and a `tool_call_id` names it in the history. A restored call keeps the model's
-tool_call_id or gets one derived from its call_id (`restored_ids`), which later shows that it was already restored.
+`rollback_to` does the reverse: when the user returns to an earlier message, it undoes the calls made since.
+
+A `call_id` names a call in the log, and a `tool_call_id` names it in the history. In public names, an "answer" is a
+tool result and a "note" is a notice.
 """
 
 import re
@@ -64,19 +67,31 @@ class History:
       framework generated for interrupted calls.
     - `said`: the text of user and tool messages. Notices found in it are not repeated.
     - `tool_call_ids`: all ids in the history. Providers reject duplicates.
-    - `tools`: the names of the model's tools, or None for any. Calls to other tools are restored as notices.
     - `unanswered`: calls without a result. If the log has the result, it is filled in at the original call.
-    - `keeps_ids`: if False, every restored call gets a new id that `restored_ids.is_restored_id` recognizes.
-    - `successes`: call_ids of successful calls restored after the bookmark under their original tool_call_ids.
-    - `turn`: the result of `turn_of`. It lets notices point out that a call belongs to an earlier turn.
-    - `inserts_earlier_calls`: also return such calls in `Restored.calls`, for insertion before the user's message.
-    - `has_answer`: checks whether a success was already filled in, for histories that cannot store `successes`.
-    - `messages`: for a rewind, the messages starting at the bookmark, or all of them if there is none.
-    - `has_all_calls`: for a rewind, whether the framework itself stored every message from the start.
-    - `answers_to`: returns the result contents for a tool_call_id, except those known to come from the fence.
-    - `begins_run`: whether this is the run's first model request. Only then can the user's message be a resend.
-    - `bypassed`: tool_call_ids of new results that may not come from the tool, such as a user's denial.
     - `list_calls`: returns (tool_call_id, tool name) of each call the model sees, oldest first. Used only for notices.
+    - `turn`: the result of `turn_of`. It lets notices point out that a call belongs to an earlier turn.
+    - `begins_run`: whether this is the run's first model request. Only then can the user's message be a resend.
+
+    How calls may be restored:
+
+    - `tools`: the names of the model's tools, or None for any. Calls to other tools are restored as notices.
+    - `keeps_ids`: if False, every restored call gets a new id that `restored_ids.is_restored_id` recognizes.
+    - `inserts_earlier_calls`: also return earlier turns' calls in `Restored.calls`, to go before the user's message.
+
+    To avoid restoring a success twice:
+
+    - `successes`: call_ids of successful calls restored after the bookmark under their original tool_call_ids.
+    - `has_answer`: checks whether a success was already filled in, for histories that cannot store `successes`.
+
+    To detect a result such as "Stopped" or "Denied" for a call that did run:
+
+    - `answers_to`: returns the result contents for a tool_call_id, except those known to come from the fence.
+    - `bypassed`: tool_call_ids of new results that may not come from the tool.
+
+    For `rollback_to`:
+
+    - `messages`: the messages starting at the bookmark, or all of them if there is none.
+    - `has_all_calls`: whether the framework itself stored every message from the start.
     """
 
     conversation: str | None
@@ -283,14 +298,14 @@ async def _fetch_end_bookmark(reader: MissedCallsReader, history: History) -> st
 
 async def _fetch_later_calls(reader: MissedCallsReader, history: History) -> Missed:
     conversation = _require_conversation(history)
-    # A sub-agent runs within a single turn, so matching its results is enough.
-    if reader.site is not None and reader.site.model_calls:  # inside a model's tool call, and so in a sub-agent
+    is_sub_agent = reader.site is not None and reader.site.model_calls
+    if is_sub_agent:  # it runs within a single turn, so matching its results is enough
         return await reader.read_for_history(conversation, history.bookmark, _ResultMatcher(history).consume, turn=None)
     end_bookmark = await _fetch_end_bookmark(reader, history)
     if end_bookmark is None:
         return Missed()
     missed = await reader.read_for_history(conversation, end_bookmark, is_known=lambda _id, _name: False, turn=None)
-    # A later turn may have repeated a keyed call. The original must not be rolled back.
+    # A later turn that reuses a deduplication key lists the earlier call again. That call must not be rolled back.
     retained_ids = await fetch_call_ids_before(reader.runtime.log, reader.agent, conversation, end_bookmark)
     return replace(missed, calls=[call for call in missed.calls if call.call_id not in retained_ids])
 
@@ -312,8 +327,9 @@ def _find_last_retained_call(calls: Sequence[ListedCall], missed: Missed) -> str
     later_ids = set[str]()
     last_retained_id = None
     for call in calls:
-        # A call goes with its parent (`outer`). One without a `name` was made by the application, so order decides.
-        if call.call_id in missed_ids or call.outer in later_ids or (later_ids and not call.name):
+        has_later_parent = call.outer in later_ids
+        # The application's own calls have no `name` and appear in no history, so only their order can decide.
+        if call.call_id in missed_ids or has_later_parent or (later_ids and not call.name):
             later_ids.add(call.call_id)
         elif call.stands and parse_call_kind(call.call_id) != TRANSACTION:
             last_retained_id = call.call_id
@@ -340,59 +356,75 @@ class _ResultMatcher:
 
 
 def _build_additions(missed: Missed, history: History, restore: Restore) -> Restored:
-    # Avoid scanning the whole history when there is nothing to report.
-    has_updates = bool(missed.calls or missed.news)  # calls that the history lacks; state changes of calls
-    history_text = "\n".join(history.said) if has_updates else ""
-    used_ids = set(history.tool_call_ids) if has_updates else set()
-    unanswered = list(history.unanswered)
-    additions = Restored(missed.bookmark, can_recall=RECALL_TOOL_NAME in (history.tools or ()))
-    sentences: list[tuple[str | None, str]] = []  # (tool_call_id in the history, text) per line of the notice
+    builder = _AdditionsBuilder(missed, history, restore)
+    for call in missed.calls:
+        builder.add_missing_call(call)
+    for update in missed.news:
+        builder.add_state_change(update)
+    return _add_earlier_attempts(builder.build(), missed.of_earlier_tries, history, restore)
 
-    def add_call(call: MissedCall, new_id: str | None, existing_id: str | None = None) -> None:
-        """Restore the call as a tool call if possible, otherwise as a notice.
 
-        Calls from earlier turns always get a notice too, since trimming may drop everything before the user's message.
-        """
-        if call.is_earlier:  # it predates the latest user message
+class _AdditionsBuilder:
+    def __init__(self, missed: Missed, history: History, restore: Restore) -> None:
+        self._history = history
+        self._restores_calls = restore == "calls"
+        # Avoid scanning the whole history when there is nothing to report.
+        has_updates = bool(missed.calls or missed.news)
+        self._history_text = "\n".join(history.said) if has_updates else ""
+        self._used_ids: set[str] = set(history.tool_call_ids) if has_updates else set()
+        self._unanswered = list(history.unanswered)
+        self._additions = Restored(missed.bookmark, can_recall=RECALL_TOOL_NAME in (history.tools or ()))
+        self._lines: list[tuple[str | None, str]] = []  # of the notice: (tool_call_id that it refers to, text)
+
+    def add_missing_call(self, call: MissedCall) -> None:
+        """Fill in the result if the history has the call without one. Otherwise add the whole call."""
+        history = self._history
+        has_other_result = call.is_closed  # such as "Stopped"
+        if _is_already_reported(call.note, self._history_text) or (has_other_result and _has_success(history, call)):
+            return
+        model_call = next((candidate for candidate in self._unanswered if _is_same_call(candidate, call)), None)
+        if model_call is not None and self._restores_calls and _is_callable_by_model(history, call):
+            self._unanswered.remove(model_call)
+            self._additions.in_place.append(call)
+        else:
+            new_id = _choose_tool_call_id(call, self._used_ids, keeps_id=history.keeps_ids and not call.is_earlier)
+            self._add_call_or_notice(call, new_id, existing_id=call.tool_call_id if has_other_result else None)
+
+    def add_state_change(self, update: PendingUpdate) -> None:
+        """Add a pending call that has now succeeded. Any other change, such as an undo, goes into the notice."""
+        existing_id = _find_id_in_history(update, self._history)
+        success_id = restored_ids.make_success_id(update.call_id)
+        is_restored = not self._used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
+        is_relevant = _needs_update(update, self._history_text, has_call=existing_id is not None)
+        if not is_relevant or _is_already_reported(update.note, self._history_text):
+            return
+        success = update.answered
+        if success is None:
+            self._lines.append((existing_id, update.note))
+        elif not is_restored and not _has_success(self._history, success):
+            self._add_call_or_notice(success, success_id, existing_id)
+
+    def _add_call_or_notice(self, call: MissedCall, new_id: str | None, existing_id: str | None) -> None:
+        if call.is_earlier:
             call = replace(call, note=notice_lines.format_earlier_turn_line(call.note))
             new_id = new_id and restored_ids.to_earlier_turn_id(new_id)
-        if new_id is None or restore != "calls" or not _can_insert_call(history, call):
-            sentences.append((existing_id, call.note))
+        if new_id is None or not self._restores_calls or not _can_insert_call(self._history, call):
+            self._lines.append((existing_id, call.note))
             return
-        used_ids.add(new_id)
-        additions.calls.append(replace(call, tool_call_id=new_id))
-        # `is_closed`: the history has this call elsewhere, e.g. with the result "Stopped". The notice links the two.
-        if call.is_earlier or call.is_closed:
-            sentences.append((existing_id if call.is_closed else None, call.note))
+        self._used_ids.add(new_id)
+        self._additions.calls.append(replace(call, tool_call_id=new_id))
+        if call.is_closed:  # the history now has this call twice, so a notice links the two
+            self._lines.append((existing_id, call.note))
+        elif call.is_earlier:  # it goes before the user's message, where trimming may drop it
+            self._lines.append((None, call.note))
 
-    for call in missed.calls:
-        if _is_already_reported(call.note, history_text) or (call.is_closed and _has_success(history, call)):
-            continue
-        model_call = next((candidate for candidate in unanswered if _is_same_call(candidate, call)), None)
-        if model_call is not None and restore == "calls" and _is_callable_by_model(history, call):
-            unanswered.remove(model_call)
-            additions.in_place.append(call)
-        else:
-            new_id = _choose_tool_call_id(call, used_ids, keeps_id=history.keeps_ids and not call.is_earlier)
-            add_call(call, new_id, call.tool_call_id if call.is_closed else None)
-
-    for update in missed.news:
-        tool_call_id = _find_id_in_history(update, history)
-        success_id = restored_ids.make_success_id(update.call_id)
-        is_restored = not used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
-        is_relevant = _needs_update(update, history_text, has_call=tool_call_id is not None)
-        if not is_relevant or _is_already_reported(update.note, history_text):
-            continue
-        if update.answered is None:  # otherwise it is the call, which was pending and has now succeeded
-            sentences.append((tool_call_id, update.note))
-        elif not is_restored and not _has_success(history, update.answered):
-            add_call(update.answered, success_id, tool_call_id)
-    # Notices cite positions ("your last call of book"). Omit those that newly inserted calls would shift.
-    shifted_tools = {call.name for call in additions.calls if call.is_earlier}
-    visible_calls = history.list_calls() if sentences else ()
-    calls = [(tool_call_id, tool) for tool_call_id, tool in visible_calls if tool not in shifted_tools]
-    lines = [notice_lines.prefix_call_reference(tool_call_id, sentence, calls) for tool_call_id, sentence in sentences]
-    return _add_earlier_attempts(additions.with_lines(lines), missed.of_earlier_tries, history, restore)
+    def build(self) -> Restored:
+        # Notices cite positions ("your last call of book"). Omit those that newly inserted calls would shift.
+        shifted_tools = {call.name for call in self._additions.calls if call.is_earlier}
+        visible_calls = self._history.list_calls() if self._lines else ()
+        calls = [(tool_call_id, tool) for tool_call_id, tool in visible_calls if tool not in shifted_tools]
+        lines = [notice_lines.prefix_call_reference(tool_call_id, text, calls) for tool_call_id, text in self._lines]
+        return self._additions.with_lines(lines)
 
 
 def _add_earlier_attempts(
@@ -437,7 +469,7 @@ def _is_same_call(model_call: AskedCall, call: MissedCall) -> bool:
 
 
 def _choose_tool_call_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -> str | None:
-    """Return an unused tool_call_id, or None if the call was already restored and can only get a notice."""
+    """Return an unused tool_call_id, or None if an id derived from its call_id shows that it was restored before."""
     if any(new_id in used_ids for new_id in restored_ids.list_restored_ids(call.call_id)):
         return None
     if keeps_id and call.tool_call_id and call.tool_call_id not in used_ids:

@@ -1,15 +1,13 @@
 """Work out which calls came after a chat turn, so that Edit or Regenerate can roll them back. No I/O.
 
-The input is the conversation's ledger: its requests, and a `TurnMark` for the start and end of each turn. Turns can
-overlap and retries can arrive late, so ledger order alone is not enough:
+A conversation logs each request for a call, and a `TurnMark` when a turn starts or ends. Turns can overlap, so position
+alone is not enough. Here, a rollback to the end of turn A must undo 3 but keep 4:
 
-1. A call belongs to the turn named in its entry, or to a retried turn that *adopted* it by showing it to the model.
-   Otherwise it belongs to the most recently started turn, unless a model made it after that turn ended.
-2. A turn follows the turn that the application declared as its `after` (`TurnMark.previous_turn`).
-3. Turns not related by rule 2 are ordered by their start positions.
+    1 start of A | 2 start of B | 3 book_hotel (B) | 4 book_seat (A)
 
-For example, turn 2 declares `after=1`, and a slow call of turn 1 is logged during turn 2. A rollback after turn 1 keeps
-that call. A *declared* turn id comes from the application; other ids come from the agent framework.
+`TurnOrder` replays the entries to assign each request to a turn, and the rollback then calls `find_requests_after`. An
+application can *declare* a turn's id and predecessor (`turn="B", after="A"`). Otherwise the agent framework supplies
+the id. Turns that no chain of predecessors connects are ordered by where they start.
 """
 
 from collections.abc import Iterable, Iterator
@@ -42,7 +40,7 @@ class _TurnRequest(NamedTuple):
     call_id: str
     turn: str | None
     turn_start: int
-    """The ledger position at which this attempt of its turn started."""
+    """The position at which this attempt of its turn started."""
 
 
 class TurnOrder:
@@ -53,12 +51,13 @@ class TurnOrder:
         self._predecessor_by_turn: dict[str, str] = {}
         self._requests: list[_TurnRequest] = []
         self._rollback_position_by_id: dict[str, int] = {}
+        # The state of the replay.
         self._current_turn: str | None = None
         self._has_current_ended = False
         self._has_declared_ids = False
         self._has_model_call = False
         self.has_ids_from_start = True
-        """False if a model made a call before the current kind of turn id (declared or framework) was in use."""
+        """False if a model's call precedes the first turn, or the first declared one. The user may have kept it."""
         for record in records:
             entry = record.entry
             if entry.agent == agent and isinstance(entry, TurnMark):
@@ -71,7 +70,7 @@ class TurnOrder:
     def _add_mark(self, position: int, mark: TurnMark) -> None:
         is_new = mark.turn not in self._start_by_turn
         if mark.previous_turn is not None and mark.previous_turn != mark.turn:
-            # The predecessor has no mark if it predates the use of turn ids.
+            # A predecessor from before the use of turn ids has no mark, so place it just before this one.
             self._start_by_turn.setdefault(mark.previous_turn, position - 1)
             # A retry may change its predecessor, unless that would create a cycle.
             if is_new or (not mark.is_end and mark.turn not in self._iter_chain(mark.previous_turn)):
@@ -80,6 +79,7 @@ class TurnOrder:
             self._start_turn(position, mark.turn, is_declared=mark.is_declared)
         if mark.is_end and mark.turn == self._current_turn:
             self._has_current_ended = True
+        # A retried turn adopts the calls of an earlier attempt without ids, which it has shown to the model.
         for index, request in enumerate(self._requests if mark.adopted_call_ids else ()):
             if request.call_id in mark.adopted_call_ids:
                 self._requests[index] = request._replace(turn=mark.turn, turn_start=position)
@@ -93,13 +93,13 @@ class TurnOrder:
         self._has_current_ended = False
 
     def _add_request(self, position: int, request: CallRequested) -> None:
-        """Assign a request to a turn (rule 1). An unknown framework id belongs to a resumed run and is ignored."""
+        """Assign a request to the turn that it names, or else to the current one."""
         turn = request.turn_id
         if turn is not None and turn not in self._start_by_turn and request.is_turn_declared:
             self._start_turn(position, turn, is_declared=True)
         if turn is None and request.is_model_call and self._has_current_ended:
-            self._current_turn = None
-        if turn not in self._start_by_turn:
+            self._current_turn = None  # the model is at work again, so a turn without an id has started
+        if turn not in self._start_by_turn:  # no id, or a new one that the framework gave to a resumed run
             turn = self._current_turn
         if request.is_model_call and not self._start_by_turn:
             self.has_ids_from_start = False
@@ -114,11 +114,7 @@ class TurnOrder:
             turn = self._predecessor_by_turn.get(turn)
 
     def find_requests_after(self, kept_turn: str | None) -> set[int] | None:
-        """Return the ledger positions of the requests after `kept_turn`, or None if that turn is unknown.
-
-        `kept_turn=None` selects the requests of all turns. A request is excluded if a kept turn later repeated its
-        call, or started after the call was undone.
-        """
+        """Return the positions of the requests after `kept_turn` (None: of all turns), or None if it is unknown."""
         if not self._start_by_turn or (kept_turn is not None and kept_turn not in self._start_by_turn):
             return None
         if kept_turn is None:
@@ -127,14 +123,16 @@ class TurnOrder:
         kept_turns = set(self._iter_chain(kept_turn))
         kept_start = self._start_by_turn[kept_turn]
         other_turns = self._predecessor_by_turn.keys() - kept_turns
-        later_turns = {turn for turn in other_turns if kept_turn in self._iter_chain(turn)}
+        successors = {turn for turn in other_turns if kept_turn in self._iter_chain(turn)}
         positions = set()
         kept_call_ids = set()
+        # Newest first: if a kept turn requested the same call again afterwards, it relies on that call.
         for request in reversed(self._requests):
             started_later = request.turn not in kept_turns and request.turn_start > kept_start
-            was_undone = request.position < self._rollback_position_by_id.get(request.call_id, 0) < kept_start
-            if request.turn not in later_turns and not started_later:
+            is_later = request.turn in successors or started_later
+            undone_before_kept = request.position < self._rollback_position_by_id.get(request.call_id, 0) < kept_start
+            if not is_later:
                 kept_call_ids.add(request.call_id)
-            elif request.call_id not in kept_call_ids and not was_undone:
+            elif request.call_id not in kept_call_ids and not undone_before_kept:
                 positions.add(request.position)
         return positions

@@ -1,7 +1,8 @@
 """Produce events and consume decisions with confluent-kafka's own `Producer` and `Consumer`.
 
-A decision is valid only once it is *sealed*, that is, followed by the checkpoint that ends its transaction. One that
-never gets its checkpoint is *void*. `SealedConsumer` buffers decisions until they are sealed.
+`read_committed` is not enough to read decisions: a delayed Kafka commit or abort can expose invalid (*void*) ones. The
+processor ends each transaction with a checkpoint, which *seals* its decisions if it continues the previous checkpoint.
+`SealedConsumer` buffers decisions until then.
 
 docs/clients/confluent-kafka.md has examples. Each `settings` argument defaults to `load_settings()`.
 """
@@ -193,11 +194,11 @@ class SealedConsumer:
         self._consumer = consumer
         self._topic = topic_name(settings.topic_prefix, DECISIONS)
         self._decoder = OutputDecoder(_LazySchemaLookup(settings))
-        self._seals: dict[int, SealFilter] = {}
-        self._next_offsets: dict[int, int] = {}
-        self._first_offsets: dict[int, int] = {}
+        self._filters: dict[int, SealFilter] = {}
+        self._offsets_to_commit: dict[int, int] = {}
+        self._first_polled_offsets: dict[int, int] = {}
         self._synced_partitions: set[int] = set()
-        """Partitions in which every record before the consumer's position has been passed to `_seals`."""
+        """Partitions whose filter has seen every polled record. Elsewhere, `_skip_markers` could skip a decision."""
         consumer.subscribe([self._topic], on_assign=self._on_assign, on_revoke=self._reset_partitions)
 
     def poll(self, timeout: float = 1.0) -> list[CommittedDecision]:
@@ -228,7 +229,7 @@ class SealedConsumer:
 
     def offsets(self) -> list[TopicPartition]:
         """Return the offsets to commit for everything polled so far, for `Producer.send_offsets_to_transaction`."""
-        return [TopicPartition(self._topic, partition, offset) for partition, offset in self._next_offsets.items()]
+        return [TopicPartition(self._topic, partition, offset) for partition, offset in self._offsets_to_commit.items()]
 
     def commit(self) -> bool:
         """Commit `offsets()` synchronously. Raises KafkaException.
@@ -250,15 +251,15 @@ class SealedConsumer:
         synced = [TopicPartition(self._topic, partition) for partition in self._synced_partitions]
         for tp in self._consumer.position(synced):
             partition = tp.partition
-            if tp.offset <= self._next_offsets.get(partition, 0):
+            if tp.offset <= self._offsets_to_commit.get(partition, 0):
                 continue
-            if partition in self._seals:
+            if partition in self._filters:
                 empty_batch = FetchedBatch([], {partition: tp.offset}, set())
-                self._next_offsets |= self._seals[partition].add_batch(empty_batch).resume_offsets
+                self._offsets_to_commit |= self._filters[partition].add_batch(empty_batch).resume_offsets
             else:
                 # Raises if the consumer has also skipped archived decisions.
-                self._find_start(partition, tp.offset)
-                self._next_offsets[partition] = tp.offset
+                self._fetch_start(partition, tp.offset)
+                self._offsets_to_commit[partition] = tp.offset
 
     def _on_assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         self._reset_partitions(consumer, partitions)
@@ -267,9 +268,9 @@ class SealedConsumer:
     def _reset_partitions(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         for tp in partitions:
             self._synced_partitions.discard(tp.partition)
-            self._seals.pop(tp.partition, None)
-            self._next_offsets.pop(tp.partition, None)
-            self._first_offsets.pop(tp.partition, None)
+            self._filters.pop(tp.partition, None)
+            self._offsets_to_commit.pop(tp.partition, None)
+            self._first_polled_offsets.pop(tp.partition, None)
 
     def _handle_message(self, message: Message) -> list[CommittedDecision]:
         error = message.error()
@@ -279,50 +280,55 @@ class SealedConsumer:
             raise KafkaException(error)
         record = to_committed_record(message)
         partition = record.partition
-        self._first_offsets.setdefault(partition, record.offset)
+        self._first_polled_offsets.setdefault(partition, record.offset)
         try:
             return self._add_record(record)
         except Exception:
-            self._seals.pop(partition, None)
+            # The filter may have released decisions that were never returned. A new one reads them again.
+            self._filters.pop(partition, None)
             self._consumer.seek(TopicPartition(self._topic, partition, record.offset))
             raise
 
     def _add_record(self, record: CommittedRecord) -> list[CommittedDecision]:
         """Buffer a record and return the decisions that it seals. A partition's first record may cause a seek."""
         partition = record.partition
-        if partition not in self._seals:
-            seek_offset = self._init_partition(partition)
+        if partition not in self._filters:
+            seek_offset = self._create_filter(partition)
             if seek_offset < record.offset:
                 self._synced_partitions.discard(partition)
                 self._consumer.seek(TopicPartition(self._topic, partition, seek_offset))
                 return []
         sealed = [
-            decode_committed(self._topic, encoded, self._decoder) for encoded in self._seals[partition].add(record)
+            decode_committed(self._topic, encoded, self._decoder) for encoded in self._filters[partition].add(record)
         ]
         self._synced_partitions.add(partition)
         if sealed:
-            self._next_offsets[partition] = record.offset + 1
+            self._offsets_to_commit[partition] = record.offset + 1
         return [committed for committed in sealed if not is_ledger_decision(committed.decision)]
 
-    def _init_partition(self, partition: int) -> int:
-        """Return the offset to seek to: early enough to read the checkpoint before the first decision to deliver."""
-        start, earliest = self._find_start(partition, self._first_offsets[partition])
-        self._seals[partition] = SealFilter(self._topic, self._decoder, {partition: start})
-        return get_lookback_offset(max(start, earliest), earliest)
+    def _create_filter(self, partition: int) -> int:
+        """Create the partition's filter, and return the offset from which it must be fed.
 
-    def _find_start(self, partition: int, first_offset: int) -> tuple[int, int]:
+        If the group resumes at 100, the filter needs the checkpoint before 100 to verify the next one. So reading
+        starts a little earlier, and the filter drops the decisions below 100.
+        """
+        start, low_watermark = self._fetch_start(partition, self._first_polled_offsets[partition])
+        self._filters[partition] = SealFilter(self._topic, self._decoder, {partition: start})
+        return get_lookback_offset(max(start, low_watermark), low_watermark)
+
+    def _fetch_start(self, partition: int, default_start: int) -> tuple[int, int]:
         """Return (the group's next offset, the low watermark). Raises LogError if that offset is out of range."""
         tp = TopicPartition(self._topic, partition)
-        start = self._next_offsets.get(partition)
+        start = self._offsets_to_commit.get(partition)
         if start is None:
             start = self._consumer.committed([tp], RESPONSE_TIMEOUT_S)[0].offset
         if start < 0:  # the group has no committed offset
-            start = first_offset
-        earliest, end = self._consumer.get_watermark_offsets(tp, RESPONSE_TIMEOUT_S)
+            start = default_start
+        low_watermark, end = self._consumer.get_watermark_offsets(tp, RESPONSE_TIMEOUT_S)
         # Allow one deleted offset: the one after a checkpoint holds only a commit marker.
-        if not earliest - 1 <= start <= end:
+        if not low_watermark - 1 <= start <= end:
             raise LogError(
                 f"{self._topic}[{partition}]@{start}, the group's next decision, is gone: it was archived, or this is "
                 "another log. Reset the group's offsets, and rebuild what it has derived"
             )
-        return start, earliest
+        return start, low_watermark

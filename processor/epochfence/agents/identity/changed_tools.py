@@ -1,21 +1,20 @@
 """Decide whether a logged call is the one now being retried, given that a deploy may have changed the tool.
 
-A wrong "different" runs the tool twice, and a wrong "same" skips a real call. For example, `book(seat=12)` is still the
-same call after the tool gains `meal=None`, but `book(seat="12")` after a type change is ambiguous.
+The log has `book(seat=12)`, and the step is retried after a deploy. A wrong "different" books twice, and a wrong "same"
+skips a real call. So the retry is rejected if the code change could explain the difference:
 
-1. Equal arguments mean the same call. So do equal raw model arguments, however the framework converted them.
-2. If the tool is unchanged, different arguments mean a different call.
-3. If it changed, new optional parameters or fields and moved classes are ignored. The calls are different only if both
-   explicitly set some value, with the same type, and the values differ.
-4. These do not prove a difference, since a code change can cause them: added keys or fields, a value that the current
-   annotation derives from the logged one (a new validator), and the same values under other names.
-5. Any remaining difference is ambiguous, and the call is rejected.
+    book(seat=12, meal=None)  same       the tool has gained an optional parameter
+    book(seat=14)             different
+    book(seat="12")           ambiguous  the parameter's type has changed
 
-Calls with the same business key are always the same call. Their arguments conflict only under rules 2 and 3.
+`call_identity` creates a `CallMatcher` for the current call. For a logged call of that tool, it runs `match_call`:
 
-A value is logged as its JSON *form*, plus a *shape* and a type tag that describe its Python types. A shape that is a
-list is *exact*: it names the value's own classes. `explicit` has the forms that the caller passed, and `json_values`
-adds the defaults. `signature` is a digest of the tool's parameters, annotations and defaults.
+1. Equal arguments mean the same call. So does equal input from the model, however the framework converted it.
+2. Otherwise `_diff_arguments` classifies each difference. Only VALUE_CHANGED proves a different call.
+   `_HARMLESS_DIFFERENCES` are ignored, and every other kind is ambiguous.
+3. If no difference is proven, a method's `self` is compared too.
+
+`is_code_same` covers the tool's signature and the classes in its annotations. Other classes may still have changed.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -37,7 +36,7 @@ from epochfence.calls.key_conflicts import find_differing_keys
 from epochfence.errors import UsageError
 from epochfence.protocol.events import ToolCall
 
-_SCALARS = (Decimal, date, time, timedelta, UUID)
+_TYPES_LOGGED_AS_TEXT = (Decimal, date, time, timedelta, UUID)
 _ADDITIONS = {Difference.ADDED, Difference.ADDED_NONE, Difference.ADDED_DEFAULT}
 _HARMLESS_DIFFERENCES = {Difference.ADDED_NONE, Difference.ADDED_DEFAULT, Difference.NUMBER_TYPE}
 
@@ -95,7 +94,7 @@ class CallMatcher:
         return ToolChangedError(message, call.call_id)
 
     def find_differing_parameters(self, call: ToolCall) -> list[str]:
-        """Return the parameters whose values definitely differ from those of a logged call with the same key."""
+        """Return the parameters that definitely differ from a logged call with the same deduplication key."""
         arguments = self._get_arguments_for(call.tool)
         logged = StoredArguments.parse(call.arguments)
         verdict = match_call(arguments, call)
@@ -107,7 +106,7 @@ class CallMatcher:
     def _match(self, call: ToolCall) -> CallMatch:
         if call.tool == self._arguments.name_in_log or call.tool in self._former_names:
             return match_call(self._get_arguments_for(call.tool), call)
-        if self._is_unknown_tool(call.tool) and _may_be_renamed(self._get_arguments_for(call.tool), call):
+        if self._is_unknown_tool(call.tool) and _may_be_renamed_tool(self._get_arguments_for(call.tool), call):
             return CallMatch.TOOL_RENAMED
         return CallMatch.DIFFERENT
 
@@ -123,10 +122,10 @@ def _iter_differing_names(arguments: CallArguments, logged: StoredArguments, is_
         diffs = _diff_parameter(arguments, logged, name, is_code_same)
         if Difference.VALUE_CHANGED not in diffs and not (is_code_same and diffs - _HARMLESS_DIFFERENCES):
             continue
-        current_form, logged_form = current.json_values.get(name), logged.json_values.get(name)
+        current_json, logged_json = current.json_values.get(name), logged.json_values.get(name)
         if name == arguments.tool.parameters.kwargs_name:
-            yield from find_differing_keys(current_form or {}, logged_form or {})
-        elif not _are_equivalent(arguments, name, current_form, logged_form):
+            yield from find_differing_keys(current_json or {}, logged_json or {})
+        elif not _are_equivalent(arguments, name, current_json, logged_json):
             yield name
     if is_code_same and arguments.hidden_names and _secrets_differ(current, logged):
         yield " or ".join(arguments.hidden_names)  # they share one digest
@@ -143,7 +142,7 @@ def _are_equivalent(arguments: CallArguments, name: str, current: Any, logged: A
     return (codec.deserialize(current, shape=None) == codec.deserialize(logged, shape=None)) is True
 
 
-def _may_be_renamed(arguments: CallArguments, call: ToolCall) -> bool:
+def _may_be_renamed_tool(arguments: CallArguments, call: ToolCall) -> bool:
     """Return whether a call of an unknown tool has the same values, possibly under other parameter names."""
     logged = StoredArguments.parse(call.arguments)
     return _has_equal_values(arguments.stored, logged) or match_call(arguments, call) is CallMatch.SAME
@@ -155,20 +154,19 @@ def _has_equal_values(current: StoredArguments, logged: StoredArguments) -> bool
 
 
 def match_call(arguments: CallArguments, call: ToolCall) -> CallMatch:
-    """Apply the module's rules to a logged call of the same tool."""
     logged = StoredArguments.parse(call.arguments)
     current = arguments.stored
     if logged.has_newer_format:
         return CallMatch.NEWER_VERSION
     is_equal = fingerprint_arguments(arguments.tool, logged) == arguments.fingerprint
-    if is_equal or _has_equal_raw_arguments(arguments, logged) or is_equal_in_0_2_0(arguments, logged, call):
+    if is_equal or _has_equal_model_input(arguments, logged) or is_equal_in_0_2_0(arguments, logged, call):
         return CallMatch.SAME
     is_code_same = logged.signature == current.signature
     diffs = set(_diff_arguments(arguments, logged, is_code_same)) - _HARMLESS_DIFFERENCES
-    may_be_renamed = not is_code_same and logged.explicit != current.explicit and _has_equal_values(current, logged)
-    if Difference.VALUE_CHANGED in diffs and not may_be_renamed:
+    only_names_differ = not is_code_same and logged.explicit != current.explicit and _has_equal_values(current, logged)
+    if Difference.VALUE_CHANGED in diffs and not only_names_differ:
         return CallMatch.DIFFERENT
-    # The arguments prove no difference. For a method, the instance may still differ.
+    # A tag names `self` by its class and id, or else by a digest of its attributes.
     logged_tag, current_tag = logged.digests.get(INSTANCE_KEY), current.digests.get(INSTANCE_KEY)
     if logged_tag == current_tag:
         return CallMatch.TOOL_CHANGED if diffs else CallMatch.SAME
@@ -183,15 +181,15 @@ def _secrets_differ(current: StoredArguments, logged: StoredArguments) -> bool:
     return current.digests.get(UNLOGGED_KEY) != logged.digests.get(UNLOGGED_KEY)
 
 
-def _has_equal_raw_arguments(arguments: CallArguments, logged: StoredArguments) -> bool:
-    """Compare what the model sent: by its normalized digest, by its verbatim digest, or else by the logged values."""
+def _has_equal_model_input(arguments: CallArguments, logged: StoredArguments) -> bool:
+    """Compare what the model sent. The log has digests of that if the framework changed it, and else the values."""
     current = arguments.stored
     if arguments.model_arguments is None or _secrets_differ(current, logged):
         return False
-    digest = current.digests.get(MODEL_ARGUMENTS_KEY)
-    if digest is not None and digest == logged.digests.get(MODEL_ARGUMENTS_KEY):
+    normalized_digest = current.digests.get(MODEL_ARGUMENTS_KEY)
+    if normalized_digest is not None and normalized_digest == logged.digests.get(MODEL_ARGUMENTS_KEY):
         return True
-    if logged.model_digest:
+    if logged.model_digest:  # of the verbatim input, so changed defaults do not affect it
         return logged.model_digest == arguments.model_digest
     return MODEL_ARGUMENTS_KEY not in logged.digests and logged.explicit == arguments.model_json
 
@@ -200,7 +198,7 @@ def _diff_arguments(arguments: CallArguments, logged: StoredArguments, is_code_s
     for name in arguments.stored.explicit.keys() | logged.explicit.keys():
         yield from _diff_parameter(arguments, logged, name, is_code_same)
     if _secrets_differ(arguments.stored, logged):
-        yield Difference.VALUE_CHANGED if is_code_same else Difference.TYPE_CHANGED  # a digest also covers the names
+        yield Difference.VALUE_CHANGED if is_code_same else Difference.TYPE_CHANGED  # parameter names are hashed too
 
 
 def _diff_parameter(
@@ -224,43 +222,51 @@ def _diff_parameter(
 
 
 def _diff_value(arguments: CallArguments, logged: StoredArguments, name: str, is_code_same: bool) -> set[Difference]:
+    """Compare one argument. Its *shape* (type metadata) is a list if it had to be logged with its class names."""
     current = arguments.stored
     value: Any = arguments.tool.with_defaults(arguments.passed)[name]
     logged_shape = logged.shapes.get(name)
     current_shape = current.shapes.get(name)
     if isinstance(logged_shape, list) and isinstance(current_shape, list):
-        _, logged_form, logged_types = logged_shape
-        _, current_form, current_types = current_shape
-        # Both shapes are exact, so they name their classes. Those may not appear in the signature, so an equal
-        # signature does not rule out an enum whose members got new values.
+        # An enum member with the same name (and so the same type tag) may have been given a new value.
         may_be_renumbered = has_enum(value) and logged.type_tags.get(name) == current.type_tags.get(name)
-        is_unchanged = is_code_same and not may_be_renumbered
-        diffs = set(iter_differences(logged_form, current_form, value, is_code_same=is_unchanged))
-        diffs.update(_diff_classes(get_classes_by_path(logged_shape), get_classes_by_path(current_shape)))
-        has_same_types = logged_types == current_types and not may_be_renumbered
-    else:
-        diffs = set(iter_differences(logged.json_values[name], current.json_values[name], value))
-        if isinstance(logged_shape, list) or isinstance(current_shape, list):  # only one is of the annotated class
-            diffs.add(Difference.TYPE_CHANGED)
-        if is_code_same and arguments.model_arguments is None and diffs and diffs <= _ADDITIONS:
-            return {Difference.ADDED}
-        if is_code_same and diffs - {Difference.NUMBER_TYPE}:
-            return {Difference.VALUE_CHANGED}
-        if diffs and (current_shape == BYTES) != (logged_shape == BYTES):
-            # Bytes are logged as base64, so the strings are not comparable.
-            return {Difference.TYPE_CHANGED}
-        has_same_types = isinstance(value, _SCALARS) and logged.type_tags.get(name) == current.type_tags.get(name, "")
-    if has_same_types and diffs == {Difference.TYPE_CHANGED}:
-        return {Difference.VALUE_CHANGED}
-    return diffs
+        return _diff_objects(logged_shape, current_shape, value, is_code_same, may_be_renumbered)
+
+    diffs = set(iter_differences(logged.json_values[name], current.json_values[name], value))
+    if isinstance(logged_shape, list) or isinstance(current_shape, list):  # only one is of the annotated class
+        diffs.add(Difference.TYPE_CHANGED)
+    if is_code_same and arguments.model_arguments is None and diffs and diffs <= _ADDITIONS:
+        return {Difference.ADDED}  # the application may build this value from a class that gained a field
+    if is_code_same and diffs - {Difference.NUMBER_TYPE}:
+        return {Difference.VALUE_CHANGED}  # the tool has not changed, so the caller passed something else
+    if diffs and (current_shape == BYTES) != (logged_shape == BYTES):
+        return {Difference.TYPE_CHANGED}  # only one is logged as base64, so the strings are not comparable
+    has_same_tag = logged.type_tags.get(name) == current.type_tags.get(name, "")
+    return _rule_out_type_change(diffs) if isinstance(value, _TYPES_LOGGED_AS_TEXT) and has_same_tag else diffs
 
 
-def _is_explained_by_validation(arguments: CallArguments, logged_form: Any, name: str) -> bool:
-    if not isinstance(logged_form, dict | list):  # scalar arguments are never validated
+def _diff_objects(
+    logged_shape: list[Any], current_shape: list[Any], value: Any, is_code_same: bool, may_be_renumbered: bool
+) -> set[Difference]:
+    _, logged_json, logged_types = logged_shape
+    _, current_json, current_types = current_shape
+    diffs = set(iter_differences(logged_json, current_json, value, is_code_same=is_code_same and not may_be_renumbered))
+    diffs.update(_diff_classes(get_classes_by_path(logged_shape), get_classes_by_path(current_shape)))
+    return _rule_out_type_change(diffs) if logged_types == current_types and not may_be_renumbered else diffs
+
+
+def _rule_out_type_change(diffs: set[Difference]) -> set[Difference]:
+    """Correct the result for values known to have equal types. By JSON alone, two dates count as TYPE_CHANGED."""
+    return {Difference.VALUE_CHANGED} if diffs == {Difference.TYPE_CHANGED} else diffs
+
+
+def _is_explained_by_validation(arguments: CallArguments, logged_json: Any, name: str) -> bool:
+    """Return whether the current annotation, perhaps with a new validator, turns the logged value into this one."""
+    if not isinstance(logged_json, dict | list):  # scalar arguments are never validated
         return False
     value = arguments.tool.with_defaults(arguments.passed)[name]
-    converted = arguments.tool.forms[name].normalize(logged_form)
-    if converted == logged_form:
+    converted = arguments.tool.forms[name].normalize(logged_json)
+    if converted == logged_json:
         return False
     return Difference.VALUE_CHANGED not in iter_differences(converted, arguments.stored.json_values[name], value)
 

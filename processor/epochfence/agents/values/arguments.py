@@ -1,9 +1,11 @@
-"""Serialize and fingerprint the arguments of one fenced call.
+"""Serialize the arguments of one fenced call, so that an undo can use them and a retry can be recognized.
 
-Ordinary arguments are logged as JSON (their *form*), with type metadata (their *shape*). *Hidden* arguments, meaning
-Pydantic secrets and those listed in `unlogged=`, are logged only as a digest. Framework context objects are skipped.
-The fingerprint lets a retry be matched to the logged call. `stored.explicit` has the forms that the caller passed, as
-opposed to defaults.
+For `book(ctx, day=date(2030, 1, 2), card=SecretStr(...))`, `FencedCall` creates a `CallArguments`:
+
+1. `_store_values` skips the framework's `ctx`, and stores `day` as JSON (its *form*) with any type metadata (its
+   *shape*). It sets `card` aside as *hidden*, like all Pydantic secrets and the parameters in `unlogged=`.
+2. `_store_digests` adds digests of the hidden values and of what the model sent.
+3. The result is encoded twice: as `body` for the log, and as `fingerprint` for comparison with logged calls.
 """
 
 import json
@@ -62,9 +64,9 @@ def fingerprint_arguments(tool: FencedTool, stored: StoredArguments) -> str:
         if name not in defaults or to_json_value(defaults[name]) != form
     }
     significant |= {name: digest for name, digest in stored.digests.items() if name != MODEL_ARGUMENTS_KEY}
-    exact_shapes = {name: shape for name, shape in stored.shapes.items() if isinstance(shape, list)}
-    if exact_shapes:
-        significant[TYPES_KEY] = exact_shapes  # objects of two classes may have the same JSON
+    shapes_with_classes = {name: shape for name, shape in stored.shapes.items() if isinstance(shape, list)}
+    if shapes_with_classes:
+        significant[TYPES_KEY] = shapes_with_classes  # objects of two classes may have the same JSON
     text = _SORTED_ENCODER.encode(significant)
     if ".0" in text:
         return _SORTED_ENCODER.encode(json.loads(text, parse_float=_parse_number))
@@ -128,7 +130,8 @@ class CallArguments:
         self.model_arguments = model_arguments
         self._is_only_instance = is_only_instance
         self._hidden: dict[str, Any] = {}
-        self.values = self._build_values()
+
+        self.values = self._build_callback_arguments()
         self.stored = StoredArguments(signature=tool.parameters.digest)
         self._store_values()
         self._store_digests()
@@ -146,7 +149,7 @@ class CallArguments:
             model_arguments=self.model_arguments,
         )
 
-    def _build_values(self) -> CallbackArguments:
+    def _build_callback_arguments(self) -> CallbackArguments:
         parameters = self.tool.parameters
         values = CallbackArguments(parameters.flatten(parameters.defaults | self.passed), self.instance)
         if parameters.kwargs_name is not None:
@@ -158,8 +161,9 @@ class CallArguments:
         stored = self.stored
         for name, value in self.passed.items():
             if name == parameters.kwargs_name and isinstance(value, dict):
-                self._store(name, {key: item for key, item in value.items() if not self._exclude_from_log(key, item)})
-            elif not self._exclude_from_log(name, value):
+                kwargs = {key: item for key, item in value.items() if not self._set_aside_if_unlogged(key, item)}
+                self._store(name, kwargs)
+            elif not self._set_aside_if_unlogged(name, value):
                 self._store(name, value)
         for name, default in parameters.stored_defaults.items():
             if name not in self.passed:
@@ -171,8 +175,8 @@ class CallArguments:
                 if secrets:
                     self._hidden[name] = secrets
 
-    def _exclude_from_log(self, name: str, value: Any) -> bool:
-        """Return whether the value must stay out of the log. Hidden values are saved for the digest."""
+    def _set_aside_if_unlogged(self, name: str, value: Any) -> bool:
+        """Drop a framework context, or put a hidden value in `_hidden`. Return False for a value to be logged."""
         is_scalar = type(value) in _JSON_SCALARS
         if name in self.tool.contexts or (not is_scalar and is_context(value)):
             return True
@@ -203,11 +207,17 @@ class CallArguments:
         return self.model_arguments is not None and name not in self.model_arguments
 
     def _store_digests(self) -> None:
+        """Store what identifies the call besides its logged values.
+
+        A framework may convert the same model input differently on a retry, for example by generating an id. So if
+        it changed the input, that is hashed twice: normalized like a fingerprint, and verbatim (`model_digest`), which
+        still matches after a deploy changes the defaults.
+        """
         stored = self.stored
         # Ignore injected values: a token may change with each attempt.
         hidden = {name: form for name, form in self._hidden.items() if not self._is_injected(name)}
         model_json = self.model_json
-        if model_json is not None:  # record what the model sent only if the framework changed it
+        if model_json is not None:
             model_fingerprint = fingerprint_arguments(self.tool, StoredArguments(model_json))
             if model_fingerprint != fingerprint_arguments(self.tool, stored):
                 stored.digests[MODEL_ARGUMENTS_KEY] = self._hash(model_fingerprint)
@@ -234,7 +244,6 @@ class CallArguments:
 
     @property
     def model_digest(self) -> str:
-        """A digest of `model_json`, which is unaffected by changes to the tool."""
         return self._hash(_SORTED_ENCODER.encode(self.model_json))[:16]
 
     @property
@@ -260,7 +269,7 @@ class CallArguments:
         return text
 
     def recover_mutated(self) -> dict[str, Any]:
-        """Return the original values of arguments mutated since the call started. Raises ValueChangedError."""
+        """For a retry, rebuild the arguments that were mutated since the call started. Raises ValueChangedError."""
         parameters = self.tool.parameters
         originals = {}
         for name, form in self.stored.explicit.items():
@@ -288,7 +297,7 @@ class CallArguments:
 
     @property
     def digest(self) -> str:
-        """A digest of the arguments that is stable across attempts."""
+        """A digest for deriving a call id. It must be stable across attempts, so the model's input takes precedence."""
         digests = self.stored.digests
         text = self.fingerprint
         if MODEL_ARGUMENTS_KEY in digests:

@@ -1,16 +1,14 @@
 """Detects that a model is repeating an earlier call, so that it gets that call's result instead of a second effect.
 
-A model whose `charge_card` timed out often calls it again under a new tool_call_id. A call is *abandoned* if its caller
-left without the outcome. For an `in_doubt="finish"` tool without a key:
+`charge_card` times out, and the call is *abandoned*: its caller leaves without the outcome. With `in_doubt="finish"`
+the charge is still completed, so if the model calls again, the card would be charged twice. Once the outcome has been
+reported to the model, though, an identical call is deliberate and must run.
 
-1. A duplicate gets the outcome of an earlier call that is abandoned and whose effect may remain. The latest earlier
-   call is checked first and then every abandoned one, because identical calls may have run concurrently.
-2. Once that outcome has been reported to the conversation, an identical call counts as a new one.
-3. A replayed model step does not rerun an abandoned call if the conversation has made an identical call since.
+Before such a tool starts without a deduplication key, `Prerequisites` calls `find_original`. That updates an index of
+the conversation's *ledger* (its numbered list of requested, abandoned and reported calls), and searches it for an
+identical call whose outcome can be reused.
 
-Each process indexes the conversation's ledger incrementally. A call needs no extra log query if it has no earlier
-duplicate, or if this process saw that duplicate succeed on time. A call that reruns gets a new call_id, and `first_id`
-is its original one.
+A call that reruns after an abort gets a new call_id. All its runs share one `first_id`.
 """
 
 import asyncio
@@ -52,7 +50,7 @@ def _to_dedup_key(request: CallRequested) -> _DedupKey:
 
 @dataclass(slots=True)
 class DuplicateIndex:
-    incarnation: int | None
+    incarnation: int | None  # changes if the ledger is recreated
     entry_count: int = 0
     last_used_ms: int = 0
     requests_by_key: dict[_DedupKey, list[_RequestRecord]] = field(default_factory=dict)
@@ -60,8 +58,8 @@ class DuplicateIndex:
     abandoned_at: dict[str, int] = field(default_factory=dict)
     """call_id -> number of the first ledger entry that marks the call as abandoned."""
     reported: set[str] = field(default_factory=set)
-    first_positions: dict[tuple[_DedupKey, str], int] = field(default_factory=dict)
-    """(key, original call_id) -> index of that call's first request in `requests_by_key[key]`."""
+    first_indexes: dict[tuple[_DedupKey, str], int] = field(default_factory=dict)
+    """(key, first_id) -> index of that call's first request in `requests_by_key[key]`."""
     succeeded: set[str] = field(default_factory=set)
     """Calls that this process has seen succeed on time since their latest request."""
     key_by_call_id: dict[str, _DedupKey | None] = field(default_factory=dict)
@@ -87,7 +85,7 @@ class DuplicateIndex:
             self.key_by_call_id[request.call_id] = None
         if request.request_digest is not None:
             duplicates = self.requests_by_key.setdefault(key, [])
-            self.first_positions.setdefault((key, request.first_id), len(duplicates))
+            self.first_indexes.setdefault((key, request.first_id), len(duplicates))
             duplicates.append(record)
             self.succeeded.discard(request.call_id)  # if the call has expired from the log, this request reopens it
 
@@ -95,8 +93,8 @@ class DuplicateIndex:
         """Yield the duplicates that precede this call's first request, newest first."""
         key = _to_dedup_key(request)
         duplicates = self.requests_by_key.get(key, [])
-        end = self.first_positions.get((key, request.first_id), len(duplicates))
-        return (duplicates[position] for position in reversed(range(end)))
+        end = self.first_indexes.get((key, request.first_id), len(duplicates))
+        return (duplicates[i] for i in reversed(range(end)))
 
     def abandoned_before(self, request: CallRequested) -> list[_RequestRecord]:
         """Return the unreported duplicates that were abandoned before this call's first request, newest first."""
@@ -104,9 +102,9 @@ class DuplicateIndex:
         if not unreported:
             return []
         key = _to_dedup_key(request)
-        position = self.first_positions.get((key, request.first_id))
-        if position is not None:
-            request_number = self.requests_by_key[key][position].number
+        first_index = self.first_indexes.get((key, request.first_id))
+        if first_index is not None:
+            request_number = self.requests_by_key[key][first_index].number
             unreported = {call_id for call_id in unreported if self.abandoned_at[call_id] < request_number}
         return [earlier for earlier in self.duplicates_before(request) if earlier.entry.call_id in unreported]
 
@@ -114,11 +112,11 @@ class DuplicateIndex:
         """Whether the duplicate just before `request` is `first_id`, and was already abandoned at that point."""
         earlier = next(self.duplicates_before(request), None)
         key = _to_dedup_key(request)
-        position = self.first_positions.get((key, request.first_id))
-        if earlier is None or position is None or earlier.entry.first_id != first_id:
+        first_index = self.first_indexes.get((key, request.first_id))
+        if earlier is None or first_index is None or earlier.entry.first_id != first_id:
             return False
         abandoned_at = self.abandoned_at.get(earlier.entry.call_id)
-        return abandoned_at is not None and abandoned_at < self.requests_by_key[key][position].number
+        return abandoned_at is not None and abandoned_at < self.requests_by_key[key][first_index].number
 
     def duplicates_since_abandoned(self, request: CallRequested, abandoned_id: str) -> list[_RequestRecord]:
         """Return the duplicates that were requested after `abandoned_id` was abandoned, newest first."""
@@ -137,33 +135,57 @@ class DuplicateDetector:
     async def find_original(
         self, conversation: str, head: LedgerHead, request: CallRequested, tool: Tool, replaces: str | None
     ) -> str | None:
-        """Return the original call_id of the call that `request` duplicates, or None if it is a new call.
+        """Return the `first_id` of the call that `request` duplicates, or None if it is a new call.
 
-        `head` is the head of the conversation's ledger, including the entry for `request` if that has been written.
-        `replaces` is the id of a run that was aborted without an effect and that `request` would rerun (rule 3).
+        `head` is the end of the ledger, including the entry for `request` if that has been written. If `request` is a
+        rerun, `replaces` is its previous run, which left no effect.
         """
         index = await self._refresh_index(conversation, head, request)
-        for later in [] if replaces is None else index.duplicates_since_abandoned(request, replaces):
+        original = (
+            await self._find_since_abort(index, request, tool, replaces)
+            or await self._find_latest_unreported(index, request, tool)
+            or await self._find_any_abandoned(index, request, tool)
+        )
+        return None if original is None else original.first_id
+
+    async def _find_since_abort(
+        self, index: DuplicateIndex, request: CallRequested, tool: Tool, aborted_id: str | None
+    ) -> CallRequested | None:
+        """If call A was aborted and the model retried it as B, a replay of A's step must get B instead of rerunning."""
+        if aborted_id is None:
+            return None
+        for later in index.duplicates_since_abandoned(request, aborted_id):
             if await self._has_id_collision(later.entry, index, tool):
                 continue
             if await self._call_log.may_have_effect(later.entry.call_id):
-                return later.entry.first_id
-        # Rule 1: check the latest duplicate whose tool may have started, then all abandoned ones.
+                return later.entry
+        return None
+
+    async def _find_latest_unreported(
+        self, index: DuplicateIndex, request: CallRequested, tool: Tool
+    ) -> CallRequested | None:
+        """Check the latest duplicate that may have started. Its process may have died before marking it abandoned."""
         for earlier in index.duplicates_before(request):
             if await self._has_id_collision(earlier.entry, index, tool):
                 continue
             if earlier.entry.call_id in index.succeeded and earlier.entry.call_id not in index.abandoned_at:
-                break  # its caller received the result (rule 2)
+                break  # its caller received the result
             state = await self._fetch_state_unless_awaited(earlier, index, tool)
             if await self._has_unreported_effect(state, index, tool):
-                return earlier.entry.first_id
+                return earlier.entry
             if not _failed_before_start(state):
                 break
+        return None
+
+    async def _find_any_abandoned(
+        self, index: DuplicateIndex, request: CallRequested, tool: Tool
+    ) -> CallRequested | None:
+        """Identical calls can run concurrently, so an older one may be abandoned although the latest is not."""
         for earlier in index.abandoned_before(request):
             if await self._has_id_collision(earlier.entry, index, tool):
                 continue
             if await self._has_unreported_effect(await self._call_log.fetch_state(earlier.entry.call_id), index, tool):
-                return earlier.entry.first_id
+                return earlier.entry
         return None
 
     async def _refresh_index(self, conversation: str, head: LedgerHead, request: CallRequested) -> DuplicateIndex:
@@ -180,7 +202,7 @@ class DuplicateDetector:
 
     async def _has_id_collision(self, entry: CallRequested, index: DuplicateIndex, tool: Tool) -> bool:
         """Whether the entry's call_id actually belongs to a call with a different tool or target."""
-        if index.key_by_call_id[entry.call_id] is not None:
+        if index.key_by_call_id[entry.call_id] is not None:  # all requests with this id agree
             return False
         state = await self._call_log.fetch_state(entry.call_id)
         if state is None or isinstance(state, Cancelled):
@@ -197,8 +219,7 @@ class DuplicateDetector:
     def was_always_duplicate(self, conversation: str, request: CallRequested, original_id: str) -> bool:
         """Whether `find_original` must also have returned `original_id` for all earlier requests of this call.
 
-        If so, none of them started the tool. This relies on the fact that a call that is unreported now has been
-        unreported ever since it was abandoned.
+        If so, none of them started the tool. A call that is unreported now has been so ever since it was abandoned.
         """
         index = self._indexes.get(conversation)
         return index is not None and index.directly_follows_abandoned(request, original_id)
@@ -210,7 +231,7 @@ class DuplicateDetector:
             index.succeeded.add(success.call_id)
 
     def _get_index(self, conversation: str, incarnation: int | None) -> DuplicateIndex:
-        """Return the conversation's index and mark it as recently used. Reset it if the ledger was recreated."""
+        """Return the conversation's index and mark it as recently used."""
         index = self._indexes.pop(conversation, None)
         if index is None or index.incarnation != incarnation:
             index = DuplicateIndex(incarnation)

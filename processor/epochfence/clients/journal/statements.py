@@ -1,17 +1,18 @@
-"""The SQL implementation of the journals in `interfaces.py`, shared by SQLite and PostgreSQL.
+"""SQL journals, for SQLite and PostgreSQL, that keep a restarted client from running a tool or an undo twice.
 
-A gateway records a start before it runs a tool, then the result (`answer`), and settles the entry once the processor
-has decided that result. Gateways with the same `runner` name share their starts, and `owner` identifies one of them.
-Call ids and keys are stored as bytes, because PostgreSQL text cannot contain NUL and a collation could treat distinct
-values as equal.
+A gateway (a process that runs tools) books a seat, crashes, and reads the same dispatch again. `SqlStartJournal` shows
+that it has already started. The gateway calls `begin` before it runs a tool, `answer` with the result, and `settle`
+once the processor has decided that result. `SqlDoneJournal` is simpler: it records only completed undos.
 
-Fencing: each gateway transaction first locks its owner's row. A process that takes over the name waits for that lock
-and increments the row's generation, so the old process's later transactions raise FencedError.
+Gateways with the same `runner` name share their starts, and `owner` identifies one of them. `_run_as_owner` guards
+their writes against two events:
 
-After a failover to a standby that may be missing recent commits:
-1. Each running owner rewrites its unsettled starts and their results.
-2. A start dispatched before the failover is reported as a possible duplicate, since another gateway may have run it.
-   This does not apply if the runner has only one owner.
+- A new process takes over the owner's name, by incrementing the generation in the owner's row. Every write locks that
+  row and checks the generation, so the old process gets FencedError.
+- The database fails over to a standby that lacks recent commits. Each gateway then rewrites its unsettled starts from
+  memory. Another gateway's may still be missing, so `begin` cannot be sure that an older dispatch has not run.
+
+Call ids and keys are stored as bytes: PostgreSQL text cannot contain NUL, and a collation could equate distinct values.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -114,7 +115,7 @@ class SqlStartJournal:
         self._unsettled: dict[tuple[str, FenceToken], tuple[Start, RecordedAnswer | None]] = {}
         """Unsettled starts and their results, kept in memory so that they can be rewritten after a failover."""
         self._generation: int = store.run(self._take_over)
-        self._handled_losses = store.losses
+        self._handled_failovers = store.losses
         self._in_doubt_before_ms = store.in_doubt_before_ms
 
     def _take_over(self, execute: Execute) -> int:
@@ -149,9 +150,11 @@ class SqlStartJournal:
         return entries
 
     def begin(self, starts: Sequence[Start]) -> list[Entry | None]:
-        """Record starts, at most one per call and token. Return None for each new one, else the existing entry.
+        """Record starts, at most one per call and token. For each, return:
 
-        A start dispatched before a failover is both recorded and returned, because an earlier one may have been lost.
+        - None if it is new, so the tool may run;
+        - the existing entry if it is a duplicate;
+        - its own new entry if it is in doubt: it was dispatched before a failover, which may have lost an earlier one.
         """
         attempts = 0
         in_doubt: dict[int, Entry] = {}
@@ -163,14 +166,14 @@ class SqlStartJournal:
             # Insert in (call_id, token) order to avoid deadlocks between gateways.
             for index in sorted(range(len(starts)), key=lambda index: _start_key(starts[index])):
                 entry = self._record_start(execute, starts[index], is_retry=attempts > 1)
-                if entry is not None and entry.start is starts[index]:
-                    in_doubt[index] = entry  # a retry would find this attempt's row and report the start as new
+                if entry is not None and _is_in_doubt(entry, starts[index]):
+                    in_doubt[index] = entry  # if the store retries `record`, this row would pass for a new start
                 existing[index] = entry or in_doubt.get(index)
             return [existing[index] for index in range(len(starts))]
 
         entries = self._run_as_owner(record)
         for start, entry in zip(starts, entries, strict=True):
-            if entry is None or entry.start is start:  # recorded just now
+            if entry is None or _is_in_doubt(entry, start):
                 self._unsettled[_start_key(start)] = start, None
         return entries
 
@@ -183,8 +186,9 @@ class SqlStartJournal:
                 if is_retry and entry.owner == self._owner and entry.start.execution_id == start.execution_id:
                     return None  # the previous attempt committed, but its acknowledgement was lost
                 return entry
-        if (start.released_at_ms or 0) < self._in_doubt_before_ms:  # dispatched before a failover
-            return Entry(start, self._owner, None)  # no result. `begin` recognizes this case by `entry.start is start`
+        dispatched_at_ms = start.released_at_ms or 0
+        if dispatched_at_ms < self._in_doubt_before_ms:
+            return Entry(start, self._owner, answer=None)
         return None
 
     def _insert(self, execute: Execute, start: Start) -> bool:
@@ -270,18 +274,18 @@ class SqlStartJournal:
 
     def _run_as_owner(self, work: Callable[[Execute], Value]) -> Value:
         """Run `work` in a transaction that locks the owner's row. Raises FencedError after a takeover."""
-        losses = self._handled_losses
+        failovers = self._handled_failovers
 
         def locked_work(execute: Execute) -> Value:
-            nonlocal losses
-            losses = self._store.losses
-            if losses != self._handled_losses:
+            nonlocal failovers
+            failovers = self._store.losses
+            if failovers != self._handled_failovers:
                 self._restore_after_failover(execute)
             self._lock_owner(execute)
             return work(execute)
 
         value = self._store.run(locked_work)
-        self._handled_losses = losses
+        self._handled_failovers = failovers
         return value
 
     def _restore_after_failover(self, execute: Execute) -> None:
@@ -298,7 +302,7 @@ class SqlStartJournal:
             if result is not None:
                 self._store_result(execute, start, result)
         owners = execute(f"SELECT owner FROM epochfence_journal_owners WHERE {_MATCH_RUNNER}", self._params).fetchall()
-        if len(owners) > 1:
+        if len(owners) > 1:  # otherwise there is no other gateway whose starts could be missing
             self._in_doubt_before_ms = self._store.in_doubt_before_ms
 
     def _lock_owner(self, execute: Execute) -> None:
@@ -412,6 +416,11 @@ class OffsetStore:
 
 def _start_key(start: Start) -> tuple[str, FenceToken]:
     return start.call_id, start.token
+
+
+def _is_in_doubt(entry: Entry, start: Start) -> bool:
+    """Whether `_record_start` built the entry from `start`. A duplicate's entry is read from the database instead."""
+    return entry.start is start
 
 
 def _row_to_entry(row: Sequence[Any]) -> Entry:

@@ -1,15 +1,15 @@
-"""Fast-path versions of the most common call transitions.
+"""Fast-path versions of the most common call transitions. `FusedPath` calls `open_call` and `apply_event`.
 
-Row numbers refer to the reference state machine in protocol/fold.py (the *fold*). Any other case raises `UnusualError`
-and falls back to it. An *orphan* is an effect reported after its epoch was fenced.
+Each attempt to run or undo a tool has a number, its *epoch*, and only the live epoch's response is accepted. Usually
+the result arrives in time (`_commit_result`). A booking that is too slow goes through the other functions:
 
-| row | event | call state |
-|---|---|---|
-| 1 | ToolCall | does not exist |
-| 11 | the first late success | compensating or compensated |
-| 17 | Timeout, except from an operator | INFLIGHT, with policy COMPENSATE |
-| 23 | Result SUCCESS, or a definite FAILURE | INFLIGHT |
-| 24, 25, 26 | Compensation OK in the live epoch | any, unless the undo ran twice |
+1. `open_call`: epoch 1 runs the tool.
+2. `_fence`: it times out, and epoch 2 runs the undo (compensation).
+3. `_accept_compensation`: the undo succeeds, which commits the call's outcome.
+4. `_reject_late_success`: epoch 1 succeeds after all. That effect is an *orphan*, and epoch 3 undoes it.
+5. `_accept_compensation`: the call has already committed, so this undo only *settles* it.
+
+`UnusualError` hands any other case to the full state machine in protocol/fold.py, whose rows are cited below.
 """
 
 from typing import Final
@@ -33,7 +33,7 @@ from epochfence.protocol.vocabulary import (
     Verdict,
 )
 
-# These mark events that may resolve a call in doubt. They fall back, because only the fold's path counts resolutions.
+# These mark events that may resolve a call with an unknown outcome. Only the slow path counts those.
 _FINISHED_EVENT_ID_PREFIX: Final = f"{ReasonCode.FINISHED}/".encode()
 _KEPT_EXECUTION_ID: Final = KEPT_EXECUTION_ID.encode()
 
@@ -107,7 +107,7 @@ def open_call(call_id: str, event: EventFields, seq: int, offset: int, timestamp
 def apply_event(after: CallRecord, event: EventFields, timestamp_ms: int) -> DecisionTemplate:
     """Apply a Timeout, Result or Compensation in place.
 
-    `after` must be a copy of the call's record with its seq already advanced. Discard it if UnusualError is raised.
+    `after` is a copy of the call's record, with its seq advanced, and becomes the new one. Discard it on UnusualError.
     """
     incarnation = after.incarnation
     # A call that was cancelled before it opened has no incarnation.
@@ -133,7 +133,7 @@ def _fence(after: CallRecord, timestamp_ms: int) -> DecisionTemplate:
 
 
 def _start_compensation_epoch(after: CallRecord, timestamp_ms: int) -> None:
-    """Advance the epoch and allocate a new compensation key, for the first undo or for a new orphan."""
+    """Start an undo under a new idempotency key, so that it is not deduplicated against an earlier undo."""
     if after.live_epoch >= after.max_epochs:
         raise UnusualError
     after.live_epoch += 1
@@ -154,7 +154,7 @@ def _commit_result(after: CallRecord, event: EventFields) -> DecisionTemplate:
         raise UnusualError
     if starts_with(event.event_id, _FINISHED_EVENT_ID_PREFIX):
         raise UnusualError
-    # A failure is not definite if an earlier epoch or a rejected result may have had an effect.
+    # A failure is not definite if an earlier epoch or a rejected result (`suspected`) may have had an effect.
     if event.outcome is Outcome.FAILURE and (event.epoch != 1 or after.suspected):
         raise UnusualError
     _commit(after, CommittedBy.RESULT, event.outcome)
@@ -174,7 +174,7 @@ def _commit(after: CallRecord, committed_by: CommittedBy, outcome: Outcome) -> N
 
 def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: int) -> DecisionTemplate:
     """Row 11: record the first orphan of an aborted call, and either undo or report it."""
-    is_compensated = after.committed_outcome is Outcome.OK
+    is_compensated = after.committed_outcome is Outcome.OK  # undos report OK, and tools SUCCESS
     if after.status is not Status.COMPENSATING and not is_compensated:
         raise UnusualError
     if event.outcome is not Outcome.SUCCESS or after.remembered_orphans:
@@ -187,7 +187,8 @@ def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: in
         _start_compensation_epoch(after, timestamp_ms)
         return LATE_AND_COMPENSATED
     if is_compensated:
-        # Rules version 1 may have dropped the arguments.
+        # Restart the retention period, so an operator can request an undo. That needs the arguments, which rules
+        # version 1 may have dropped.
         if after.arguments is None:
             raise UnusualError
         after.orphan_epoch = after.live_epoch

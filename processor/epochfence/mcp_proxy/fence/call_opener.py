@@ -1,11 +1,13 @@
 """Converts an MCP request into a `Request` for the call runtime, and runs it.
 
-A `Request` needs a *body* (the arguments and metadata stored in the log), an identity (unique, or derived from the
-tool's deduplication `key`), the resources to lock, and a function that calls the server. If the tool has a `before`
-reader, the *old state* that it returns is stored for the undo, in a ledger (an append-only list in the log).
+If `write_file` times out, it may have to be undone, even after a restart. So all that the undo needs must be in the log
+before the server gets the request. `ProxyFence` calls `CallOpener.run`:
 
-Keys are scoped to an *account*, the client's identity at the backend. A call without a response is *in doubt*, and the
-tool's `in_doubt` says whether to "undo" it or to "finish" it by lookup or retry.
+1. `run` builds the *body* to log: the arguments with secrets masked, and who sent them.
+2. If the tool has a deduplication `key`, `AccountKey` derives the call's id from it and the client's account.
+3. `_submit` hands the request to the runtime, which waits for conflicting calls and logs it. If the tool has a `before`
+   reader, the old state (here, the file's content) is logged too.
+4. The runtime calls `_execute`, which forwards the request to the server.
 """
 
 import asyncio
@@ -38,8 +40,8 @@ from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.system.tasks import RunningTasks, wait_for_first
 from epochfence.wire.jsonl import canonical_json
 
-_LEDGER_EXPANSION_FACTOR = 6
-"""JSON escaping in a ledger entry can turn one character into six bytes."""
+_OLD_STATE_EXPANSION_FACTOR = 6
+"""The old state is logged inside JSON, where escaping can turn one character into six bytes."""
 
 
 def find_key_problem(call: ProxiedCall) -> str | None:
@@ -91,9 +93,11 @@ class CallOpener:
         self._undoer.request_states[body["request"]] = call.request_state
         values = {"arguments": call.arguments, "meta": call.meta}
         call.resources = compute_resource_names(server.name, account.name, call.tool, values)
+
         key = _extract_key(call)
         if key is None:
             return await self._submit(call.identity, call, tool, body)
+
         self._session_by_account[account.name] = call.session
         is_account_active = partial(self._is_account_active, server)
         schema = call.session.tools.get(call.name, ListedTool(call.name)).input_schema
@@ -119,7 +123,7 @@ class CallOpener:
 
     async def _handle_duplicate_key(self, call: ProxiedCall, identity: AccountKey, earlier_state: CallState) -> None:
         """Raise PerhapsRepeatedError rather than reveal an earlier call that may belong to another account."""
-        # The duplicate has its own body files, which should expire with the earlier call.
+        # Large bodies are spilled to files. The duplicate's should expire with the earlier call.
         await self._body_store.add_references(earlier_state.call_id, *call.bodies)
         await identity.require_same_environment(self._runtime.log, earlier_state)
 
@@ -137,26 +141,21 @@ class CallOpener:
         return not response.never_ran
 
     async def _submit(self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: CallValues) -> Ended:
+        # Calls with the same undo request (target) must not overlap: undoing one would remove the other's effect.
         bodies = [body, body | {"account": None}]  # a call of version 0.2.0 has no account
         targets = [runtime_mapping.compute_undo_target(call.tool, variant) for variant in bodies]
         request = Request(tool, await self._encode_body(call, body), partial(self._execute, call), identity)
         request.resources = call.resources
-        request.alone_on = [target for target in targets if target is not None]  # wait for open calls on these targets
+        request.alone_on = [target for target in targets if target is not None]
         call.targets = list(request.alone_on[:1])
         if call.tool.before is not None:
-            request.before = partial(self._encode_with_old_state, call, {}, _LEDGER_EXPANSION_FACTOR)
+            request.before = partial(self._encode_with_old_state, call, {}, _OLD_STATE_EXPANSION_FACTOR)
         try:
             return await self._run_when_free(call, request)
         except LedgersUnavailableError:
-            if call.tool.resource:  # explicitly configured locks cannot work without ledgers
+            if call.tool.resource:  # the fallback cannot take the locks that the user configured
                 raise
-        # The processor is pinned to rules without ledgers. As in 0.2.0, store the old state with the arguments,
-        # which `last_arguments` recomputes once nothing blocks the call.
-        request.tool = replace(tool, in_doubt="undo")
-        request.resources = call.resources = []
-        request.before = None
-        request.last_arguments = partial(self._encode_with_old_state, call, body, expansion_factor=1)
-        return await self._run_when_free(call, request)
+        return await self._legacy_submit(call, request, tool, body)
 
     async def _run_when_free(self, call: ProxiedCall, request: Request) -> Ended:
         """Retry for as long as earlier calls block the request. `ProxyFence` enforces the timeout."""
@@ -177,18 +176,19 @@ class CallOpener:
         return encoded
 
     async def _execute(self, call: ProxiedCall, running: RunningCall) -> bytes:
-        """Run the tool for the runtime. If the proxy stops waiting for a cancelled call, the attempt ends in doubt."""
+        """Run the tool. `in_doubt` says whether a call without a response is undone, or finished by lookup or retry."""
         if call.tool.in_doubt == "undo":
             return await self._run_tool(call, running)
         tool_task = asyncio.create_task(self._run_tool(call, running))
         await wait_for_first(tool_task, call.server_wait_done)
         if tool_task.done() or call.has_tool_finished:
             return await tool_task
-        if not running.run.tool.finishes:  # the log has no ledgers
-            self._runtime.give_up(running.call_id)  # abort it
+        # The client has cancelled the call, and the proxy has stopped waiting for the server.
+        if not running.run.tool.finishes:  # `_legacy_submit` switched it to "undo"
+            self._runtime.give_up(running.call_id)
             return await tool_task
         self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, running.run, tool_task))
-        raise ToolError
+        raise ToolError  # tells the runtime that the outcome is unknown
 
     async def _run_tool(self, call: ProxiedCall, running: RunningCall) -> bytes:
         """Call the server, and link any spilled body files to the call so that they expire with it."""
@@ -200,3 +200,12 @@ class CallOpener:
         finally:
             if call.is_sent:
                 self._on_tool_done(call)
+
+    async def _legacy_submit(self, call: ProxiedCall, request: Request, tool: PausingTool, body: CallValues) -> Ended:
+        """Submit while an upgrade holds the processor at rules that cannot store locks or a separate old state."""
+        request.tool = replace(tool, in_doubt="undo")
+        request.resources = call.resources = []
+        request.before = None
+        # Once nothing blocks the call, the runtime rebuilds the body with the old state in it.
+        request.last_arguments = partial(self._encode_with_old_state, call, body, expansion_factor=1)
+        return await self._run_when_free(call, request)
