@@ -1,9 +1,14 @@
 """Adapter for Google's Agent Development Kit (ADK).
 
-`FencePlugin` runs each tool call through `Fence.around`. Before each model request it also *restores* the session: it
-adds logged calls that are missing, e.g. after a crash, and a text notice about rollbacks. A *bookmark* in the session
-state records how far the session is up to date. An *exclusive* run fails with SupersededError once a newer one starts.
-A *turn* is a user message and the reply to it. Imported types call a notice `note`, and a tool result `answer`.
+Suppose `book` succeeds, and the process dies before ADK stores the result. The model would book again. So `FencePlugin`
+logs each call, and *restores* from the log what the session lacks. ADK calls its hooks in this order:
+
+1. `before_run_callback` prepares a run with `exclusive=True`, which raises SupersededError once a newer one starts.
+2. `before_agent_callback` restores the result if the session has only the call.
+3. `before_model_callback` restores calls that are missing altogether, and adds a text *notice* about other changes,
+   such as a rollback. It saves its position in the log as a *bookmark*, from which the next model request reads on.
+4. `before_tool_callback` routes the call through `Fence.around`, which logs it. Steps 3 and 4 repeat.
+5. `after_run_callback` logs that the user's message has its final reply, which ends the turn.
 
 Example:
 
@@ -103,8 +108,8 @@ class FencePlugin(BasePlugin):
     async def before_agent_callback(self, *, agent: BaseAgent, callback_context: Context) -> None:
         """Fill in lost results for the agent's last message, if the user has sent a message since.
 
-        ADK builds each request from the session and moves a call's latest result next to that call. Another event must
-        follow the result, or ADK would drop the user's message.
+        They must be stored before ADK builds the model request, since it then moves each result next to its call. If a
+        result were the last event, ADK would drop the user's message. The notice for other agents prevents that.
         """
         context = callback_context
         if self._restore != "calls" or not isinstance(agent, LlmAgent) or agent.include_contents == "none":
@@ -116,18 +121,19 @@ class FencePlugin(BasePlugin):
         tools = {tool.name: tool for tool in await agent.canonical_tools(context)}
         history = replace(_build_history(context.session, events, context, tools), unanswered=unanswered)
         additions = await restoring.restored(self._fence, history)
-        if not additions.in_place:  # the log has no result for any of them
+        logged_calls = additions.in_place
+        if not logged_calls:
             return
         parts = []
-        for model_call, call in additions.for_each(unanswered):  # `call` is its match in the log
-            if call is None:
+        for model_call, logged_call in additions.for_each(unanswered):
+            if logged_call is None:
                 result = {"error": history_rules.get_placeholder_result()}
             else:
-                result = await _restore_result(call, additions, context, tools)
+                result = await _restore_result(logged_call, additions, context, tools)
             parts.append(_build_result_part(model_call.tool_call_id, model_call.name, result))
-        successes = [call.call_id for call in additions.in_place if call.error is None]
+        successes = [call.call_id for call in logged_calls if call.error is None]
         await _append_event(Content(role="user", parts=parts), context, {_SUCCESSES_KEY: successes})
-        await _notify_other_agents(additions.in_place, context)
+        await _notify_other_agents(logged_calls, context)
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
         """Append missing calls and notices to the session, and insert them in the request in the right order.
@@ -145,26 +151,30 @@ class FencePlugin(BasePlugin):
 
         # A filler model message, which some providers require between a tool result and a user message.
         bridge = _build_text_content("model", history_rules.BRIDGE)
-        added = []
+        new_contents = []
         notice = _build_text_content("model", additions.note)
-        notices = {additions.note, *_list_tagged_texts(context.session, _IS_NOTICE_KEY)} - {""}
-        wrap = partial(_wrap_content, notices=notices)
-        if ordering.needs_bridge(map(wrap, llm_request.contents)):
-            added.append(bridge)
+        notice_texts = {additions.note, *_list_tagged_texts(context.session, _IS_NOTICE_KEY)} - {""}
+        to_message = partial(_to_message, notices=notice_texts)
+        if ordering.needs_bridge(map(to_message, llm_request.contents)):
+            new_contents.append(bridge)
         if additions.note:
-            added.append(notice)
+            new_contents.append(notice)
         for call in additions.calls:
-            added += _build_call_contents(call, await _restore_result(call, additions, context, llm_request.tools_dict))
-        for content in added:
+            result = await _restore_result(call, additions, context, llm_request.tools_dict)
+            new_contents += _build_call_contents(call, result)
+
+        for content in new_contents:
             await _append_event(content, context, {_IS_NOTICE_KEY: True} if content is notice else None)
         current_turn_calls = [call for call in additions.calls if not call.is_earlier]
         await _notify_other_agents(current_turn_calls, context)
 
-        messages = map(wrap, [*llm_request.contents, *added])
-        arranged = ordering.arrange_messages(messages, wrap(bridge), _build_text_content)
-        llm_request.contents = [_unwrap_message(message) for message in arranged]
-        # Skip sub-agents: an AgentTool copies its state to the parent session.
-        if current_model_call() is None:
+        # ADK has already built this request, so it lacks the events that were just appended.
+        messages = map(to_message, [*llm_request.contents, *new_contents])
+        arranged = ordering.arrange_messages(messages, to_message(bridge), _build_text_content)
+        llm_request.contents = [_to_content(message) for message in arranged]
+        # An AgentTool copies its sub-agent's state to the parent session, which would overwrite the parent's bookmark.
+        is_sub_agent = current_model_call() is not None
+        if not is_sub_agent:
             context.state[BOOKMARK] = additions.bookmark
 
     async def after_run_callback(self, *, invocation_context: Any) -> None:
@@ -301,7 +311,8 @@ def _build_identity(context: Context, name_and_args: tuple[str, dict[str, Any]])
             interrupt_count += 1
         if candidates := [(call.name, call.args) for call in event.get_function_calls() if call.id == tool_call_id]:
             ordinal = candidates.index(name_and_args) if name_and_args in candidates else 0  # ids may repeat
-            return CallIdentity(conversation, f"{event.id} {interrupt_count}", tool_call_id, ordinal)
+            step_id = f"{event.id} {interrupt_count}"
+            return CallIdentity(conversation, step_id, tool_call_id, ordinal)
     return CallIdentity(conversation, context.invocation_id, tool_call_id)
 
 
@@ -321,10 +332,13 @@ def _drop_rewound(events: Sequence[Event]) -> list[Event]:
 def _build_history(
     session: Session, events: list[Event], context: Context | None = None, tools: Collection[str] | None = None
 ) -> History:
-    """Describe what the session already contains, so that `restoring` adds only the missing calls and notices."""
+    """Describe what the session already contains, so that `restoring` adds only what is missing.
+
+    It matches the calls logged since the bookmark against `answered`, and repeats no notice that it finds in `said`.
+    """
     bookmark_index = max((i for i, event in enumerate(events) if BOOKMARK in event.actions.state_delta), default=None)
-    recent_events = events[bookmark_index:]
-    accounted_for: list[Any] = _list_results(recent_events)
+    since_bookmark = events[bookmark_index:]
+    accounted_for: list[Any] = _list_results(since_bookmark)
     # Calls of agents running in parallel are not missing, even if they have no result yet.
     if context is not None:
         for event in events:
@@ -341,16 +355,16 @@ def _build_history(
         keeps_ids=False,  # restored calls get new ids, which `is_restored_id` recognizes
         successes=[call_id for event in events for call_id in (event.custom_metadata or {}).get(_SUCCESSES_KEY, ())],
         turn=_find_turn(events, context),
-        answers_to=lambda call_id: [result.response for result in _list_results(recent_events) if result.id == call_id],
+        answers_to=lambda call_id: [item.response for item in _list_results(since_bookmark) if item.id == call_id],
         inserts_earlier_calls=True,  # calls of past turns are restored before the user's message
         begins_run=True,  # only a new run adds a user message
-        bypassed=_find_denied_calls(events, recent_events),  # their results did not come from the tool
+        bypassed=_find_denied_calls(events, since_bookmark),  # their results did not come from the tool
         list_calls=partial(_list_calls, visible_events, context),
     )
 
 
-def _find_denied_calls(events: Sequence[Event], recent_events: Sequence[Event]) -> set[str]:
-    decisions = [result for result in _list_results(recent_events) if result.name == _CONFIRMATION_TOOL]
+def _find_denied_calls(events: Sequence[Event], since_bookmark: Sequence[Event]) -> set[str]:
+    decisions = [result for result in _list_results(since_bookmark) if result.name == _CONFIRMATION_TOOL]
     denied_ids = {decision.id for decision in decisions if not _is_confirmed(decision)}
     if not denied_ids:
         return set()
@@ -391,7 +405,7 @@ _CONTENT_READER = ContentReader[list[Part]](
 def _classify_event(event: Event) -> MessageKind:
     if event.content is None or {_IS_NOTICE_KEY, _FOR_OTHER_AGENTS_KEY} & set(event.custom_metadata or ()):
         return MessageKind.OTHER
-    return _wrap_content(event.content, notices=()).kind
+    return _to_message(event.content, notices=()).kind
 
 
 def _list_results(events: Sequence[Event]) -> list[FunctionResponse]:
@@ -453,13 +467,13 @@ def _prepare_agent_contents(contents: Sequence[Content], session: Session) -> li
         parts = content.parts or []
         if content.role == "model" and len(parts) == 1 and parts[0].text in foreign_notices:
             continue
-        if any(map(_is_hidden, parts)):
+        if any(map(_is_disguised_as_thought, parts)):
             content = Content(role=content.role, parts=[part.model_copy(update={"thought": None}) for part in parts])
         retained.append(content)
     return retained
 
 
-def _is_hidden(part: Part) -> bool:
+def _is_disguised_as_thought(part: Part) -> bool:
     is_restored_call = part.function_call is not None and restored_ids.is_restored_id(part.function_call.id)
     return bool(part.thought and (is_restored_call or part.function_response))
 
@@ -479,8 +493,8 @@ def _list_tagged_texts(session: Session, key: str) -> list[str]:
     return [_get_text(part) for event in events if event.content for part in event.content.parts or ()]
 
 
-def _wrap_content(content: Content, notices: Collection[str]) -> Message[Content]:
-    """Classify ADK content for the ordering rules.
+def _to_message(content: Content, notices: Collection[str]) -> Message[Content]:
+    """Convert ADK content to the framework-independent form that `ordering` sorts.
 
     Only texts in `notices`, which the fence stored, are given the user role. The model cannot gain it by imitating one.
     """
@@ -498,8 +512,11 @@ def _wrap_content(content: Content, notices: Collection[str]) -> Message[Content
     return Message(kind, content, note=text if kind is MessageKind.NOTE else "")
 
 
-def _unwrap_message(message: Message[Content]) -> Content:
-    """Attach the notice, inside a tool result if any: other providers would take a text part for a user message."""
+def _to_content(message: Message[Content]) -> Content:
+    """Convert back to ADK content, including the notice that `ordering` attached to the message.
+
+    In a tool result it becomes a field, because providers other than Gemini would take a text part for a user message.
+    """
     content = message.item
     parts = list(message.item.parts or ())
     if not message.note or message.kind is MessageKind.NOTE:

@@ -1,16 +1,12 @@
 """Let only the newest agent run in a conversation start calls. Here a *run* is one agent execution for a chat turn.
 
-For example, a user sends a second message while the first is still being processed. The order of entries in the
-conversation's ledger (an append-only list in the log) decides which run owns the conversation:
+If a user resends "book a seat" while the first message is still being processed, two runs could both book. The order of
+entries in the conversation's *ledger* (an append-only list in the log) decides which one may:
 
-1. A run starts by appending a `TurnMark` with its random id.
-2. Another run's later mark, or a later `rollback(after_turn=...)`, supersedes it.
-3. Calls that it appended before that point continue. Later ones do not start.
-
-Every append returns the ledger's *head* (its name and entry count), so the check needs no extra request.
-
-A call's entry and its ToolCall are sent concurrently, so a newer run may see the entry first. It waits up to
-CALL_OPEN_TIMEOUT_S for the call. A call that takes over half that time to open rechecks its run before starting.
+1. `ExclusiveRun.begin` appends a `TurnMark` with the run's random id. The run now owns the conversation.
+2. Before each tool starts, the call runtime appends a `CallRequested`, and passes the resulting *head* (the ledger's
+   name and length) to `check`. That raises if a newer owner's entry came first. Calls that passed it continue.
+3. A rejected request stays in the ledger, so readers filter it out with `read_valid_records`.
 """
 
 import asyncio
@@ -27,6 +23,10 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, RollbackStarted, TurnMark
 
 CALL_OPEN_TIMEOUT_S: Final = 10.0
+"""How long a new owner waits for a call that is in the ledger but not yet open, as the two writes are concurrent.
+
+After that it goes on without the call. So a call that takes over half this time to open runs `check` again.
+"""
 
 _SUPERSEDED_MESSAGE = (
     "this run is superseded: a newer exclusive run of its conversation, or a rollback after a turn, has begun"
@@ -72,7 +72,7 @@ async def read_valid_records(
 ) -> list[LedgerRecord[ConversationEntry]]:
     """Return the records after position `after`, without the requests of already superseded runs.
 
-    Those requests never ran, but could be credited with the result of a call that has the same id.
+    Those never ran. But if another run made a call with the same id, its result would be mistaken for theirs.
     """
     records = await ledger.read_records(head, after)
     own_id = None if exclusive_run is None else exclusive_run.id
@@ -149,6 +149,7 @@ class ExclusiveRun:
         """Append `mark` atomically, or raise SupersededError. A late mark would misrepresent the newer run's turn."""
         assert self._checked_head is not None, "the run has begun"
         while True:
+            # The append is rejected if there are unchecked entries. `check` reads them, for the next attempt.
             head = await self.check(await self._ledger.append(mark, expect=self._checked_head.count))
             if head.accepted or head.closed:  # appended, or the ledger takes no more entries
                 return head

@@ -1,8 +1,14 @@
 """Brings a restored table up to date by replaying the newer decisions, and verifies them against the log.
 
-Recovery calls this when the table is behind `decisions`. Each logged decision refers to its input record, which is
-passed through the fold (the deterministic decision function) again, in seq order. A different outcome means that the
-log, the inputs or the fold have changed, and raises LogError. A *run* is the decisions of one transaction.
+After a restart, the table of call states may be at decision 900 while the log is at 950. Recovery then calls
+`TableReplayer.run` with the missing transactions. For each one:
+
+1. `_replay_decision` passes each decision's input record through the *fold* (the deterministic decision function)
+   again. That updates the table, and must give the logged decision.
+2. `_replay_transaction` compares the stream time, the input offsets and the *chain* (a running hash of decisions and
+   inputs) with the checkpoint that ends the transaction, and stores the changes.
+
+Any difference means that the log, the inputs or the fold have changed, and raises LogError.
 """
 
 from collections.abc import Iterable, Sequence
@@ -33,12 +39,7 @@ _MISSING_INPUT_TEXTS: Final = {
 
 
 class TableReplayer:
-    """Advances `state` to the checkpoint `last`.
-
-    `cut` is the checkpoint up to which decisions were archived; `state` is then empty at that point. Calls opened
-    before the cut have expired since, so their decisions are skipped. A ledger (a named list in the log) from before
-    the cut is reconstructed from its next entry.
-    """
+    """Advances `state` to `target`. With `archived_to`, older decisions are gone, and `state` starts empty there."""
 
     def __init__(
         self,
@@ -48,30 +49,30 @@ class TableReplayer:
         decoders: tuple[EventDecoder, ...],
         output_decoder: OutputDecoder,
         state: TaskState,
-        last: Checkpoint,
-        cut: Checkpoint | None = None,
+        target: Checkpoint,
+        archived_to: Checkpoint | None = None,
     ) -> None:
-        self._cut_offset = None if cut is None else cut.inputs[0].next_offset  # in `tool-calls`
+        self._archive_end_offset = None if archived_to is None else archived_to.inputs[0].next_offset  # `tool-calls`
         self._partition_id = partition_id
         self._decisions_topic = topic_metadata.decisions_topic
         self._output_decoder = output_decoder
         self._state = state
         state.partition.attach_closed_store(state.store)
-        ends = [position.next_offset for position in last.inputs]
+        ends = [position.next_offset for position in target.inputs]
         bounds = [Bounds(*pair) for pair in zip(state.next_offsets, ends, strict=True)]
         inputs = InputCursors(history, topic_metadata.input_topics, bounds)
         inputs.next_offsets = state.next_offsets  # shared, so the cursors advance the state
         self._matcher = InputMatcher(partition_id, topic_metadata, inputs, decoders)
 
-    def run(self, runs: Iterable[Sequence[LoggedDecision]]) -> set[str]:
-        """Replay the runs and return the ids of changed or expired calls. Raises LogError at the first difference."""
+    def run(self, transactions: Iterable[Sequence[LoggedDecision]]) -> set[str]:
+        """Return the ids of the calls that changed or expired."""
         touched: set[str] = set()
-        for run in runs:
-            touched |= self._replay_transaction(run)
+        for records in transactions:
+            touched |= self._replay_transaction(records)
         return touched
 
-    def _replay_transaction(self, run: Sequence[LoggedDecision]) -> set[str]:
-        partition, last = self._state.partition, run[-1].decision
+    def _replay_transaction(self, records: Sequence[LoggedDecision]) -> set[str]:
+        partition, last = self._state.partition, records[-1].decision
         assert last is not None
         checkpoint = last.checkpoint
         assert checkpoint is not None
@@ -79,12 +80,12 @@ class TableReplayer:
         if partition.seq == 0:
             # No earlier checkpoint exists, so the first transaction uses the parameters in its own.
             partition.parameters = parameters
-        for logged in run:
-            assert logged.decision is not None
-            self._replay_decision(logged.decision, checkpoint)
-            self._state.chain.add_decision(self._output_decoder.extract_chain_bytes(logged.value, logged.decision))
-        # A skipped decision may have advanced the stream time.
-        if self._cut_offset is not None:
+        for record in records:
+            assert record.decision is not None
+            self._replay_decision(record.decision, checkpoint)
+            self._state.chain.add_decision(self._output_decoder.extract_chain_bytes(record.value, record.decision))
+        # A decision skipped by `_restore_or_skip` may have advanced the stream time.
+        if self._archive_end_offset is not None:
             partition.stream_time_ms = max(partition.stream_time_ms, checkpoint.stream_time_ms)
         # The processor capped the stream time at its wall clock. The checkpoint stands in for that clock here.
         table_changes = partition.end_transaction(checkpoint.stream_time_ms, parameters)
@@ -110,23 +111,25 @@ class TableReplayer:
             self._replay_repair(logged, checkpoint)
             return
         fold_input = self._read_input(logged)
-        if self._cut_offset is not None and self._skip_or_restore_archived(logged, fold_input, self._cut_offset):
+        if self._archive_end_offset is not None and self._restore_or_skip(logged, fold_input, self._archive_end_offset):
             partition.seq = logged.seq
         else:
             self._require_equal(fold_input.replay(partition, logged), logged)
         record = fold_input.record
         self._state.chain.add_input(logged.input.topic.encode(), record.offset, record.key, record.value)
 
-    def _skip_or_restore_archived(self, logged: Decision, fold_input: FoldInput, cut_offset: int) -> bool:
-        """Return True if the decision cannot be replayed because its call or ledger predates the cut.
+    def _restore_or_skip(self, logged: Decision, fold_input: FoldInput, archive_end: int) -> bool:
+        """Handle a decision that may depend on archived state, which the table lacks. Return True to skip it.
 
-        If it appends to such a ledger, restore the ledger instead and return False.
+        - A call that opened in the archived part has expired since. Skip its decisions.
+        - A ledger (an append-only list) created there may still be in use. Skip until its next append, which holds
+          enough to restore it.
         """
         partition, response = self._state.partition, parse_ledger_response(logged)
-        if response is None:  # a call: it predates the cut if it is unknown and this is not its first decision
+        if response is None:  # about a call: skip if that is unknown, although this is not its first decision
             return logged.call_seq > 1 and partition.get_record(logged.call_id) is None
-        key, incarnation = to_table_key(logged.call_id), response.state.incarnation  # the offset that created it
-        if incarnation is None or incarnation >= cut_offset or partition.get_record(key) is not None:
+        key, created_offset = to_table_key(logged.call_id), response.state.incarnation
+        if created_offset is None or created_offset >= archive_end or partition.get_record(key) is not None:
             return False
         if response.body is None or fold_input.event is None:  # nothing was appended
             return True

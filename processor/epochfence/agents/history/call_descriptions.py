@@ -1,7 +1,11 @@
-"""Describe one logged call (`Seen`) for a model or an application.
+"""Describe a logged call, so that a model whose history lost it, e.g. in a crash, does not repeat it.
 
-Strings in arguments are untrusted. So a *notice*, which may be appended to a user message, uses the redacted form
-`book(seat=12, name=…)`, and only tool results use the unredacted one. `tool` is None if the fence has no such tool.
+1. `to_missed_call` builds a tool result and a *notice*: `book(seat=12, name=…) was done. … (call 1a2b3c4d)`. A notice
+   may be appended to a user message, so it omits the untrusted strings.
+2. To see those, the model passes the tag in parentheses to the recall tool: `find_by_tag`, `format_recalled_call`.
+
+`logged.state` is `Committed` for a success, even after a rollback, whose state is `logged.undo`.
+`tool` is None if the fence has no such tool.
 """
 
 import json
@@ -28,15 +32,16 @@ _STEP_ADVICE = " That was earlier in this conversation. Do not repeat it for the
 
 
 def to_listed_call(logged: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> ListedCall:
-    path = logged.request.path  # the model's tool calls that enclose it, outermost agent first
+    """Describe the call for the application. `stands` says whether its effect may exist."""
+    model_calls = logged.request.path
     tool = tools.get(logged.call.tool)
     return ListedCall(
         call_id=logged.call.call_id,
         tool=_get_tool_name(logged, tool),
-        name=path[0].name if path else "",
-        tool_call_id=path[0].tool_call_id if path else "",
+        name=model_calls[0].name if model_calls else "",
+        tool_call_id=model_calls[0].tool_call_id if model_calls else "",
         arguments=_decode_arguments(logged, tool),
-        stands=stands,  # whether its effect may exist
+        stands=stands,
         outer=logged.request.parent_id,
     )
 
@@ -46,14 +51,13 @@ def find_by_tag(calls: Sequence[Seen], tag: str) -> Seen | None:
 
 
 def format_recalled_call(logged: Seen, tools: Mapping[str, FencedTool]) -> str:
-    """Describe a call's arguments and outcome, unredacted, for the recall tool."""
     tool = tools.get(logged.call.tool)
     call = format_unredacted(logged, tool)
     if has_no_effect(logged.state):
         return f"{call} was called, and has no answer. No effect of it stands."
     if not isinstance(logged.state, Committed):
         return f"{call} was called, and has no answer."
-    if logged.undo is not None:  # the state of its rollback
+    if logged.undo is not None:
         return describe_rollback(call, logged.undo)
     return f"{call} was done. {format_result(logged.state)}"
 
@@ -63,7 +67,7 @@ def format_result(success: Committed) -> str:
 
 
 def to_missed_call(logged: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
-    """Describe a lost call for the agent at sub-agent nesting level `depth`."""
+    """Describe the call for the agent at `depth`: 0 for the main agent, 1 for its sub-agent, and so on."""
     result = error = None
     if isinstance(logged.state, Committed) and logged.undo is None:
         result = _decode_result(logged.state, tool)
@@ -72,9 +76,9 @@ def to_missed_call(logged: Seen, depth: int, tool: FencedTool | None) -> MissedC
     else:
         error = _build_error(logged, tool)
         outcome = f"was called. {error}"
-    path = logged.request.path
-    if len(path) > depth:
-        _, tool_call_id, name = path[depth]
+    model_calls_by_depth = logged.request.path
+    if len(model_calls_by_depth) > depth:
+        _, tool_call_id, name = model_calls_by_depth[depth]
     else:  # application code made the call
         tool_call_id, name = logged.request.step_tool_call
     return MissedCall(
@@ -85,7 +89,7 @@ def to_missed_call(logged: Seen, depth: int, tool: FencedTool | None) -> MissedC
         arguments=_decode_arguments(logged, tool),
         answer=result,
         error=error,
-        is_direct=len(path) == depth + 1 and logged.request.is_direct,  # it is the very tool that the model requested
+        is_direct=len(model_calls_by_depth) == depth + 1 and logged.request.is_direct,
         note=f"{format_redacted(logged, tool)} {outcome} {format_tag(logged)}",
     )
 
@@ -104,7 +108,8 @@ def _build_error(logged: Seen, tool: FencedTool | None) -> NotDone:
     """
     state = logged.state
     outcome: Escalated | Compensated | Compensating
-    if isinstance(logged.undo, Escalated):
+    # A rolled-back success is reported like an aborted call: left to an operator, or being undone (`Compensating`).
+    if isinstance(logged.undo, Escalated):  # or its subclass `Kept`
         outcome = type(logged.undo)(state.call_id, state.incarnation, state.epoch, reason=TAKEN_BACK)
     elif logged.undo is not None:
         outcome = Compensating(state.call_id, state.incarnation, state.epoch, TAKEN_BACK)
@@ -120,7 +125,6 @@ def _short_id(logged: Seen) -> str:
 
 
 def format_tag(logged: Seen) -> str:
-    """Return the suffix that distinguishes notices about otherwise identical calls."""
     return f"(call {_short_id(logged)})"
 
 

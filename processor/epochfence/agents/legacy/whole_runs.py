@@ -4,6 +4,14 @@ The current `Fence.around` fences only the tool's function. `Fence.run` fences t
 call (`execute`), including validation and hooks. So the log stores both the function's return value ("returned") and
 the framework's response ("answer").
 
+The response cannot tell whether there was an effect: a hook may fail after `book` has booked. So for each call, a
+`FrameworkExecution` watches the function itself:
+
+1. The call runtime runs the wrapper from `build_body`, which sets PENDING_EXECUTION and calls `execute`.
+2. The framework calls the tool, whose `@fenced` wrapper reports to `function_scope` and `record_return`.
+3. `_build_payload` derives the outcome to log, or `_record_and_classify_error` if `execute` raised.
+4. `get_response` turns the logged outcome into the result of `Fence.run`.
+
 `asks` lists *interrupt* types, which a tool raises or returns to request user input before it has any effect.
 """
 
@@ -47,11 +55,7 @@ class StartedTwiceError(UsageError):
 
 
 class FrameworkExecution:
-    """Tracks the tool's function while the framework handles one call, and derives the outcome from what it did.
-
-    The function may start only once unless it is idempotent. It may not start at all if `call` is None, which means
-    that no key could be derived from the arguments.
-    """
+    """Lets the function start once, or repeatedly if idempotent. `call` is None only for `expect_rejection`."""
 
     def __init__(self, tool: FencedTool, call: FencedCall | None, interrupt_types: tuple[type, ...]) -> None:
         self.tool = tool
@@ -60,8 +64,7 @@ class FrameworkExecution:
         self._running: RunningCall | None = None
         self._in_doubt = False  # the function raised an error that does not rule out an effect
         self._is_closed = False
-        self._invocations: list[futures.Future[None]] = []
-        """One future per invocation of the function, resolved when it exits."""
+        self._function_exits: list[futures.Future[None]] = []  # one for each start
         self._start_lock = Lock()
         self.returned: Any = UNSET
         self.error: BaseException | None = None
@@ -75,7 +78,7 @@ class FrameworkExecution:
                 try:
                     response = await execute()
                 finally:
-                    await self._wait_for_invocations()
+                    await self._wait_for_function()
             return self._build_payload(response)
 
         def sync_body(running: RunningCall) -> Any:
@@ -94,7 +97,7 @@ class FrameworkExecution:
         try:
             yield
         except Exception as error:
-            translated = error if running is None else self._translate_error(error)
+            translated = error if running is None else self._record_and_classify_error(error)
             if translated is error:
                 raise
             raise translated from error
@@ -117,7 +120,7 @@ class FrameworkExecution:
         """Wrap the tool's function itself. Raises UsageError if it may not start."""
         if self._running is None or self._call is None:
             raise UsageError(f"{self.tool.name}: its key= cannot make a key from these arguments")
-        finished = self._register_invocation(self._running.call_id)
+        finished = self._register_start(self._running.call_id)
         token = PENDING_EXECUTION.set(None)
         try:
             with self._call.invocation.enter_tool_site(self._running):
@@ -130,15 +133,15 @@ class FrameworkExecution:
             PENDING_EXECUTION.reset(token)
             finished.set_result(None)
 
-    def _register_invocation(self, call_id: str) -> "futures.Future[None]":
+    def _register_start(self, call_id: str) -> "futures.Future[None]":
         finished = futures.Future[None]()
         name = self.tool.name
         finished.set_running_or_notify_cancel()  # so it cannot be cancelled
         with self._start_lock:
             is_closed = self._is_closed
-            is_duplicate = bool(self._invocations) and not self.tool.idempotent
+            is_duplicate = bool(self._function_exits) and not self.tool.idempotent
             if not is_closed and not is_duplicate:
-                self._invocations.append(finished)
+                self._function_exits.append(finished)
                 return finished
         if is_closed:
             message = "code between the fence and a tool calls it after its call had ended, and was refused"
@@ -149,18 +152,18 @@ class FrameworkExecution:
         raise StartedTwiceError(f"{name} was started already: put retries outside of the fence")
 
     def _close(self) -> "list[futures.Future[None]]":
-        """Reject further invocations, and return those already started."""
+        """Reject further starts of the function, and return the exits to wait for."""
         with self._start_lock:
             self._is_closed = True
-        return self._invocations
+        return self._function_exits
 
-    async def _wait_for_invocations(self) -> None:
+    async def _wait_for_function(self) -> None:
         """Defer cancellation until the function exits. An outcome recorded earlier could miss its effect."""
         cancelled = False
-        for invocation in self._close():
-            while not invocation.done():
+        for exited in self._close():
+            while not exited.done():
                 try:
-                    await asyncio.wrap_future(invocation)
+                    await asyncio.wrap_future(exited)
                 except asyncio.CancelledError:
                     cancelled = True
         if cancelled:
@@ -178,30 +181,34 @@ class FrameworkExecution:
                 self.error = AnsweredWithError(str(response.answer))
                 raise self.error
             response = response.answer
-        elif not self._invocations:
+        elif not self._function_exits:
             log.warning(
                 "a fenced tool has an answer, but its function was not called: another function answered",
                 tool=self.tool.name,
                 what_to_do="give the agent the same function as Fence.open",
             )
         if self.returned is not UNSET:
-            stored, _ = serialize_result(self.tool.forms["return"], self.returned)  # `forms` holds the codecs
+            codec = self.tool.forms["return"]
+            stored, _ = serialize_result(codec, self.returned)
             payload = stored | ({} if response is self.returned else {"answer": response})
             if self.tool.refused is not None and self.tool.refused(self.returned):
                 raise NoEffect(payload)
             return payload
         if self.error is None:  # the framework has refused the call
             raise NoEffect({"answer": response})
-        raise self._translate_error(self.error)
+        raise self._record_and_classify_error(self.error)
 
-    def _translate_error(self, error: BaseException) -> BaseException:
-        """Choose the error to report. Prefer the function's, as the framework's says nothing about the effect."""
+    def _record_and_classify_error(self, error: BaseException) -> BaseException:
+        """Return what to raise to the runtime: NoEffect ends the call, while any other error leaves it in doubt."""
+        # Interrupts aside, keep the function's error, because the framework's says nothing about the effect.
         if self.error is None or isinstance(error, self._interrupt_types):
             self.error = error
-        if self._in_doubt or self.returned is not UNSET:
+        may_have_effect = self._in_doubt or self.returned is not UNSET
+        if may_have_effect:
             return self.error
         if isinstance(self.error, self._interrupt_types):
             return NoEffect({"asks": True})
+        # The function never ran, or raised an error that the tool lists in `no_effect`.
         assert self._call is not None
         self._call.invocation.error = self.error
         return self._call.invocation.build_refusal(self.error)

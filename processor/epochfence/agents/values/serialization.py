@@ -1,7 +1,7 @@
 """Serialize Python values to JSON for the log, and restore them with their original types.
 
-A value is stored as its JSON *form* and normally restored from the function's annotation. If that would give a
-different value, a *shape* is stored too, which gives the types of the non-JSON parts:
+An undo may run in another process, and must get the values that the tool had. `ValueCodec.serialize` stores a value's
+JSON *form*. If the function's annotation cannot restore the value from that, it adds a *shape* with the missing types:
 
     value  {"price": Decimal("1.50")}
     form   {"price": "1.50"}
@@ -42,11 +42,11 @@ if TYPE_CHECKING:
 Shape = Any
 """The type information that a JSON form lacks. One of:
 
-- None: nothing beyond the annotation is needed.
+- None: nothing to add. From `pack_value`, the value is plain JSON. In a `StoredValue`, the annotation restores it.
 - A string: a scalar type's name, "json" (use as is), "typed" (needs the annotation) or "lost" (not logged).
 - `{container type: {key or index: shape}}`.
-- `[shape, exact form, exact shape]`. The *exact* pair records each class and its raw fields. It is used if validation
-  would change the value, as with a subclass or a validator that multiplies.
+- A list, `[shape, exact form, exact shape]`. The *exact* pair records each class and its raw fields, so that objects
+  can be rebuilt without validation.
 """
 
 _PLAIN_SHAPE, _EXACT_FORM, _EXACT_SHAPE = range(3)
@@ -62,6 +62,7 @@ _CLASS_PREFIX = "class "
 _OMITTED = "lost"
 _NO_CLASSES: Mapping[str, Any] = {}
 _INVALID: Any = object()
+_NO_FALLBACK: Any = object()
 _PRIMITIVES = (str, int, bool, type(None))
 _SCALARS = {cls.__name__: cls for cls in (Decimal, datetime, date, time, timedelta, UUID)}
 _COLLECTIONS: dict[str, Any] = {cls.__name__: cls for cls in (list, tuple, set, frozenset)}
@@ -72,7 +73,7 @@ class ValueChangedError(UsageError):
 
 
 class StoredValue(NamedTuple):
-    """A serialized value. `kind` is its type tag: "" for plain JSON, None if unknown.
+    """A serialized value. `kind` is its type tag, or None if that is unknown.
 
     Its repr is hashed into logged signature digests, so do not rename the class or its fields.
     """
@@ -97,7 +98,7 @@ def iter_secrets(value: Any, ancestor_ids: tuple[int, ...] = ()) -> Iterator[Any
 
 
 def pack_value(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
-    """Return (form, shape). Raises NoBodyError if the value is not serializable."""
+    """Return (form, shape), regardless of any annotation. Raises NoBodyError if the value is not serializable."""
     cls = type(value)
     if cls in _PRIMITIVES or (cls is float and math.isfinite(value)):
         return value, None
@@ -309,21 +310,28 @@ class ValueCodec:
         return ChainMap(self._annotated_classes, getattr(unwrap(self._function), "__globals__", {}))
 
     def serialize(self, value: Any, *, exact: bool = True) -> StoredValue:
-        """Serialize a value with the simplest shape that restores it. Raises NoBodyError."""
+        """Try four encodings, and use the first that restores the value. Raises NoBodyError.
+
+        With `exact=False`, settle for the second.
+        """
         if type(value) is self.annotation and type(value) in _PRIMITIVES:
             return StoredValue(value, shape=None, kind="")
         try:
             form, shape = pack_value(value)
         except RecursionError:
             raise NoBodyError(value, "it is nested too deep") from None
+        # 1. The annotation alone. This cannot work for bytes, whose base64 it would not decode.
         if not _has_marker(shape, BYTES):
-            validated = self._validate(form, form)
+            validated = self._validate(form, fallback_json=form)
             if _is_strictly_equal(validated, value):
                 return StoredValue(form, None, "" if shape is None else compute_type_tag(validated))
+        # 2. The shape alone, as for a Decimal in a plain `dict`.
         if not exact or not _has_marker(shape, _TYPED):
             return StoredValue(form, shape or _JSON, "")
+        # 3. The shape and then the annotation, as for a model that holds bytes.
         rebuilt = self.deserialize(form, shape)
         if not _is_strictly_equal(rebuilt, value):
+            # 4. The exact pair, because validation changes the value: it is a subclass, or a validator multiplies it.
             with suppress(NoBodyError, RecursionError):  # a model's own serializer may be its only way to JSON
                 exact_pair = pack_value(value, exact=True)
                 if exact_pair != (form, shape):
@@ -342,7 +350,7 @@ class ValueCodec:
         value = unpack_value(form, shape)
         if shape is not None and not _has_marker(shape, _TYPED):
             return value
-        validated = self._validate(value, _INVALID if _has_marker(shape, BYTES) else form)
+        validated = self._validate(value, _NO_FALLBACK if _has_marker(shape, BYTES) else form)
         return value if validated is _INVALID else validated
 
     def deserialize_checked(self, stored: StoredValue) -> Any:
@@ -351,7 +359,8 @@ class ValueCodec:
         if shape is None and form is None:
             return None
         value = self._deserialize_same_json(form, shape)
-        has_type_tag = type_tag is not None and (type_tag != "" or shape is None)  # with a shape, "" means no tag
+        # Without a shape, "" is the tag of plain JSON. With one, it means that `serialize` computed no tag.
+        has_type_tag = type_tag is not None and (type_tag != "" or shape is None)
         if has_type_tag and not matches_type_tag(value, type_tag or "", self._annotated_classes):
             raise ValueChangedError("today's code gives it another type, or another member of an enum")
         return value
@@ -359,9 +368,9 @@ class ValueCodec:
     def _deserialize_same_json(self, form: Any, shape: Shape) -> Any:
         """Restore a value, and raise ValueChangedError unless it serializes back to `form`."""
         if shape is None:
-            value = self._validate(form, form)
+            value = self._validate(form, fallback_json=form)
         elif not isinstance(shape, list) and _has_marker(shape, _TYPED) and _has_marker(shape, BYTES):
-            value = self._validate(unpack_value(form, shape), form=_INVALID)  # the JSON has base64 instead of bytes
+            value = self._validate(unpack_value(form, shape), _NO_FALLBACK)  # the JSON has base64 instead of bytes
         else:
             return self.deserialize(form, shape)  # the shape says what the value is
         if value is _INVALID:
@@ -378,7 +387,7 @@ class ValueCodec:
 
     def normalize(self, form: Any) -> Any:
         """Round-trip JSON through the current annotation. Invalid input is returned unchanged."""
-        value = self._validate(form, form)
+        value = self._validate(form, fallback_json=form)
         if value is _INVALID:
             return form
         try:
@@ -386,13 +395,16 @@ class ValueCodec:
         except NoBodyError:
             return form
 
-    def _validate(self, value: Any, form: Any) -> Any:
-        """Validate `value`, falling back to its JSON `form` unless that is _INVALID. Return _INVALID on failure."""
+    def _validate(self, value: Any, fallback_json: Any) -> Any:
+        """Convert `value` to the annotated type, or return _INVALID.
+
+        A strict model rejects a Python string for a date, but accepts it in JSON. So `fallback_json` is tried next.
+        """
         if (type(value) is self.annotation and type(value) in _PRIMITIVES) or self._validator is None:
             return value
         attempts = [partial(self._validator.validate_python, value)]
-        if form is not _INVALID:
-            attempts.append(partial(self._validator.validate_json, json.dumps(form)))  # for a strict model
+        if fallback_json is not _NO_FALLBACK:
+            attempts.append(partial(self._validator.validate_json, json.dumps(fallback_json)))
         for validate in attempts:
             for options in _VALIDATION_OPTIONS:
                 with suppress(Exception):

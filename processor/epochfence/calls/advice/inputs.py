@@ -1,7 +1,10 @@
-"""Loads the `AdviceInputs` that determine what a model is advised to do after its call was aborted.
+"""Loads the facts from which rules.py advises a model after its call was aborted.
 
-`run` is the in-memory state of the tool's execution, or None if another request started the tool. In the common case, a
-single attempt in this process, it has everything needed and the log is not queried.
+If `book` times out, a retry is safe only if the booking will be undone (`load_call_inputs`), or if the retry will be
+recognized as a duplicate (`load_request_inputs`).
+
+`run` is the in-memory state of the tool's execution, or None if another request started it. A tool that `finishes` is
+retried or looked up after a failure, instead of being undone.
 """
 
 from collections.abc import Mapping
@@ -25,7 +28,6 @@ from epochfence.protocol.conventions.relations import KEY_LABEL, LINEAGE_LABEL, 
 async def load_request_inputs(
     services: Services, request: Request, state: AbortedState, run: Run | None
 ) -> AdviceInputs:
-    """Load the call's inputs, and add what would happen if this caller repeated its request."""
     inputs = await load_call_inputs(services, request.tool, state, run)
     if run is None:
         inputs = replace(inputs, error=await _read_error(services.call_log, state))
@@ -37,12 +39,11 @@ async def load_request_inputs(
 
 
 async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, run: Run | None = None) -> AdviceInputs:
-    """Load the inputs that are the same for every caller."""
     if state.reason == TAKEN_BACK:  # it succeeded and was rolled back
         return AdviceInputs()
     call_log = services.call_log
     attempts = Attempts()
-    if tool.finishes:  # in doubt, it is retried or looked up instead of undone
+    if tool.finishes:
         attempts = await call_log.ledger(attempts_ledger(to_call_ref(state))).fetch_newest_entry() or attempts
     try:
         can_undo = await _can_undo(services, tool, state, run)
@@ -50,6 +51,8 @@ async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, 
         lookup_found_nothing = has_no_direct_effect and not await _read_nested_calls(call_log, state)
     except LogError:
         can_undo = lookup_found_nothing = False  # the undo needs the same records, so it will be escalated
+    # A request can take effect until `settle_ms` after its deadline. Before the deadline, up to `timeout_ms` remain.
+    # After it, the undo waits `linger_ms` for a tool that is still running.
     is_past_deadline = state.reason.startswith("deadline")
     return AdviceInputs(
         can_undo=can_undo,
@@ -62,31 +65,35 @@ async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, 
 
 
 def _is_standalone(run: Run) -> bool:
-    """Whether the call is known to consist of a single attempt without nested calls.
-
-    Attempts in other processes may have made nested calls. So may an earlier run that paused for user input, in which
-    case `run.lineage` refers to that run.
-    """
-    has_one_attempt = not (run.tool.finishes or run.tool.idempotent)
-    return has_one_attempt and run.lineage.call_id == run.call_id and not run.has_nested_requests
+    """Whether the call has one attempt and no nested calls, so that `run` knows all that it did."""
+    may_retry_elsewhere = run.tool.finishes or run.tool.idempotent
+    resumes_paused_call = run.lineage.call_id != run.call_id  # and inherits its nested calls
+    return not (may_retry_elsewhere or resumes_paused_call or run.has_nested_requests)
 
 
 async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: Run | None) -> bool:
+    """Whether the call and its nested calls can be undone without an operator.
+
+    A call that reuses the key of an expired one shares its UUID. It must not be undone, or both effects could go.
+    """
     call_log = services.call_log
     if run is not None and _is_standalone(run):
-        # `shares_uuid`: the undo could also remove the effect of an expired call that had the same key.
         return run.phase is RunPhase.NOT_STARTED or (tool.undo is not None and not run.shares_uuid)
-    if tool.undo is None or has_no_effect(state) or isinstance(state, Escalated | UnderWay):  # UnderWay: finishing
-        return tool.undo is not None
+    if tool.undo is None:
+        return False
+    if has_no_effect(state) or isinstance(state, Escalated | UnderWay):
+        return True  # skip the reads: in these states, the advice does not depend on them
     labels = (await call_log.fetch_tool_call(*to_call_ref(state))).labels
-    if KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state)):  # `shares_uuid`, from the log
+    shares_uuid = KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state))
+    if shares_uuid:
         return False
     return await _can_undo_nested_calls(call_log, services.open_calls.tools, state, visited={state.call_id})
 
 
 async def _read_nested_calls(call_log: CallLog, parent: OpenedState) -> list[ledgers.NestedCallEntry]:
     labels = (await call_log.fetch_tool_call(*to_call_ref(parent))).labels
-    ledger = call_log.ledger(ledgers.nested_calls(labels.get(LINEAGE_LABEL, str(to_call_ref(parent)))))
+    list_owner = labels.get(LINEAGE_LABEL, str(to_call_ref(parent)))  # the paused call that it resumes, or itself
+    ledger = call_log.ledger(ledgers.nested_calls(list_owner))
     return [record.entry for record in await ledger.read_records(await ledger.fetch_head())]
 
 
@@ -102,7 +109,8 @@ async def _can_undo_nested_calls(
         if isinstance(state, Cancelled) or has_no_effect(state):
             continue
         tool = tools.get(nested.tool)
-        has_undo = parse_call_kind(nested.call_id) == TRANSACTION or (tool is not None and tool.undo is not None)
+        only_groups_calls = parse_call_kind(nested.call_id) == TRANSACTION
+        has_undo = only_groups_calls or (tool is not None and tool.undo is not None)
         if not has_undo or isinstance(state, Escalated):
             return False
         if state is not None and not await _can_undo_nested_calls(call_log, tools, state, visited):

@@ -1,14 +1,15 @@
 """Tracks which call outcomes have reached the MCP proxy's clients, so that a client's retry can be recognized.
 
-A client may disconnect during `charge_card` and repeat the call through another replica. It has no readable history and
-no identity that outlives its connection. All clients of an agent therefore share one ledger (an append-only list in the
-log), whose entries identify the client's account:
+A client disconnects from replica A during `charge_card`, and repeats the call on replica B. It should get the first
+result, not a second charge. But had it received that result, the repeat would be a new purchase. To tell the two apart,
+the replicas share a *ledger* (an append-only list in the log). The proxy calls:
 
-- `CallRequested`: written before the tool starts, so that another replica can find the call if this one dies.
-- `CallUnreported`: the client left without the outcome, which makes the call *pending*. The latest entry wins.
-- `CallReported`: a client received the outcome of a pending call.
+1. `record_request` on A, before the tool starts. It appends `CallRequested`, so B can find the call even if A dies.
+2. `mark_pending` on A, when the client leaves. It appends `CallUnreported`. A *pending* call's outcome is still owed.
+3. `refresh` on B, which reads the call into `pending`. If step 2 is missing, `find_running_duplicate` finds the call.
+4. `mark_received` on B, once the client has the outcome. It appends `CallReported`.
 
-Outcomes are read from the calls themselves. The proxy only reports that a client has left or has received one.
+The ledger holds no outcomes. `read_outcome` and `watch` get them from the call's own state in the log.
 """
 
 import asyncio
@@ -36,7 +37,7 @@ from epochfence.system.tasks import RunningTasks
 
 DELIVERY_RETENTION_S = 24 * 3600
 _READ_WINDOW = 1_000
-"""Replicas read only this many recent entries. A pending call is rewritten before it falls out of the window."""
+"""Replicas read only this many recent entries."""
 _MAX_PENDING = _READ_WINDOW // 4
 _FLUSH_TIMEOUT_S = 10.0
 
@@ -60,7 +61,7 @@ class Delivery:
     digest: str
     """The same for identical calls."""
     environment: str
-    """Account fingerprint. Clients with the same value certainly use the same account."""
+    """A fingerprint of the client's credentials. Clients with the same value certainly use the same account."""
     lasting: str | None
     """A weaker fingerprint that survives token rotation. Clients with the same value may use the same account."""
     timeout_ms: int = 0
@@ -102,13 +103,12 @@ class DeliveryTracker:
         self._peer_requests: dict[str, Delivery] = {}
         """Requests made through other replicas, whose clients are presumed to be connected."""
         self._latest_by_environment: dict[str, Delivery] = {}
-        """The latest peer request of each environment."""
         self._replica_id = secrets.token_hex(4)
-        self._incarnation: int | None = None
+        self._ledger_incarnation: int | None = None
         self._read_position = 0
         self._read_lock = asyncio.Lock()
-        self._write_lock = asyncio.Lock()
-        self._write_tasks = RunningTasks()
+        self._append_lock = asyncio.Lock()
+        self._append_tasks = RunningTasks()
         self._watch_tasks: dict[Delivery, asyncio.Task[None]] = {}
 
     @asynccontextmanager
@@ -122,9 +122,9 @@ class DeliveryTracker:
         try:
             yield
         finally:
-            if self._write_tasks:
-                await asyncio.wait(self._write_tasks, timeout=_FLUSH_TIMEOUT_S)
-            await cancel_and_wait([*self._write_tasks, *self._watch_tasks.values()])
+            if self._append_tasks:
+                await asyncio.wait(self._append_tasks, timeout=_FLUSH_TIMEOUT_S)
+            await cancel_and_wait([*self._append_tasks, *self._watch_tasks.values()])
 
     # ---- writing ----------------------------------------------------------------------------------------------------
 
@@ -135,7 +135,7 @@ class DeliveryTracker:
         await self._read_up_to(head)
         self.record_client_write(delivery.environment, delivery.digest)
         delivery.entry_number = 0 if head is None else head.count  # no head: the log does not support ledgers
-        # Rewrite pending calls before they fall out of the read window.
+        # Rewrite pending calls that are halfway out of the read window.
         for pending in list(self.pending.values()):
             if pending.entry_number < self._read_position - _READ_WINDOW // 2:
                 self.mark_pending(pending)
@@ -156,7 +156,7 @@ class DeliveryTracker:
             self._append_in_background(entry)
 
     def record_client_write(self, environment: str, digest: str) -> None:
-        """Mark the account's latest peer request as followed by a different write, so that a repeat is no retry."""
+        """Record an account's tool call. After the calls X, Y, a second X may be deliberate, so it is no retry."""
         newest = self._latest_by_environment.pop(environment, None)
         if newest is not None and newest.digest != digest and newest.call_id in self._peer_requests:
             newest.has_write_after = True
@@ -167,15 +167,14 @@ class DeliveryTracker:
 
     def _append_in_background(self, entry: ConversationEntry) -> "asyncio.Task[None]":
         async def append() -> None:
-            async with self._write_lock:
+            async with self._append_lock:
                 await retry(partial(self._ledger.append, entry, keep_ms=DELIVERY_RETENTION_S * 1000))
 
-        return self._write_tasks.spawn(append())
+        return self._append_tasks.spawn(append())
 
     # ---- reading the ledger -----------------------------------------------------------------------------------------
 
     async def refresh(self) -> None:
-        """Read the entries that other replicas have written."""
         await self._read_up_to(await self._ledger.fetch_head())
 
     async def _read_up_to(self, head: LedgerHead | None) -> None:
@@ -196,13 +195,14 @@ class DeliveryTracker:
 
     async def _read_new_records(self, head: LedgerHead) -> list[LedgerRecord[ConversationEntry]]:
         """Read the unread records within the read window and the retention period, oldest first."""
-        if head.incarnation != self._incarnation:  # a new or recreated ledger
-            self._incarnation = head.incarnation
+        if head.incarnation != self._ledger_incarnation:  # a new or recreated ledger
+            self._ledger_incarnation = head.incarnation
             self._read_position = 0
         first_number = max(self._read_position, head.count - _READ_WINDOW) + 1
         records: list[LedgerRecord[ConversationEntry]] = []
-        if first_number > head.count - head.accepted:  # `accepted` is 1 if `head` is the response to our append
-            return records  # at most this replica's own entry is new
+        ends_with_own_entry = head.accepted
+        if first_number > (head.count - 1 if ends_with_own_entry else head.count):
+            return records
         with suppress(LogError):  # older entries may be deleted
             async for record in self._ledger.iter_newest_first(head):
                 records.append(record)
@@ -249,7 +249,15 @@ class DeliveryTracker:
                 del self._latest_by_environment[evicted.environment]
 
     async def find_running_duplicate(self, delivery: Delivery) -> Delivery | None:
-        """Find an earlier identical call running on another replica. If that has died, mark it as pending instead."""
+        """Return an earlier identical call that another replica is running, possibly for the same account.
+
+        Only a later entry waits for an earlier one, so two calls never wait for each other. Newest first, by status:
+
+        - RUNNING: return it.
+        - FAILED: it did nothing, so look at the next older one.
+        - SUCCEEDED: stop. Unless it is pending, its client is presumed to have the result.
+        - UNKNOWN: stop. A live replica reports this status. If none has, presume it dead and make the call pending.
+        """
         duplicates = [other for other in self._peer_requests.values() if other.digest == delivery.digest]
         for other in reversed(duplicates):
             if other.entry_number > delivery.entry_number or other.lasting != delivery.lasting:
@@ -260,7 +268,8 @@ class DeliveryTracker:
                 return other
             # The other call's client may have disconnected since the last read.
             await self.refresh()
-            if self._peer_requests.pop(other.call_id, None) is not None and other.status is EffectStatus.UNKNOWN:
+            is_replica_silent = self._peer_requests.pop(other.call_id, None) is not None
+            if is_replica_silent and other.status is EffectStatus.UNKNOWN:
                 self.mark_pending(other)
                 self.watch(other)
             if other.status is not EffectStatus.FAILED:
@@ -276,7 +285,7 @@ class DeliveryTracker:
     # ---- reading a call ---------------------------------------------------------------------------------------------
 
     async def read_outcome(self, delivery: Delivery) -> None:
-        await self._apply_state(delivery, await self._call_log.fetch_state(delivery.call_id))
+        await self._update_status(delivery, await self._call_log.fetch_state(delivery.call_id))
 
     def watch(self, delivery: Delivery) -> None:
         """Watch the call in the background until its outcome is known."""
@@ -286,17 +295,20 @@ class DeliveryTracker:
 
     async def _watch(self, delivery: Delivery) -> None:
         while delivery.age_s < DELIVERY_RETENTION_S - 1:
-            wait_s = await self._apply_state(delivery, await self._call_log.fetch_state(delivery.call_id))
+            overdue_in_s = await self._update_status(delivery, await self._call_log.fetch_state(delivery.call_id))
             expires_s = delivery.requested_at_s + DELIVERY_RETENTION_S
-            until_s = asyncio.get_running_loop().time() + wait_s if wait_s else expires_s
+            until_s = asyncio.get_running_loop().time() + overdue_in_s if overdue_in_s else expires_s
             async with aclosing(self._call_log.watch_states(delivery.call_id, until_s)) as states:
                 async for state in states:
-                    await self._apply_state(delivery, state)
+                    await self._update_status(delivery, state)
                     if is_settled(state):  # neither the tool nor an undo has work left
                         return
 
-    async def _apply_state(self, delivery: Delivery, state: CallState | None) -> float:
-        """Update the delivery from its call's state. Return the seconds until a running call's next check, or 0."""
+    async def _update_status(self, delivery: Delivery, state: CallState | None) -> float:
+        """Derive the status from the call's state. If it stays RUNNING, return the seconds until it is overdue, else 0.
+
+        A replica's death does not show in the state, so `_watch` must look again at that time.
+        """
         if state is None or isinstance(state, Cancelled):  # no record, or cancelled before it opened
             delivery.arguments = delivery.arguments or b""
             # A pending call is known to have been opened, so its record must have expired.
@@ -307,7 +319,8 @@ class DeliveryTracker:
         delivery.arguments = tool_call.arguments
         _, undo = await self._call_log.fetch_with_undo(state)
         if undo is not None:
-            status = EffectStatus.FAILED if has_no_effect(undo) else EffectStatus.UNKNOWN
+            is_undone = has_no_effect(undo)
+            status = EffectStatus.FAILED if is_undone else EffectStatus.UNKNOWN
             delivery.set_outcome(status, b"it was rolled back")
         elif isinstance(state, Committed):  # the tool succeeded
             self.resolve(delivery, EffectStatus.SUCCEEDED, state.payload)

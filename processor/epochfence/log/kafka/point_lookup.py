@@ -1,15 +1,11 @@
 """Random access to decisions and tool calls in a long Kafka log.
 
-Kafka has no index by key, so the searches rely on these orderings:
+Clients refer to a decision by `seq`, its consecutive number in the partition, but Kafka can only seek to an offset.
+Offsets grow faster, because transaction markers use them too. So `fetch_decision` interpolates: if earlier searches saw
+seq 100 at offset 150 and seq 900 at offset 1350 (two *anchors*), then seq 500 is probably near offset 750.
 
-- `seq` numbers a partition's decisions without gaps. Offsets grow faster, because transaction markers use them too.
-- A call's *incarnation* is the offset of the ToolCall event that opened it, and ToolCalls are decided in offset order.
-
-For example, if earlier searches saw seq 100 at offset 150 and seq 900 at offset 1350 (two *anchors*), then seq 500 is
-probably near offset 750. The search seeks a little before that, and scans forward or narrows the range.
-
-A decision is valid only once *sealed* by the checkpoint that ends its transaction. An invalid (*void*) decision can
-have the same `seq` as a later, valid one (docs/protocol.md, "The seal").
+A decision is valid only once *sealed*, that is, followed by the checkpoint that ends its transaction. An unsealed one
+can have the same `seq` as a later, valid one. `fetch_decision` may use it as an anchor, but never returns it.
 """
 
 import threading
@@ -106,7 +102,10 @@ class PointLookup:
         return decode_committed(self._decisions_topic, record, self._decoder)
 
     def fetch_decision(self, partition: int, seq: int) -> CommittedDecision:
-        """Find the decision with this `seq` by interpolation search between known (seq, offset) anchors.
+        """Find the decision with this `seq`.
+
+        It lies in the offsets [low, high). Each round reads the first decision at or after a guessed offset. If that is
+        shortly before `seq`, scan forward. Otherwise, or if the scan finds no sealed match, narrow the range.
 
         Raises LogError if there is none, and ClusterError if the cluster does not respond within 10 s.
         """
@@ -127,7 +126,7 @@ class PointLookup:
                 with closing(self._read_records(topic, partition, guess)) as records:
                     first = next(records, None)
                     if first is None or first.offset >= high:
-                        high = guess
+                        high = guess  # [guess, high) holds only markers and aborted records
                         continue
                     anchor = _SeqAnchor(self._decode(first).decision.seq, first.offset)
                     _add_anchor(anchors, anchor)
@@ -140,7 +139,7 @@ class PointLookup:
                     low = anchor.offset + 1
                 else:
                     after = anchor
-                    high = guess
+                    high = guess  # no decision lies between `guess` and the anchor
         problem = f"has no decision with seq {seq}, or no checkpoint seals it yet"
         raise LogError(f"{topic}[{partition}] {problem}. `epochfence audit verify` shows more")
 
@@ -185,7 +184,10 @@ class PointLookup:
                 return None
 
     def fetch_open_work(self, partition: int, start: int, tool_prefix: str) -> OpenWork | None:
-        """Fetch the decisions that the newest snapshot lists. None means that the caller must scan from `start`."""
+        """Spare a reader the scan from offset `start`, by fetching only the decisions about unfinished calls.
+
+        It then continues at `read_from`. Return None if no snapshot lets it skip anything.
+        """
         topic = self._decisions_topic
         located = self.fetch_newest_snapshot(partition, start)
         if located is None:
@@ -255,7 +257,7 @@ class PointLookup:
                     break
                 if record.key == key:
                     earlier = self._decode(record)
-                    if earlier.decision.incarnation == later.decision.incarnation:
+                    if earlier.decision.incarnation == later.decision.incarnation:  # call ids can be reused
                         decisions.append(earlier)
                         if stop_at(earlier) or earlier.decision.call_seq + 1 >= later.decision.call_seq:
                             break  # `call_seq` numbers one call's decisions, so it shows when none is left
@@ -292,22 +294,26 @@ class PointLookup:
         return list(newest)
 
     def _find_opening_offset(self, later: CommittedDecision) -> int:
-        """Return an offset at or before the decision that opened the call, and after the previous ToolCall's."""
-        incarnation = later.decision.incarnation
-        assert incarnation is not None, "a call that was opened has one"
+        """Return an offset at or before the decision that opened the call, and after the previous ToolCall's.
+
+        The processor decides `tool-calls` in offset order, so search for the point where it passed this call's offset.
+        """
+        tool_call_offset = later.decision.incarnation
+        assert tool_call_offset is not None, "a call that was opened has one"
         low = self._fetch_bounds(later.partition).earliest
         high = later.offset
         step = _NEARBY_RECORDS
+        has_overshot = False
         while low < high:
-            # Most calls are recent, so step back exponentially first. After overshooting, `step` is 0: bisect.
-            guess = max(low, high - step) if step else (low + high) // 2
+            # Most calls are recent, so step back exponentially before bisecting.
+            guess = (low + high) // 2 if has_overshot else max(low, high - step)
             progress = self._read_input_progress(later.partition, guess, later.offset)
-            if progress is None or progress.next_tool_call_offset > incarnation:
+            if progress is None or progress.next_tool_call_offset > tool_call_offset:
                 high = guess
                 step *= 4
             else:
                 low = progress.offset + 1
-                step = 0
+                has_overshot = True
         return low
 
     def _read_input_progress(self, partition: int, offset: int, end: int) -> _InputProgress | None:
@@ -373,10 +379,10 @@ def _find_bracketing_anchors(
 ) -> tuple[_SeqAnchor, _SeqAnchor | None]:
     """Return the nearest anchors at or before `seq` and after it. The first defaults to the start of the log."""
     index = bisect_right(anchors, seq, key=attrgetter("seq"))
-    before = _SeqAnchor(0, min(low - 1, 0))
+    before = _SeqAnchor(0, min(low - 1, 0))  # an imaginary decision before seq 1, at an offset below `low`
     if index and low <= anchors[index - 1].offset < high:
         before = anchors[index - 1]
-    # Check the offset too, since an anchor from a void decision may be out of order.
+    # Check the offset too, since an anchor from an unsealed decision may be out of order.
     has_after = index < len(anchors) and before.offset < anchors[index].offset < high
     return before, anchors[index] if has_after else None
 

@@ -1,7 +1,11 @@
 """The base class for one MCP `tools/call` request to a fenced tool.
 
-The call runtime opens the call in the log and invokes `execute`, which forwards the request to the server. Once the log
-has decided the outcome, `build_reply` and `send_reply` respond to the client. A *line* is an encoded JSON-RPC message.
+If the server reports success after the deadline, the effect may already be getting undone. So the proxy cannot just
+relay the server's *response*. Its *reply* to the client follows the outcome in the log:
+
+1. `CallOpener` submits the call to the call runtime, which logs it.
+2. The runtime invokes `read_old_state` if the tool has `before`, then `execute`, which forwards the request.
+3. Once the log has decided, the proxy calls `build_reply` and `send_reply`.
 
 The subclasses differ in what happens when the client stops waiting: an `UndoableCall` is aborted and undone, while a
 `FinishingCall` runs to completion.
@@ -43,7 +47,7 @@ class ToolError(Exception):
 
 
 class ProxiedCall(ABC):
-    """A request to a fenced tool. `line` is the raw form of `request`."""
+    """A request to a fenced tool. A *line* is an encoded JSON-RPC message, here that of `request`."""
 
     def __init__(
         self, session: Session, request: RpcMessage, line: bytes, tool: ToolConfig, server: ServerConfig
@@ -64,22 +68,25 @@ class ProxiedCall(ABC):
         """Resolves to the line for the client, or to None if the fence has nothing to send."""
         self.server_wait_done: asyncio.Future[None] = loop.create_future()
         """Resolves when the proxy stops waiting for the response, after which the server may be shut down."""
+        self.is_cancelled = False  # set by `cancel`
+
+        # Set by `CallOpener`.
+        self.runtime_call: Call | None = None
+        self.resources: list[str] = []
+        self.targets: list[bytes] = []
+        """Digests of the undo request. Calls that share one, or a resource, do not run concurrently."""
+        self.bodies: list[bytes] = []
+        """The arguments, then the old state (if any), encoded for the log."""
+
+        # Set by `read_old_state` and `execute`.
+        self.is_reading_old_state = False
+        self._old_state: CallValues = {}
         self.run: Run | None = None
-        """None until the request is sent to the server."""
         self.response: ServerResponse | None = None
         self.payload: bytes | None = None
         """The result or refusal, encoded for the log."""
         self.has_tool_finished = False
         """Whether the server has responded or exited."""
-        self.is_cancelled = False
-        self.is_reading_old_state = False
-        self.runtime_call: Call | None = None
-        self.resources: list[str] = []
-        self.targets: list[bytes] = []
-        """Digests of the undo request. Calls that share one do not run concurrently."""
-        self.bodies: list[bytes] = []
-        """The arguments, then the old state (if any), encoded for the log."""
-        self._old_state: CallValues = {}
 
     @property
     def is_sent(self) -> bool:
@@ -134,8 +141,9 @@ class ProxiedCall(ABC):
             self.payload = None if error is None else error.encode(errors="replace")
             raise NoEffect(self.payload)
         if error is not None:
-            # `doubtful` is the config's regex for inconclusive errors. If it is too slow, assume a match.
-            may_be_running = "error" in self.response.message or matches(self.tool.doubtful, error, if_slow=True)
+            # If the backend may still be working, one undo is not enough. `doubtful` is a regex for such errors.
+            is_rpc_error = "error" in self.response.message
+            may_be_running = is_rpc_error or matches(self.tool.doubtful, error, if_slow=True)
             may_be_running = may_be_running or server_errors.is_timeout(self.response, self.arguments)
             self.request_state.has_final_error = not may_be_running
             raise ToolError
@@ -170,6 +178,7 @@ class ProxiedCall(ABC):
             select_undo(self.tool, {"arguments": self.arguments, **self._old_state})
         except NeedsPersonError:
             return False
+        # An undo may need a value from the result, such as an id. Only a lookup can recover a lost one.
         is_result_lost = self.has_tool_finished and not self.has_succeeded
         return not (is_result_lost and self.tool.needs_result and self.tool.lookup is None)
 
@@ -200,7 +209,6 @@ class ProxiedCall(ABC):
         return model_messages.format_not_started_with_key(self.name, reason)
 
     def build_reply(self, call_result: Ended, read_body: ReadBody) -> bytes | str:
-        """Convert the log's outcome into an argument for `send_reply`."""
         outcome = call_result.outcome
         if isinstance(outcome, Committed):  # the log accepted a success
             if self.has_succeeded:
@@ -209,9 +217,10 @@ class ProxiedCall(ABC):
             return self.encode_response({"result": read_body(outcome.payload)})
         if self.had_no_effect:
             return self.encode_server_response()
-        is_opened_but_unsent = call_result.run is not None and not self.is_sent
-        if isinstance(outcome, Failed | Cancelled) or is_opened_but_unsent:
+        is_duplicate = call_result.run is None
+        if isinstance(outcome, Failed | Cancelled) or not (is_duplicate or self.is_sent):
             return model_messages.format_not_started(self.name, "it was given up before it began")
+        # The call was aborted after its tool may have run. Tell the model whether it can retry.
         advice_inputs = replace(
             AdviceInputs() if self.runtime_call is None else self.runtime_call.advice_inputs,
             can_undo=self.can_be_undone,

@@ -1,7 +1,8 @@
 """Names and entry types of the ledgers in which replicas share state about fenced calls.
 
-A ledger is a named append-only list in the log. An append can be conditional on the entry count (compare-and-set), and
-a closed ledger rejects appends. A ledger expires after the log's `retention_ms` plus the `keep_ms` of its requests.
+One replica may book a seat, and another be asked to roll that chat back. It finds the booking in a *ledger*, a named
+append-only list in the log. An append can be conditional on the entry count (compare-and-set), and a closed ledger
+rejects appends. A ledger expires after the log's `retention_ms` plus the `keep_ms` of its requests.
 
 The factory functions here do no I/O: each returns a `Ledger`, a name paired with a parser. For example,
 `conversation("chat-7")` describes the ledger `conversation/chat-7`, in which a `CallRequested` is stored as the JSON
@@ -9,9 +10,6 @@ object `{"call": "c1", "tool": "book", "agent": "travel"}`. Readers ignore unkno
 
 The JSON keys are a stable format (see docs/protocol.md), so some differ from the attribute names. A `MappedEntry`
 stores one key per field, in field order, and omits optional fields that are unset.
-
-A call that left no effect may be made again under a new id, as its next *run*. An *exclusive run* is unrelated: an
-agent run that fails once a newer one starts. `seq` numbers a partition's decisions. `agent` is a tool name prefix.
 """
 
 from collections.abc import Callable, Mapping
@@ -35,7 +33,7 @@ UNDO_KEEP_MS: Final = 30 * 24 * 3600 * 1000
 CONVERSATION_KEEP_MS: Final = 30 * 24 * 3600 * 1000
 """Extra retention for an idle conversation, so that a rollback can still list its calls."""
 NOTHING_TO_UNDO: Final = 0
-"""Stored instead of a result's `seq` for a call that leaves no effect once it has ended."""
+"""Stored instead of a result's `seq` (its decision's number in the partition) for a call that leaves no effect."""
 
 
 class SerializableEntry(Protocol):
@@ -106,14 +104,14 @@ class CallRequested(RequestMetadata):
 
     call_id: str
     tool: str
-    agent: str
+    agent: str  # the prefix of the agent's tool names
     parent_id: str | None = None
     step: str | None = None  # the name of the enclosing step (one model message, or a `fence.step` block)
-    first_run: str | None = None  # the call_id of the first run, if this is a later one
+    first_run: str | None = None  # the original call_id, if that call left no effect and is made again under a new id
     metadata: Fields = field(default_factory=dict)
     """Extra fields from a framework adapter or the MCP proxy."""
     request_digest: str | None = None
-    """Identifies duplicate requests. Set for calls that use finishing (forward recovery) and have no key."""
+    """Identifies duplicate requests. Set for calls with `in_doubt="finish"` and no deduplication key."""
 
     @property
     def first_id(self) -> str:
@@ -153,7 +151,7 @@ class RollbackStarted(MappedEntry):
     call_id: Annotated[str, JsonKey("rollback")]
     agent: str
     supersedes: bool = False
-    """Whether it also ends the conversation's current exclusive run."""
+    """Whether it also stops an agent that is running with `exclusive=True`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +208,7 @@ class TurnMark:
     adopted_call_ids: tuple[str, ...] = ()
     """Calls from an earlier attempt without turn ids that were shown to the model as part of this turn."""
     run_id: str | None = None
-    """The id of the exclusive run that begins here."""
+    """With `exclusive=True`: a random id of the attempt that begins here, which stops older exclusive ones."""
 
     def to_fields(self) -> dict[str, Any]:
         fields = _drop_none(agent=self.agent, after=self.previous_turn, declared=self.is_declared or None)
@@ -328,9 +326,9 @@ class NestedCallEntry(MappedEntry):
 
 
 def nested_calls(lineage: str) -> Ledger[NestedCallEntry]:
-    """Return the ledger of a call's nested calls, which its undo closes.
+    """Return the ledger of the calls that a tool made. Its undo closes the ledger, so that it misses none of them.
 
-    `lineage` is the parent's `~lineage` label if it has one, and otherwise its `CallRef` as a string.
+    `lineage` is the parent's `CallRef` as a string. A parent that resumes after user input keeps the paused call's.
     """
     return Ledger(f"inner/{to_label(lineage)}", NestedCallEntry.from_fields, is_needed_for_undo=True)
 
@@ -340,7 +338,7 @@ def nested_calls(lineage: str) -> Ledger[NestedCallEntry]:
 
 @dataclass(frozen=True, slots=True)
 class ClaimPosition:
-    """A call's position in the chain of claims (locks) on one resource."""
+    """Links the calls that claimed (locked) a resource. If A and then B wrote a file, undoing A first would erase B."""
 
     previous: CallRef | None
     """The newest earlier claimant whose effect may still exist."""
@@ -411,11 +409,14 @@ def tool_start(call_ref: CallRef) -> Ledger[StartEntry]:
 
 @dataclass(frozen=True, slots=True)
 class UndoLeaseEntry(MappedEntry):
-    """A compensation's state, written when a process acquires or releases its lease. Times use the log's clock."""
+    """An undo's progress, written on taking or releasing the lease that lets only one process run it at a time.
+
+    A lost request may take effect after its undo, so the undo is repeated in up to 3 stages. Times use the log's clock.
+    """
 
     key: Annotated[str, JsonKey(keep_empty=True)] = ""
-    """The compensation's idempotency key. A late result changes it, which resets `completed_stage`."""
-    completed_stage: Annotated[int, JsonKey("done", keep_empty=True)] = 0  # an undo runs up to 3 times
+    """The undo's idempotency key. A late result changes it, which resets `completed_stage`."""
+    completed_stage: Annotated[int, JsonKey("done", keep_empty=True)] = 0
     doubt_until_ms: Annotated[int, JsonKey(keep_empty=True)] = 0
     """A failed attempt may still take effect until this time."""
     lease_until_ms: Annotated[int, JsonKey("runs_until_ms")] = 0
@@ -423,7 +424,7 @@ class UndoLeaseEntry(MappedEntry):
     refusal_reason: Annotated[str | None, JsonKey("refused")] = None
     """Set if the undo failed in a way that a retry cannot fix."""
     refused_epoch: int | None = None
-    """The epoch of the refused compensation. None in entries from 0.3.0."""
+    """The call's epoch at that failure. It does not bind a later epoch. None in entries from 0.3.0."""
     failed_attempt_seq: Annotated[int, JsonKey("failed_try")] = 0
     """If the attempt failed: the `seq` of the dispatch or earlier failure that triggered it."""
     failed_at_ms: Annotated[int, JsonKey("failed_ms")] = 0
@@ -456,7 +457,10 @@ def undo_opened(call_ref: CallRef) -> Ledger[EmptyEntry]:
 
 @dataclass(frozen=True, slots=True)
 class NewestRun(MappedEntry):
-    """The latest run of a reused deduplication key. No earlier run has a remaining effect."""
+    """The latest run of a deduplication key. No earlier run has a remaining effect.
+
+    Requests with the key `order-42` share one call. If that leaves no effect, the next starts a new call: a new *run*.
+    """
 
     number: Annotated[int, JsonKey("run", parse=int)]
 
@@ -468,7 +472,10 @@ def key_runs(first_id: str) -> Ledger[NewestRun]:
 
 @dataclass(frozen=True, slots=True)
 class KeyUse(MappedEntry):
-    """The oldest incarnation of a call_id that may have had an effect, or None if there is none."""
+    """The oldest incarnation of a call_id that may have had an effect, or None if there is none.
+
+    If a payment expires from the log and its key is used again, undoing the new call could refund the old payment.
+    """
 
     incarnation: int | None
     inherited_key: Annotated[str | None, JsonKey("key")] = None
@@ -485,7 +492,10 @@ def key_use(call_id: str) -> Ledger[KeyUse]:
 
 @dataclass(frozen=True, slots=True)
 class EqualCall(MappedEntry):
-    """A call without resources that was made after an identical call was undone."""
+    """A call without resources that was made after an identical call was undone.
+
+    A late result of the older call triggers another undo, which could remove this effect. The entry makes it escalate.
+    """
 
     call_id: Annotated[str, JsonKey("call")]
 
