@@ -1,11 +1,17 @@
 """Apply `fenced(undo=…)` to a framework's tool object, returning a copy with the same name, schema and settings.
 
-If the tool runs a Python function, that function is fenced, so the framework's validation still runs first. Otherwise,
-as with MCP or OpenAPI tools, requests go through a generated *stub*: a fenced function that takes `**arguments`. Tools
-are recognized by class name, to avoid importing frameworks that are not in use.
+`fenced` wraps a function, so that its calls are logged and can be undone. Given a tool object, it calls
+`make_fenced_copy`, which recognizes the framework by class name, without importing it. If the tool has a Python
+function, the copy gets a fenced one. Otherwise, as with an MCP tool, a generated *stub* is fenced in its place:
 
-A *refusal* is an error that proves that the tool had no effect. After any other error, the effect may exist. The user's
-`refused` callback recognizes refusals, and `lookup` searches the backend for the effect.
+    framework -> the copy -> call_fenced_stub -> the fence -> stub -> send -> the original tool
+
+A failed booking may still exist, unless the error is a *refusal* such as "sold out", which the user's `refused`
+callback recognizes. Some frameworks raise a server's errors, and others return them:
+
+    error     handled by              a refusal          any other
+    raised    _detect_refusals        ToolRefusedError   propagates
+    returned  _raise_unless_refused   is returned        ToolReportedError
 """
 
 import asyncio
@@ -72,6 +78,7 @@ class WrapOptions:
     declaration: FencedTool
     wrap: Callable[[FencedTool], Any]
     original_lookup: Callable[..., object] | None = None
+    """The user's `lookup`, if `with_lookup_converter` has wrapped it. Kept to validate its signature."""
 
     def fence(self, function: Callable[..., Any]) -> Any:
         no_effect = (*self.declaration.no_effect, ToolRefusedError)
@@ -81,7 +88,7 @@ class WrapOptions:
         return self.wrap(tool)
 
     def with_lookup_converter(self, convert: Callable[[Any], Any]) -> "WrapOptions":
-        """Return a copy that passes `lookup` results through `convert`, for tools with a fixed result type."""
+        """Return a copy whose `lookup`, which recovers a lost result from the backend, returns the tool's type."""
         original_lookup = self.declaration.lookup
         if original_lookup is None:
             return self
@@ -90,7 +97,7 @@ class WrapOptions:
             value = await call_function(original_lookup, call)
             if value is None:
                 return None
-            self.declaration.require_answer(value)
+            self.declaration.require_answer(value)  # `convert` would hide an ambiguous value such as []
             return convert(value)
 
         return replace(self, declaration=replace(self.declaration, lookup=lookup), original_lookup=original_lookup)
@@ -187,7 +194,7 @@ def _fence_function(function: Callable[..., Any], name: str, options: WrapOption
 
 def _make_fenced_stub(name: str, options: WrapOptions, returns: type | None = None) -> Callable[..., Awaitable[Any]]:
 
-    async def stub(**arguments):  # type: ignore[no-untyped-def]  # an annotation would claim to rebuild each value
+    async def stub(**arguments):  # type: ignore[no-untyped-def]  # `fenced` would act on an annotation
         with _detect_refusals(options):
             return await _SEND.get()(arguments)
 
@@ -225,11 +232,12 @@ def _fence_langchain_tool(tool: Any, options: WrapOptions) -> Any:
     clone = tool.model_copy()
     if tool.response_format == "content_and_artifact":
         options = options.with_lookup_converter(_to_content_and_artifact)
-    if getattr(tool, "coroutine", None) or getattr(tool, "func", None):
+    wraps_function = getattr(tool, "coroutine", None) or getattr(tool, "func", None)
+    if wraps_function:
         async_attribute = "coroutine"
         sync_attribute = "func"
         is_async = tool.coroutine is not None
-    else:
+    else:  # a BaseTool subclass, which is async only if it overrides `_arun`
         async_attribute = "_arun"
         sync_attribute = "_run"
         is_async = not type(tool)._arun.__module__.startswith("langchain_core.")
@@ -262,6 +270,7 @@ def find_invoker(tool: Any) -> tuple[Any, str]:
 
 
 def _fence_openai_agents_tool(tool: Any, options: WrapOptions) -> Any:
+    """Always use a stub, since these tools take raw JSON. The fence gets it parsed, and the tool gets it unchanged."""
     clone = copy.copy(tool)
     holder, attribute = find_invoker(clone)
     invoke = getattr(holder, attribute)
@@ -288,7 +297,7 @@ def _fence_openai_agents_tool(tool: Any, options: WrapOptions) -> Any:
 
     vars(invoke_fenced).update(getattr(invoke, "__dict__", {}))
     setattr(holder, attribute, invoke_fenced)
-    clone.__fenced__ = find_fenced_tool(stub)
+    clone.__fenced__ = find_fenced_tool(stub)  # lets `find_fenced_tool` recognize the copy
     return clone
 
 

@@ -1,14 +1,14 @@
 """Builds the incident report of `epochfence audit report`: statistics and problem calls for a time range.
 
-All counts come from one pass over the decisions in the range, so a report works even after inputs were deleted. Memory
-use is one entry per call. Durations are measured between the broker timestamps of two *input* events, so a stalled
-processor does not inflate them. Durations that started before the range are not measured.
+After an outage, an operator needs to know what was left behind. Suppose a booking times out, which ends its *epoch*
+(attempt), and is undone by a *compensation*. Then it succeeds after all. The processor rejects that late result, but
+the booking exists: an *orphaned effect*. `make_report` finds such calls in one pass over the processor's decisions:
 
-The report lists:
-- Late results, which arrived after their epoch (attempt) was fenced off by a newer one.
-- Orphaned effects: rejected results that indicate a possible side effect.
-- Unsettled calls, whose orphaned effect still awaits compensation, and escalated calls, which await an operator.
-- Ghost writes: late successes that a simulated last-writer-wins planner would have applied after the undo.
+1. `_PartitionTally.add` counts each decision, and updates its call's `_CallInRange`, which stays in memory.
+2. `_PartitionTally.finish` lists the calls that still wait for an undo or an operator (see `Report.may_stand`).
+
+The counts need no input events, which may have been deleted. Durations use the inputs' broker timestamps,
+which the decisions repeat, so a stalled processor does not inflate them. Those that began before the range are omitted.
 """
 
 import heapq
@@ -190,7 +190,7 @@ class WaitingCall(NamedTuple):
 
 
 class NotFinal(NamedTuple):
-    """A tool's calls that succeeded after their compensation, although `orphans=REPORT` declared it final."""
+    """A tool's calls that succeeded after their undo, although `orphans=REPORT` promises that an undo is *final*."""
 
     tool: str | None
     calls: int
@@ -209,12 +209,12 @@ class Slow(NamedTuple):
 
 @dataclass
 class LateResults:
-    """Results that were rejected as STALE_EPOCH, because their epoch had been fenced."""
+    """Results that were rejected as STALE_EPOCH. Their delay counts from the start of the next epoch."""
 
     by_outcome: Counter[Outcome] = field(default_factory=Counter)
     lateness: Distribution = field(default_factory=Distribution)
     unmeasured: int = 0
-    """Results whose delay is unknown, because their epoch was fenced before the range."""
+    """Results whose delay is unknown, because the next epoch started before the range."""
     calls: list[Late] = field(default_factory=list)
     """Longest delay first."""
 
@@ -236,7 +236,7 @@ class LateResults:
 
 @dataclass
 class GhostWrites:
-    """Late successes that a planner without epochs would have applied after undoing the call."""
+    """Late successes that a client without epochs, simulated by `LastWriter`, would have applied after the undo."""
 
     rejected: int = 0
     """Those that the real processor rejected."""
@@ -281,29 +281,27 @@ class Report:
     """Calls with decisions in the range that opened before it."""
     cancelled_before_open: int = 0
     standing: Counter[Status] = field(default_factory=Counter)
-    """The number of calls by final status."""
+    """The number of calls by their last status in the range."""
     epochs_per_call: Counter[int] = field(default_factory=Counter)
-    """The number of calls by final epoch."""
+    """The number of calls by their last epoch."""
     late_results: LateResults = field(default_factory=LateResults)
     orphaned_effects: list[Noted] = field(default_factory=list)
     unsettled: list[WaitingCall] = field(default_factory=list)
     escalated: list[WaitingCall] = field(default_factory=list)
-    """The longest wait comes first, here and in `unsettled`, `reported` and `flagged`."""
     double_compensations: list[Noted] = field(default_factory=list)
     open_to_commit: Distribution = field(default_factory=Distribution)
     slowest: list[Slow] = field(default_factory=list)
     """The slowest first."""
     ghost_writes: GhostWrites = field(default_factory=GhostWrites)
     undone_since: int = 0
-    """Orphaned effects that were reported and compensated afterwards."""
+    """How many of the orphaned effects were undone later in the range."""
     reported: list[WaitingCall] = field(default_factory=list)
-    """Calls that succeeded after a compensation declared final, and have not been compensated since."""
     flagged: list[WaitingCall] = field(default_factory=list)
-    """Like `reported`, but decided under rules version 1, so they cannot be compensated again."""
+    """See `may_stand` for `unsettled`, `escalated`, `reported` and `flagged`."""
     not_final: list[NotFinal] = field(default_factory=list)
     """The tool with the most calls first."""
     outcomes: dict[str, Counter[State]] = field(default_factory=dict)
-    """Per tool, the number of calls that started or changed in the range, by final state."""
+    """Per tool, the number of calls that started or changed in the range, by their last state."""
     outcomes_over_time: dict[int, Counter[State]] = field(default_factory=dict)
     """The same calls by start time, with the bucket width of `over_time`."""
     groups: list[Group] = field(default_factory=list)
@@ -333,7 +331,13 @@ class Report:
 
     @property
     def may_stand(self) -> list[WaitingCall]:
-        """The calls whose side effect may still exist, without duplicates."""
+        """The calls whose side effect may still exist, without duplicates. Each list has the longest wait first.
+
+        - `unsettled`: an orphaned effect awaits its automatic undo (the call's policy is `orphans=COMPENSATE`).
+        - `escalated`: the call has used up its epochs, and awaits an operator.
+        - `reported`: an orphaned effect is undone only if an operator requests it (`orphans=REPORT`).
+        - `flagged`: likewise, but it must be undone by hand, because rules version 1 discarded the call's arguments.
+        """
         lists = (self.unsettled, self.escalated, self.reported, self.flagged)
         return list({waiting.call: waiting for calls in lists for waiting in calls}.values())
 
@@ -520,6 +524,7 @@ def add_earlier_escalations(log: Archive, report: Report) -> None:
         partition = partition_for_key(key_of(call_id), log.facts.partition_count)
         if summary.changed_at_ms < since_ms and call_id not in listed_ids and partition in report.partitions:
             report.escalated_before.append(summary)
+    # `make_report` has already judged the tools in `may_stand`. Judge each other tool by its newest escalated call.
     newest_by_tool = {summary.tool: summary for summary in report.escalated_before}
     without_undo = {tool for tool, summary in newest_by_tool.items() if not summary.has_undo}
     report.without_undo |= without_undo.difference(report.may_stand_by_tool)
@@ -577,7 +582,7 @@ class _CallInRange:
     epoch_start_ms: dict[int, int] = field(default_factory=dict)
     unsettled_since: _WaitStart | None = None
     escalated_since: _WaitStart | None = None
-    reported_since: _WaitStart | None = None  # see `Report.reported`
+    reported_since: _WaitStart | None = None
     pending_orphans: int = 0
     """Orphaned effects that have not been compensated yet."""
     compensation_offset: int | None = None
@@ -594,9 +599,11 @@ class _CallInRange:
         # WRONG_INCARNATION means that the effect belongs to another call with the same id.
         if decision.orphaned_effect and decision.reason is not Reason.WRONG_INCARNATION:
             self.pending_orphans += 1
-        now = _WaitStart(decided.timestamp_ms, is_first_in_range and decision.call_seq > 1)
+        # `call_seq` numbers a call's decisions from 1. If the range omits some, the call may have been waiting already.
+        now = _WaitStart(decided.timestamp_ms, may_predate_range=is_first_in_range and decision.call_seq > 1)
         self.unsettled_since = _update_wait_start(view.unsettled, self.unsettled_since, now)
         self.escalated_since = _update_wait_start(view.status is Status.ESCALATED, self.escalated_since, now)
+        # The view knows of a reported effect only from the decision that reports it, so that is in the range.
         exactly_now = _WaitStart(decided.timestamp_ms, may_predate_range=False)
         self.reported_since = _update_wait_start(view.reported_in_epoch is not None, self.reported_since, exactly_now)
 
@@ -633,7 +640,7 @@ class _PartitionTally:
         """(tool, Compensation offset) for each call that succeeded after a compensation declared final."""
 
     def add(self, decided: Decided) -> None:
-        """Count the next decision, unless it is a state query or a ledger operation."""
+        """Count the next decision, unless it only answers a state query or serves the clients' bookkeeping."""
         report = self._report
         decision = decided.decision
         timestamp_ms = decided.timestamp_ms
@@ -662,7 +669,7 @@ class _PartitionTally:
     def finish(self) -> None:
         report = self._report
         for call in self._calls.values():
-            self._count_final_state(call)
+            self._count_last_state(call)
             self._append_if_waiting(call, call.unsettled_since, report.unsettled)
             self._append_if_waiting(call, call.escalated_since, report.escalated)
             reported = report.flagged if call.view.is_only_flagged else report.reported
@@ -680,7 +687,7 @@ class _PartitionTally:
         call = self._calls.get(decision.call_id)
         if call is None or not call.view.is_continued_by(decision):  # a new or reused call_id
             if call is not None:
-                self._count_final_state(call)
+                self._count_last_state(call)
             self._count_new_call(decision)
             call = self._calls[decision.call_id] = _CallInRange(CallView(decision.call_id))
         call.apply(decided)
@@ -692,14 +699,14 @@ class _PartitionTally:
         return call
 
     def _count_new_call(self, first: Decision) -> None:
-        if first.call_seq > 1:  # call_seq numbers a call's decisions from 1
+        if first.call_seq > 1:
             self._report.opened_before += 1
         elif first.verdict is Verdict.OPEN:
             self._report.opened += 1
         else:
             self._report.cancelled_before_open += 1
 
-    def _count_final_state(self, call: _CallInRange) -> None:
+    def _count_last_state(self, call: _CallInRange) -> None:
         if call.view.status is not None:
             self._report.standing[call.view.status] += 1
         self._report.epochs_per_call[call.view.live_epoch] += 1
@@ -725,16 +732,16 @@ class _PartitionTally:
         late = self._report.late_results
         if decision.outcome is not None:
             late.by_outcome[decision.outcome] += 1
-        fenced_ms = None
+        next_epoch_ms = None
         if tracked is not None and decision.epoch is not None:
-            fenced_ms = tracked.epoch_start_ms.get(decision.epoch + 1)  # None if that was before the range
+            next_epoch_ms = tracked.epoch_start_ms.get(decision.epoch + 1)  # None if that was before the range
         key = call.call_id, call.incarnation
         previous = self._late_results.get(key)
         longest_ms = None if previous is None else previous.latest_ms
-        if fenced_ms is None:
+        if next_epoch_ms is None:
             late.unmeasured += 1
         else:
-            delay_ms = decision.input.timestamp_ms - fenced_ms
+            delay_ms = decision.input.timestamp_ms - next_epoch_ms
             late.lateness.add(delay_ms)
             longest_ms = delay_ms if longest_ms is None else max(longest_ms, delay_ms)
         self._late_results[key] = Late(call, 1 if previous is None else previous.times + 1, decision.seq, longest_ms)

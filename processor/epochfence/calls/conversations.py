@@ -1,25 +1,18 @@
 """Find what a model has not yet been told about the calls of its conversation.
 
-The conversation's ledger (an append-only list in the log) records every request. The framework's message *history* can
-fall behind it: if an agent books a flight and crashes before saving the result, the model would book again.
-`fetch_updates` compares the two, starting at the history's `Bookmark`, and reports each change once:
+An agent books a flight, and crashes before it saves the result in its chat history. After a restart, the model would
+book again. But the log keeps its own list of the conversation's requests, the *ledger*. `Calls.unseen` runs
+`fetch_updates` to compare the two, starting at a *bookmark* that is saved with the history:
 
-1. A call that is missing from the history is reported in its current state.
-2. A call reported as in progress or unknown is *awaited* (a `CallUnreported` entry). It is reported again on
-   completion, and on escalation unless the first message mentioned that. A call reported as not done is reported again
-   only if its undo fails.
-3. A rollback of a successful call is reported when the undo starts and when it completes.
-4. A call that left no effect may be retried, unless the conversation has already retried it.
-5. A conversation that receives the result of another conversation's keyed call is also notified of its undo.
-6. A keyed call can have several requests. If the history has any of them, rules 2 and 3 apply even if another is
-   missing.
+1. `read_pending_records` reads the new entries, and the older ones that the bookmark says to revisit.
+2. `_collect_lost` reports each call whose result is missing from the history, like that booking.
+3. `_collect_awaited` follows up on each call for which the model got only an interim result, such as "in progress".
+4. `_collect_rolled_back` reports each success that is being undone: when the undo starts, and when it completes.
 
-The bookmark holds the number of entries read (`seen_count`) and the earlier positions to revisit: `unreported` if there
-was nothing to report yet, and `awaiting_outcome` if an escalation or the start of a rollback was reported.
+The caller then tells the model, and `record_reported` lists any interim results, for step 3 to follow up later.
 
-A call's state is a `Permit` while it is open, `Committed` after a success, and `Cancelled` if it never opened. It is
-*settled* when neither tool nor undo has work left. A *keyed* call is shared by all requests with its business key. A
-*finishing* call is completed instead of undone after a timeout.
+A call's state is a `Permit` while it is open, `Committed` after a success, and `Cancelled` if it never opened. `Seen`
+is a call with its state, and `Unseen` holds the updates.
 """
 
 import asyncio
@@ -80,11 +73,12 @@ IsMissing = Callable[[dict[str, Any]], bool | None]
 _Record = LedgerRecord[ConversationEntry]
 _RequestRecord = LedgerRecord[CallRequested]
 _AwaitedRecord = LedgerRecord[CallUnreported]
+"""Written when a caller gets only an interim result. The call's outcome is then *awaited*."""
 
 _OPEN_TIMEOUT_MS = 60_000
 _REQUERY_INTERVAL_S = 30
 _IN_PROGRESS_OUTCOMES = (None, AttemptOutcome.KEPT)
-"""A timed-out finishing call is in progress while it is being retried (None), or its late result is being kept."""
+"""The call is still being retried (None), or its late result is being accepted (KEPT)."""
 
 
 class Seen(NamedTuple):
@@ -125,7 +119,7 @@ class Unseen:
     ends: list[Seen] = field(default_factory=list)
     """Calls that the history shows in an interim state, and that have since completed or been escalated."""
     made_again: set[str] = field(default_factory=set)
-    """The ids in `ends` that left no effect, but have a later duplicate whose effect may exist (rule 4)."""
+    """The ids in `ends` that left no effect, but have a later duplicate whose effect may exist."""
 
     def add_lost(self, lost: Seen, outer: OpenedState | None) -> None:
         """Add a call that is missing from the history. `outer` is the state of a parent being undone, if any."""
@@ -151,10 +145,10 @@ async def fetch_updates(
     head: LedgerHead | None = None,
     exclusive_run: ExclusiveRun | None = None,
 ) -> Unseen:
-    """Return the changes since `bookmark`, waiting for missing calls and their parents if still in progress.
+    """Return the changes since `bookmark`, waiting for lost calls and their parents if still in progress.
 
     `parent_ids` are the calls that enclose the caller, and are not waited for. Pass the ledger's `head` if it was just
-    fetched, and `exclusive_run` if the caller is in one.
+    fetched, and `exclusive_run` if only the conversation's newest agent run may start calls.
     """
     head = head or await call_log.ledger(ledgers.conversation(conversation)).fetch_head()
     if head is None or head.incarnation is None:  # the conversation has no ledger
@@ -187,6 +181,12 @@ async def read_pending_records(
 
 
 class _UpdateCollector:
+    """Builds the updates and the new bookmark, so that each change is reported once.
+
+    The bookmark moves past all entries, but lists those to revisit: in `unreported` if there was nothing to say yet,
+    and in `awaiting_outcome` if the model knows that an undo has started or that the call was escalated to an operator.
+    """
+
     def __init__(
         self,
         call_log: CallLog,
@@ -206,14 +206,15 @@ class _UpdateCollector:
         self._exclusive_run = exclusive_run
         self._new_bookmark = Bookmark(head.count)
         self._updates = Unseen(bookmark=None)
-        self._undo_by_missing_id: dict[str, OpenedState | None] = {}
-        """The calls handled under rule 1, each with the state of its undo call, if any."""
+        self._lost_ids: set[str] = set()
+        """The calls that `_collect_lost` has dealt with, which the later steps must not report again."""
+        self._undo_by_lost_id: dict[str, OpenedState | None] = {}
 
     async def collect(self, records: list[_Record], agent: str, is_missing: IsMissing) -> Unseen:
         delivered_ids = _find_delivered_ids([record.entry for record in records], is_missing)
         requests = find_first_requests(records, agent)
         awaited_ids = {record.entry.call_id for record in records if isinstance(record.entry, CallUnreported)}
-        missing = []
+        lost_requests = []
 
         def is_request_missing(request: CallRequested) -> bool | None:
             return is_missing(request.to_request_dict(is_awaited=request.call_id in awaited_ids))
@@ -223,41 +224,42 @@ class _UpdateCollector:
             if is_result_missing is None:
                 self._new_bookmark.unreported.append(request.number)
             elif is_result_missing and request.entry.call_id not in delivered_ids:
-                await self._collect_missing(request)
-                missing.append(request)
-        await self._exclude_known_keyed_calls(missing, is_request_missing)
-        await self._collect_outcomes(records, requests, delivered_ids)
+                await self._collect_lost(request)
+                lost_requests.append(request)
+        await self._unmark_known_shared_calls(lost_requests, is_request_missing)
+        await self._collect_follow_ups(records, requests, delivered_ids)
         self._updates.bookmark = self._new_bookmark.format(self._head)
         return self._updates
 
-    async def _exclude_known_keyed_calls(
-        self, missing: list[_RequestRecord], is_request_missing: Callable[[CallRequested], bool | None]
+    async def _unmark_known_shared_calls(
+        self, lost_requests: list[_RequestRecord], is_request_missing: Callable[[CallRequested], bool | None]
     ) -> None:
-        """Rule 6: stop treating a keyed call as missing if the history has another request for it.
+        """Remove from `_lost_ids` the calls that the model knows through another request.
 
-        Calls already in `Unseen.lost` stay there, since they are about to be restored to the history.
+        Requests with the same business key, such as an order id, share one call. If the model saw the first succeed
+        and only the second is missing, it must still hear of an undo. Calls in `_updates.lost` are reported anyway.
         """
         restored_ids = {lost.call.call_id for lost in self._updates.lost}
-        position_by_id = {record.entry.call_id: record.number for record in missing}
-        keyed_ids = {call_id for call_id in position_by_id if call_id.startswith(ledgers.KEY_PREFIX)} - restored_ids
-        if not keyed_ids:
+        position_by_id = {record.entry.call_id: record.number for record in lost_requests}
+        shared_ids = {call_id for call_id in position_by_id if call_id.startswith(ledgers.KEY_PREFIX)} - restored_ids
+        if not shared_ids:
             return
         bookmark = self._old_bookmark
         ledger = self._call_log.ledger(ledgers.conversation(self._conversation))
         for record in await ledger.read_records(self._head):
             entry = record.entry
-            if isinstance(entry, CallRequested) and entry.call_id in keyed_ids:
+            if isinstance(entry, CallRequested) and entry.call_id in shared_ids:
                 is_other_request = record.number != position_by_id[entry.call_id]
                 was_reported = record.number <= bookmark.seen_count and record.number not in bookmark.unreported
                 if is_other_request and (was_reported or is_request_missing(entry) is False):
-                    self._undo_by_missing_id.pop(entry.call_id, None)
+                    self._lost_ids.discard(entry.call_id)
         undone = self._updates.lost_and_undone
-        self._updates.lost_and_undone = [lost for lost in undone if lost.call.call_id in self._undo_by_missing_id]
+        self._updates.lost_and_undone = [lost for lost in undone if lost.call.call_id in self._lost_ids]
 
-    async def _collect_outcomes(
+    async def _collect_follow_ups(
         self, records: list[_Record], requests: list[_RequestRecord], delivered_ids: set[str]
     ) -> None:
-        """Apply rules 2 to 5. `delivered_ids` are calls whose outcome is already in the history as a tool result."""
+        """Report what has become of the calls that the model knows: first the awaited ones, then the rollbacks."""
         rollback_by_id: dict[str, LedgerRecord[CallRolledBack | CallUnreported]] = {}
         for record in records:
             if isinstance(record.entry, CallRolledBack):
@@ -265,15 +267,18 @@ class _UpdateCollector:
         escalated_ids = self._find_reported_escalations(records)
         awaited_by_id = _index_awaited_calls(records)
         for call_id, awaited in awaited_by_id.items():
-            if call_id in delivered_ids or self._is_handled_as_missing(awaited):
+            if call_id in delivered_ids or self._is_handled_as_lost(awaited):
                 continue
             state = await self._call_log.fetch_state(call_id)
             if awaited.entry.expects_undo and call_id not in escalated_ids and has_no_effect(state):
                 continue  # it was reported as not done, which is now true
-            if await self._subscribe_to_undo(state):
-                await self._collect_awaited(awaited, state, is_escalation_reported=call_id in escalated_ids)
-            else:
-                rollback_by_id.setdefault(call_id, LedgerRecord(awaited.number, self._head.now_ms, awaited.entry))
+            if isinstance(state, Committed) and await self._is_shared_by_other_conversation(state):
+                # That conversation may roll the call back. Register, so that this ledger then gets an entry too.
+                reuse = await record_reuse(self._call_log, state, self._conversation, parent=None)
+                if reuse.is_withheld:  # too late: the rollback has started, so act as if its entry were here
+                    rollback_by_id.setdefault(call_id, LedgerRecord(awaited.number, self._head.now_ms, awaited.entry))
+                    continue
+            await self._collect_awaited(awaited, state, is_escalation_reported=call_id in escalated_ids)
         for update in self._updates.ends:
             if not update.may_stand and await self._was_retried(update, requests):
                 self._updates.made_again.add(update.call.call_id)
@@ -289,32 +294,23 @@ class _UpdateCollector:
             and (record.entry.expects_escalation or record.number in self._old_bookmark.awaiting_outcome)
         }
 
-    async def _subscribe_to_undo(self, state: CallState | None) -> bool:
-        """Rule 5: subscribe to the rollback of another conversation's keyed call.
-
-        Return False if that rollback has already started, so this ledger will get no entry for it.
-        """
-        if not isinstance(state, Committed):
-            return True
+    async def _is_shared_by_other_conversation(self, state: Committed) -> bool:
         labels = (await self._call_log.fetch_tool_call(state.call_id, state.incarnation)).labels
-        if KEY_LABEL not in labels or labels.get(CONVERSATION_LABEL) == ledgers.to_label(self._conversation):
-            return True
-        holds = await record_reuse(self._call_log, state, self._conversation, parent=None)
-        return not holds.is_withheld  # a rollback withholds the result from reuse
+        return KEY_LABEL in labels and labels.get(CONVERSATION_LABEL) != ledgers.to_label(self._conversation)
 
     def _may_still_open(self, entry_ms: int) -> bool:
-        """Return whether an entry's ToolCall may still be in transit. After that, its writer is presumed dead."""
+        """An entry can reach the log before its call opens. After this timeout, its writer is presumed dead."""
         return self._head.now_ms - entry_ms < _OPEN_TIMEOUT_MS
 
-    async def _collect_missing(self, request: _RequestRecord) -> None:
-        """Rule 1: add a missing call to the updates, or bookmark it as unreported if it is open or may yet open."""
+    async def _collect_lost(self, request: _RequestRecord) -> None:
+        """Report a lost call in its current state, or revisit it next time if it is open or may yet open."""
         call_log = self._call_log
         call_id = request.entry.call_id
-        self._undo_by_missing_id[call_id] = None
+        self._lost_ids.add(call_id)
         if self._exclusive_run is not None and request.entry.run_id not in (None, self._exclusive_run.id):
             await self._wait_for_superseded_call(request)
         parent = await _find_unsettled_parent(call_log, request.entry.parent_id, self._parent_ids, self._deadline_s)
-        if isinstance(parent, Permit):
+        if isinstance(parent, Permit):  # the enclosing call may still fail, which would undo this one
             self._new_bookmark.unreported.append(request.number)
             return
         state: CallState | None = await _wait_while_open(call_log, call_id, self._deadline_s)
@@ -323,13 +319,13 @@ class _UpdateCollector:
         if isinstance(state, Permit) or (state is None and self._may_still_open(request.at_ms)):
             self._new_bookmark.unreported.append(request.number)
             return
-        missing = await _load_call(call_log, request, self._conversation, state)
-        if missing is None:
-            # It may be another conversation's keyed call, which rules 2 and 3 cover.
-            del self._undo_by_missing_id[call_id]
+        lost = await _load_call(call_log, request, self._conversation, state)
+        if lost is None:
+            # Another conversation may have opened it under the same key. Leave it to `_collect_follow_ups`.
+            self._lost_ids.remove(call_id)
             return
-        self._undo_by_missing_id[call_id] = missing.undo
-        self._updates.add_lost(missing, parent)
+        self._undo_by_lost_id[call_id] = lost.undo
+        self._updates.add_lost(lost, parent)
 
     async def _wait_for_superseded_call(self, request: _RequestRecord) -> None:
         """Wait for a superseded agent run's call to open and complete, so that the model does not repeat it.
@@ -352,7 +348,11 @@ class _UpdateCollector:
                 return
 
     async def _resolve_aborted_state(self, aborted: Compensating | Compensated | Escalated) -> CallState | None:
-        """Return the state with its abort reason. Wait for a finishing call, and return `UnderWay` on timeout."""
+        """Return the state with its abort reason.
+
+        A *finishing* call (`in_doubt="finish"`) is retried or looked up after a timeout, so it may still succeed. Wait
+        for that, and return `UnderWay` if time runs out.
+        """
         call_log = self._call_log
         tool_call = await call_log.fetch_tool_call(aborted.call_id, aborted.incarnation)
         if not is_finishing(tool_call.labels):
@@ -367,26 +367,26 @@ class _UpdateCollector:
         assert isinstance(state, Compensating), "the wait has ended"
         return UnderWay(state.call_id, state.incarnation, state.epoch, state.reason)
 
-    def _is_handled_as_missing(self, awaited: _AwaitedRecord) -> bool:
-        """Return whether rule 1 covers the call, so that rule 2 must not report it again."""
+    def _is_handled_as_lost(self, awaited: _AwaitedRecord) -> bool:
+        """Return whether `_collect_lost` has made a follow-up on this interim result unnecessary."""
         call_id = awaited.entry.call_id
         if awaited.number > self._old_bookmark.seen_count:
-            # If the call is missing from the history, so is its interim result.
-            return call_id in self._undo_by_missing_id
-        # The history has the interim result, which needs an update unless the call is being restored.
+            # The interim result is newer than the saved bookmark. If the call was lost, it was lost too.
+            return call_id in self._lost_ids
+        # The history has the interim result, which needs an update unless the call is being reported anyway.
         return any(lost.call.call_id == call_id for lost in self._updates.lost)
 
     async def _collect_awaited(
         self, awaited: _AwaitedRecord, state: CallState | None, *, is_escalation_reported: bool
     ) -> None:
-        """Rule 2: report a final outcome or a new escalation, and bookmark the call if it is still incomplete."""
+        """Report a final outcome or a new escalation, and bookmark the call if it is still incomplete."""
         state, undo = await self._call_log.fetch_with_undo(state)
         if state is None or isinstance(state, Cancelled) or undo is not None:
-            return  # a rollback has its own entry (rule 3)
+            return  # a rollback has its own entry, for `_collect_rolled_back`
         if isinstance(state, Failed) and parse_no_effect_reason(state.payload).kind is NoEffectKind.DUPLICATE:
             # Not a real failure: the call was redirected to an earlier duplicate, which may have an effect.
             return
-        has_ended = not isinstance(state, Permit) and is_final(state)  # settled, succeeded or failed
+        has_ended = not isinstance(state, Permit) and is_final(state)
         is_new_escalation = isinstance(state, Escalated) and not is_escalation_reported
         if has_ended or is_new_escalation:
             call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
@@ -399,7 +399,7 @@ class _UpdateCollector:
             self._new_bookmark.unreported.append(awaited.number)
 
     async def _was_retried(self, original: Seen, requests: list[_RequestRecord]) -> bool:
-        """Rule 4: return whether a later request with the same tool and arguments may have an effect."""
+        """Return whether a later, equal request may have an effect. If so, the model must not be told to retry."""
         for request in requests:
             if request.number > original.number and request.entry.tool == original.call.tool:
                 state = await self._call_log.fetch_state(request.entry.call_id)
@@ -409,19 +409,22 @@ class _UpdateCollector:
         return False
 
     async def _collect_rolled_back(self, record: LedgerRecord[CallRolledBack | CallUnreported]) -> None:
-        """Rule 3: report a rollback, and bookmark it if its undo is still incomplete."""
+        """Report the start or the end of a rollback, and revisit it until its undo is settled (has no work left)."""
         call_id = record.entry.call_id
-        if call_id in self._undo_by_missing_id:
-            undo = self._undo_by_missing_id[call_id]
+        if call_id in self._lost_ids:
+            undo = self._undo_by_lost_id.get(call_id)
         else:
             state, undo = await self._call_log.fetch_with_undo(await self._call_log.fetch_state(call_id))
             if not isinstance(state, Committed) or undo is None:
+                # The entry is written before the undo opens, so the undo may be yet to come.
                 if state is not None and self._may_still_open(record.at_ms):
                     self._new_bookmark.unreported.append(record.number)
-            elif is_settled(undo) or record.number not in self._old_bookmark.awaiting_outcome:
+                return
+            was_start_reported = record.number in self._old_bookmark.awaiting_outcome
+            if is_settled(undo) or not was_start_reported:
                 call = await self._call_log.fetch_tool_call(call_id, state.incarnation)
                 self._updates.taken_back.append(Seen(record.entry.to_fields(), call, state, undo))
-        if not is_settled(undo):
+        if undo is not None and not is_settled(undo):
             self._new_bookmark.awaiting_outcome.append(record.number)
 
 
@@ -440,7 +443,8 @@ def _index_awaited_calls(records: list[_Record]) -> dict[str, _AwaitedRecord]:
 def _find_delivered_ids(entries: list[ConversationEntry], is_missing: IsMissing) -> set[str]:
     """Return the calls whose final outcome is in the history as a tool result.
 
-    A result returned inside a fenced tool does not count for a caller waiting at a shallower nesting depth.
+    A model that was told "in progress" may repeat its request and get the result, so it needs no follow-up. But if the
+    repeat was nested deeper, inside another tool, only that tool got the result, and the model is still waiting.
     """
     min_depth_by_id: dict[str, float] = {}
     for awaited in entries:
@@ -458,12 +462,15 @@ def _find_delivered_ids(entries: list[ConversationEntry], is_missing: IsMissing)
 
 
 def _get_nesting_depth(metadata: Fields) -> float:
-    """Return how many fenced tools enclose a request. One made inside a step's tool has no metadata: infinity."""
+    """Return how deep inside fenced tools a request was made. Without metadata, it counts as the deepest."""
     return float(RequestView(metadata).tool_depth) if metadata else math.inf
 
 
 async def record_reported(call_log: CallLog, agent: str, conversation: str, reported_calls: Iterable[Seen]) -> None:
-    """Record what the model was told: a finishing call's success, or an interim state to follow up on."""
+    """Record what the model was told: an interim state to follow up on, or a finishing call's success.
+
+    Until that success is recorded, an equal request counts as a repeat of the call. Afterwards it is a new call.
+    """
     ledger = call_log.ledger(ledgers.conversation(conversation))
     for reported in reported_calls:
         state = reported.state

@@ -1,12 +1,12 @@
-"""Search for duplicate calls in the part of the log that a replica skipped by starting from a snapshot or journal.
+"""Search for duplicate calls in the old part of the log, which this process skipped when it started.
 
-A late result reopens a finished call and triggers another undo. That undo must not remove the effect of a later call
-with the same *target* (by default, tool and arguments), which a newly started replica has not seen. The search runs on
-demand, and one search serves a whole burst of undos:
+Call A reserves seat 12, times out and is undone. Call B reserves it again. After a restart, A's late result triggers
+another undo, which would cancel B's seat: both have the same *target* (by default, tool and arguments). The new process
+has never seen B, so `CallRecovery` first asks `find_duplicates`. One search serves a whole burst of such undos:
 
-1. Scan the range to collect the targets of aborted calls.
-2. Scan it again to record the calls opened with those targets. Two passes keep unrelated calls out of memory.
-3. Update the cache from live decisions for an hour, then discard it.
+1. `_search_log` scans for the targets of all aborted calls, since any of them may be asked about next.
+2. It scans again to cache the calls opened with those targets. Two passes keep unrelated calls out of memory.
+3. `apply` adds newly opened calls to the cache for an hour, then discards it.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ class _TargetHistory:
 
 
 class SkippedCalls:
-    """The search and its cache. Pass every decision that the replica consumes to `apply`."""
+    """The search and its cache. Pass every decision that this process consumes to `apply`."""
 
     def __init__(self, connection: Connection, tools: Mapping[str, Tool]) -> None:
         self._connection = connection
@@ -103,8 +103,9 @@ class SkippedCalls:
         targets = {target for target, _ in uncached}
         async for committed in self._read_to_end(start_offsets):
             decision = committed.decision
-            if decision.verdict is not Verdict.OPEN and (target := self._get_dispatch_target(decision)):
-                targets.add(target)  # a dispatch after the opening one: the call was aborted
+            # Only an aborted call gets another `dispatch` (an order to run the tool or its undo) after it opens.
+            if decision.verdict is not Verdict.OPEN and (target := self._get_target(decision)):
+                targets.add(target)
         # Register the targets before the second scan, so that no decision falls between the scan and `apply`.
         histories = [self._history_by_target.setdefault(target, _TargetHistory()) for target in targets]
         async for committed in self._read_to_end(start_offsets):
@@ -121,11 +122,11 @@ class SkippedCalls:
 
     def _record_opening(self, committed: CommittedDecision) -> None:
         decision = committed.decision
-        target = self._get_dispatch_target(decision) if decision.verdict is Verdict.OPEN else None
+        target = self._get_target(decision) if decision.verdict is Verdict.OPEN else None
         if target is not None and target in self._history_by_target:
             self._history_by_target[target].opened_ms_by_id[decision.call_id] = committed.timestamp_ms
 
-    def _get_dispatch_target(self, decision: Decision) -> Target | None:
+    def _get_target(self, decision: Decision) -> Target | None:
         dispatch = decision.dispatch
         if dispatch is None or dispatch.tool not in self._tools or is_undo(decision.call_id):
             return None

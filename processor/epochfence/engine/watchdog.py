@@ -1,11 +1,12 @@
 """Finds overdue epochs, so that every call finishes even if the client that opened it has died.
 
-An epoch is one attempt to run a tool or its undo. The watchdog decides nothing: its owner sends an ordinary Timeout
-event with the cause WATCHDOG, and repeats it until it is decided (docs/protocol.md, "Watchdog").
+An epoch is one attempt to run a tool or its undo. It is overdue after its `timeout_ms` plus a grace period, on either
+of two clocks. Stream time (from record timestamps) stops in an idle partition. The monotonic clock keeps going, but
+counts only from when this process first saw the epoch, which after a restart may be long after it started.
 
-An open epoch is due when its age exceeds `timeout_ms` plus the grace period. The age is the larger of the monotonic
-time since this process first saw the epoch, and the stream time (from record timestamps) since it started. Either way,
-this process first waits one grace period itself, because the result may be in a backlog.
+1. `observe` queues a new epoch for one grace period however old it is, because its result may be in a backlog.
+2. If it is still open then, `_schedule` puts its deadlines into one heap per clock.
+3. Once it is overdue, `poll_due` keeps returning it, and the caller sends Timeout events, until one is decided.
 """
 
 import heapq
@@ -29,15 +30,14 @@ class _WatchedEpoch:
     record: CallRecord
     seen_s: float
     """When this process first saw the epoch, on the monotonic clock."""
-    seen_at_start: bool
-    """Whether the epoch started at `seen_s`, in which case stream time is ignored."""
+    saw_start: bool
+    """If so, the monotonic clock gives its full age, and stream time is ignored."""
     is_scheduled: bool
-    """Whether it was put into the heaps."""
 
-    def __init__(self, record: CallRecord, seen_s: float, seen_at_start: bool) -> None:
+    def __init__(self, record: CallRecord, seen_s: float, saw_start: bool) -> None:
         self.record = record
         self.seen_s = seen_s
-        self.seen_at_start = seen_at_start
+        self.saw_start = saw_start
         self.is_scheduled = False
 
 
@@ -49,14 +49,14 @@ class Watchdog:
         self._open_epochs: dict[str, _WatchedEpoch] = {}
         self._in_grace: deque[tuple[float, list[str]]] = deque()
         """(seen_s, call_ids) of new epochs, oldest first. Most finish within the grace period and skip the heaps."""
-        self._clock_heap: list[tuple[float, str]] = []
+        self._monotonic_heap: list[tuple[float, str]] = []
         """(monotonic deadline, call_id). Entries of finished epochs are dropped lazily, in both heaps."""
         self._stream_time_heap: list[tuple[int, str]] = []
         """(stream time deadline, call_id)."""
         self.observe(records, now_s)
 
     def observe(self, records: Iterable[CallRecord], now_s: float, *, just_started: bool = False) -> None:
-        """Track these committed records. `just_started` means that their new epochs are not from a backlog."""
+        """Track these changed calls. `just_started` means that their new epochs are not from a backlog."""
         new_call_ids: list[str] = []
         for record in records:
             if not has_open_epoch(record):
@@ -73,7 +73,6 @@ class Watchdog:
             self._in_grace.append((now_s, new_call_ids))
 
     def _schedule(self, now_s: float) -> None:
-        """Move the epochs that outlived their first grace period into the heaps."""
         while self._in_grace and self._in_grace[0][0] + self._grace_ms / 1000 <= now_s:
             for call_id in self._in_grace.popleft()[1]:
                 watched = self._open_epochs.get(call_id)
@@ -81,9 +80,9 @@ class Watchdog:
                     continue
                 watched.is_scheduled = True
                 allowed_ms = watched.record.timeout_ms + self._grace_ms
-                heapq.heappush(self._clock_heap, (watched.seen_s + allowed_ms / 1000, call_id))
-                if not watched.seen_at_start:
-                    heapq.heappush(self._stream_time_heap, (self._get_deadline_ms(watched.record), call_id))
+                heapq.heappush(self._monotonic_heap, (watched.seen_s + allowed_ms / 1000, call_id))
+                if not watched.saw_start:
+                    heapq.heappush(self._stream_time_heap, (self._get_stream_deadline_ms(watched.record), call_id))
 
     def remove_expired(self, call_ids: Iterable[str]) -> None:
         for call_id in call_ids:
@@ -92,7 +91,7 @@ class Watchdog:
     @property
     def next_due_s(self) -> float | None:
         """When the next epoch may be due. None if none is open."""
-        times_s = [self._clock_heap[0][0]] if self._clock_heap else []
+        times_s = [self._monotonic_heap[0][0]] if self._monotonic_heap else []
         if self._in_grace:
             times_s.append(self._in_grace[0][0] + self._grace_ms / 1000)
         return min(times_s, default=None)
@@ -100,32 +99,34 @@ class Watchdog:
     def poll_due(self, now_s: float, stream_time_ms: int, limit: int = _NO_LIMIT) -> list[CallRecord]:
         """Return up to `limit` overdue calls, and reschedule each for one grace period later."""
         self._schedule(now_s)
+        # Move what is overdue in stream time to the monotonic heap, due at the end of its first grace period.
         while self._stream_time_heap and self._stream_time_heap[0][0] <= stream_time_ms:
             call_id = heapq.heappop(self._stream_time_heap)[1]
             watched = self._open_epochs.get(call_id)
-            if watched is not None and self._get_deadline_ms(watched.record) <= stream_time_ms:
-                heapq.heappush(self._clock_heap, (watched.seen_s + self._grace_ms / 1000, call_id))
+            if watched is not None and self._get_stream_deadline_ms(watched.record) <= stream_time_ms:
+                heapq.heappush(self._monotonic_heap, (watched.seen_s + self._grace_ms / 1000, call_id))
         due: dict[str, CallRecord] = {}
-        while self._clock_heap and self._clock_heap[0][0] <= now_s and len(due) < limit:
-            call_id = heapq.heappop(self._clock_heap)[1]
+        while self._monotonic_heap and self._monotonic_heap[0][0] <= now_s and len(due) < limit:
+            call_id = heapq.heappop(self._monotonic_heap)[1]
             watched = self._open_epochs.get(call_id)
             if watched is None or call_id in due or not self._is_due(watched, now_s, stream_time_ms):
                 continue
             due[call_id] = watched.record
         for call_id, record in due.items():
-            # A committed call's clean-up stays in flight after its last epoch escalates. Time it out only once.
+            # A Timeout for the last allowed epoch makes a call ESCALATED, which ends the repeats. But a call that is
+            # undoing a late effect after its commit stays COMMITTED with the epoch open, so it would repeat forever.
             if record.status is not Status.COMMITTED or record.live_epoch < record.max_epochs:
-                heapq.heappush(self._clock_heap, (now_s + self._grace_ms / 1000, call_id))
+                heapq.heappush(self._monotonic_heap, (now_s + self._grace_ms / 1000, call_id))
         return list(due.values())
 
     def _is_due(self, watched: _WatchedEpoch, now_s: float, stream_time_ms: int) -> bool:
         """Recheck the deadline, because the heap entry may belong to an earlier epoch of the call."""
         watched_ms = (now_s - watched.seen_s) * 1000
         allowed_ms = watched.record.timeout_ms + self._grace_ms
-        is_past_deadline = not watched.seen_at_start and stream_time_ms >= self._get_deadline_ms(watched.record)
+        is_past_deadline = not watched.saw_start and stream_time_ms >= self._get_stream_deadline_ms(watched.record)
         return watched_ms >= self._grace_ms and (watched_ms >= allowed_ms or is_past_deadline)
 
-    def _get_deadline_ms(self, record: CallRecord) -> int:
+    def _get_stream_deadline_ms(self, record: CallRecord) -> int:
         return record.live_since_ms + record.timeout_ms + self._grace_ms
 
 

@@ -1,18 +1,21 @@
 """The call state machine: `fold` maps a call's record and an event to a new record and a decision.
 
-It is pure, does not modify its input, and returns a decision for every event instead of raising. `match_row` picks a
-row of the transition table `ROWS`, and the row's action updates a copy of the record. The table in docs/protocol.md is
-generated from `ROWS`.
+A tool that times out may still succeed later. So each attempt to run the tool, or its undo (*compensation*), gets the
+next *epoch* number, and only responses for the newest, *live* epoch are accepted. For a booking whose policy is to undo
+late effects:
 
-- The *live epoch* only increases. Incrementing it *fences* the call: responses for older epochs become stale.
-- An epoch's *kind* says who may respond: the tool (CALL) or the compensator (COMPENSATION). CALL never follows
-  COMPENSATION.
-- At most one epoch commits. Epochs started after the commit are *clean-ups*, which *settle* instead.
-- An *orphan* is a rejected Result that may have had an effect. The record is `unsettled` while its undo is due.
-- A *dispatch* orders a client to run the tool or its undo. The *incarnation* tells reuses of a call_id apart.
+    event            epoch  row  verdict
+    ToolCall                 1   OPEN    epoch 1 starts: run the tool
+    Timeout          1      17   FENCE   epoch 2 starts: run the undo
+    Compensation OK  2      25   COMMIT  the undo found nothing; this is the call's outcome
+    Result SUCCESS   1      11   REJECT  too late, yet the booking exists; epoch 3 starts: undo again
+    Compensation OK  3      26   SETTLE  a call commits only once, so this "clean-up" settles instead
 
-Example: a booking opens (row 1), times out (17), and its undo finds nothing and commits (25). Then the booking succeeds
-late. That Result is stale (11) and an orphan, so with `orphans = COMPENSATE` a clean-up undoes it and settles (26).
+1. `match_row` picks a row of the transition table `ROWS`, from which the table in docs/protocol.md is generated.
+2. The row's action updates a copy of the record. Its `Dispatch`, if any, orders a client to run the tool or the undo.
+3. `_handle_orphan` decides whether to undo an *orphan*: a rejected Result that may have had an effect, as above.
+
+`fold` is pure, and returns a decision for every event instead of raising.
 """
 
 from collections.abc import Callable
@@ -83,7 +86,10 @@ class TransitionRow:
 
 
 def _start_epoch(record: CallRecord, kind: Kind, origin: Input) -> Dispatch:
-    """Start the next epoch and return its dispatch. The table calls this *Raise(kind)*."""
+    """Start the next epoch and return its dispatch. The table calls this *Raise(kind)*.
+
+    `kind` says whether the tool (CALL) or its undo (COMPENSATION) runs. CALL never follows COMPENSATION.
+    """
     record.live_epoch += 1
     record.live_since_ms = origin.timestamp_ms
     record.kind = kind
@@ -147,7 +153,7 @@ def _commit(record: CallRecord, committed_by: CommittedBy, outcome: Outcome) -> 
 
 
 def _settle_orphans(record: CallRecord) -> None:
-    """Clear `unsettled` if the accepted compensation started after the newest orphan arrived."""
+    """An undo covers the newest orphan only if it started after `orphan_epoch`, during which that orphan arrived."""
     if record.orphan_epoch is None or record.live_epoch > record.orphan_epoch:
         record.unsettled = False
 
@@ -293,7 +299,7 @@ def match_row(record: CallRecord | None, event: Event, max_body_bytes: int) -> T
         if type(event) is Timeout and event.epoch == 1 and event.incarnation is None:
             return R5_CANCEL_UNOPENED
         return R7_UNKNOWN_CALL if check_well_formed(event, max_body_bytes) is None else R6_ILL_FORMED_UNKNOWN
-    # Only a Timeout may omit the incarnation, and it then applies to the current one.
+    # The incarnation tells reuses of a call_id apart. Only a Timeout may omit it, and then means the current one.
     if event.incarnation != record.incarnation and not (type(event) is Timeout and event.incarnation is None):
         return R8_WRONG_INCARNATION
     if check_well_formed(event, max_body_bytes) is not None:
@@ -389,20 +395,27 @@ def _record_evidence(record: CallRecord, event: Result, max_body_bytes: int) -> 
 def _handle_orphan(
     record: CallRecord, event: Result, origin: Input, max_body_bytes: int, rules_version: int
 ) -> tuple[bool, Dispatch | None]:
-    """Apply the call's orphan policy. Return `(whether to flag the decision, compensation to dispatch)`."""
+    """Return `(whether to flag the decision as an orphaned effect, compensation to dispatch)`.
+
+    The call's `orphans` policy says what happens to an unwanted effect. REPORT only flags it. COMPENSATE also starts
+    another undo if an epoch is left, and the record is `unsettled` until an undo succeeds.
+    """
     if record.status is Status.COMMITTED and record.committed_outcome is Outcome.SUCCESS:
         return False, None  # the call succeeded, so its effect is wanted
     _record_evidence(record, event, max_body_bytes)
     if record.status is Status.INFLIGHT:
+        # The live attempt may yet succeed. If it fails instead, row 22 must not conclude that nothing happened.
         record.suspected = True
         return False, None
     orphan = RememberedOrphan(digest(event.execution_id), event.outcome)
+    # A Result that is sent twice is still only one effect.
     if orphan in record.remembered_orphans:
         return False, None
     record.remembered_orphans = (*record.remembered_orphans, orphan)[-MAX_REMEMBERED_ORPHANS:]
     if record.orphans is not Orphans.COMPENSATE:
         if rules_version >= 2 and record.status is Status.COMMITTED and not has_dropped_arguments(record):
-            # Restart the retention period, to give an operator time to request a compensation.
+            # An operator can request an undo (row 13), unless rules version 1 dropped the arguments that it needs.
+            # Clearing `closed_at_ms` restarts the record's retention period, to give them time.
             record.orphan_epoch = record.live_epoch
             record.closed_at_ms = None
         return True, None
@@ -417,7 +430,7 @@ def _handle_orphan(
 
 
 def _track_double_compensation(record: CallRecord, event: Compensation) -> bool:
-    """Record the first OK under the current compensation key, and return True for an OK from another execution."""
+    """Record the first OK under the undo's current idempotency key. Return True if it has now been executed twice."""
     epoch, first_epoch = event.epoch, record.key_first_epoch
     if event.outcome is not Outcome.OK or epoch is None or first_epoch is None:
         return False

@@ -1,10 +1,13 @@
 """Track which results have reached an application that calls its tools itself, inside `with fence.step(...)`.
 
-`fence.missed` uses this to decide which calls to report as lost. A returned result exists only in memory, where a crash
-can still lose it. So it counts as delivered only:
+If `book()` returns and the application crashes before saving the result, `fence.missed` must report the booking as lost
+after the restart. Without a crash it must not. The log looks the same in both cases, so this process keeps track:
 
-1. for this process's next `fence.missed`, whose bookmark (a cursor that the application saves) then covers it;
-2. for all processes, once the fence closes without an error and records the delivery in the log.
+1. `wait` remembers each success that it returns.
+2. `fence.missed` asks `is_lost` about each new call. It returns a bookmark (a cursor that the application saves) past
+   those calls, so `mark_bookmarked` forgets them.
+3. When the fence closes, `record_deliveries` logs the rest for other processes. After an error, `discard_returned`
+   runs first.
 """
 
 from asyncio import CancelledError
@@ -32,9 +35,9 @@ class StepOutcomes:
         self._cancelled_steps: dict[str, None] = BoundedDict(_MAX_TRACKED)
         self._returned: dict[tuple[str, str], Mapping[str, Any]] = BoundedDict(_MAX_TRACKED)
         """Request metadata of returned successes, by (conversation, call_id)."""
-        self._was_missed_called = False
+        self._uses_bookmarks = False
         self.stopped: dict[str, None] = BoundedDict(_MAX_TRACKED)
-        """The site ids (see `CallSite.path`) of model tool calls whose latest caller was cancelled."""
+        """Site ids of model tool calls whose latest caller was cancelled. Their saved results may be made up."""
 
     async def wait(self, runtime: Calls, started: Started) -> Ended:
         """Wait for a call, and track whether its caller receives a success or stops waiting."""
@@ -71,7 +74,7 @@ class StepOutcomes:
     def is_lost(
         self, conversation: str, entry: RequestView, is_known: Callable[[str, str], bool] | None
     ) -> bool | None:
-        """Return whether the application missed this ledger entry's outcome, or None while its caller is waiting.
+        """Return whether the application missed this request's outcome, or None while its caller is waiting.
 
         `is_known(tool_call_id, tool)` is the application's optional check for a result in its history.
         """
@@ -80,14 +83,16 @@ class StepOutcomes:
             return None
         if is_known is not None and not is_known(*entry.step_tool_call):
             return True
-        # `is_awaited`: the caller got no final outcome, so a later turn reports it anyway.
-        if step is None or entry.is_awaited or (conversation, entry.call_id) in self._returned:
+        if step is None or entry.is_awaited:
+            return False  # untracked, or already due for a follow-up in a later turn
+        if (conversation, entry.call_id) in self._returned:
             return False
-        return is_known is None or step in self._cancelled_steps  # a cancelled caller never got the real result
+        if is_known is None:
+            return True  # nothing shows that the result arrived
+        return step in self._cancelled_steps  # the history has a result, but a cancelled caller never got the real one
 
     def mark_bookmarked(self, conversation: str, call_ids: Iterable[str]) -> None:
-        """Stop tracking calls that a bookmark returned to the application now covers."""
-        self._was_missed_called = True
+        self._uses_bookmarks = True
         for call_id in call_ids:
             self._returned.pop((conversation, call_id), None)
 
@@ -96,7 +101,6 @@ class StepOutcomes:
         self._returned.clear()
 
     async def record_deliveries(self, call_log: CallLog, agent: str) -> None:
-        """Write the remaining deliveries to the log, unless the application never called `fence.missed`."""
-        while self._was_missed_called and self._returned:
+        while self._uses_bookmarks and self._returned:
             (conversation, call_id), metadata = self._returned.popitem()
             await call_log.ledger(ledgers.conversation(conversation)).append(CallReported(call_id, agent, metadata))

@@ -1,11 +1,16 @@
 """Track the scope in which a fenced function is called.
 
-A `CallSite` gives a call its identity, conversation and parent call. Four things open a new site: `fence.step`,
-`fence.transaction`, a model's tool call, and a running fenced tool. Sites nest, and a context variable holds the
-innermost one.
+Code that reruns after a crash must find its earlier calls in the log instead of repeating them. So a call's id comes
+from where it is made, its `CallSite`, which also supplies its conversation and parent call. Sites nest:
 
-Calls made by code rather than by a model take numbered *slots* in their site's step. Slot ids are deterministic, so
-code that reruns after a crash finds its earlier calls in the log instead of repeating them.
+    a model calls plan_trip                    create_model_call_site
+      the fenced body of plan_trip runs        create_tool_site
+        with fence.transaction(...):           create_transaction_site
+          with fence.step(...):                enter_step
+            book_flight(); book_hotel()        get_current_site
+
+Each site copies its parent and overrides a few fields, and CURRENT_SITE holds the innermost. Its `StepState` gives the
+two bookings numbered *slots*, whose call ids are the same in every process.
 """
 
 import inspect
@@ -117,9 +122,9 @@ class StepState:
         self._slots: dict[FenceInterface, StepSlots] = {}
         self._transaction_counts: dict[str, int] = {}
         self.returned: set[str] = set()
-        """Fingerprints of the calls that have returned a result."""
+        """Fingerprints (of tool and arguments) of the calls that have returned, to warn of a repeat."""
         self.owners: dict[str, object] = {}
-        """The `self` of each method call, by fingerprint."""
+        """The `self` of each method call, by fingerprint, so that calls on different objects are not merged."""
 
     def reset_for_retry(self) -> None:
         """Restart the numbering, so that the next attempt's calls match those of earlier attempts."""
@@ -129,7 +134,7 @@ class StepState:
     def next_transaction_position(self, fence: FenceInterface, name: str) -> tuple[str, int]:
         """Return (step name, index among the step's transactions with this name). With `deduplicate` the index is 0."""
         occurrence = self._transaction_counts.get(name, 0)
-        self._transaction_counts[name] = occurrence + (not self.deduplicate)
+        self._transaction_counts[name] = occurrence if self.deduplicate else occurrence + 1
         return self.get_slots(fence).name, occurrence
 
     def get_slots(self, fence: FenceInterface) -> StepSlots:
@@ -173,7 +178,7 @@ class RunningModelCall:
     call: ModelCall
     fenced_calls: list[EnclosedCall] = field(default_factory=list)
     fatal_error: FenceAwayError | SupersededError | None = None
-    """An error that must end the run, even if a tool or a sub-agent has caught it."""
+    """An error that must stop the agent, even if a tool or a sub-agent has caught it."""
     has_failed: bool = False
     """The framework has failed the call, so its tool must no longer start."""
     sub_agent_sites: set[str] = field(default_factory=set)
@@ -189,7 +194,7 @@ class CallSite(NamedTuple):
     - `is_model_call`: the last of them opened this site.
     - `parent_run`, `parent_fence`: the enclosing tool call or transaction, and its fence.
     - `running_tool`, `tool_depth`: the enclosing fenced tool, and `len(model_calls)` when it started.
-    - `salt`: gives a rerun's calls different ids from those of an earlier run that was undone.
+    - `salt`: set if the parent was undone and runs again. Without it, its steps would find their old, undone calls.
     - `transaction`: set if `parent_run` is a transaction.
     - `blocks`: the enclosing steps and transactions inside the current tool, outermost first.
     - `abort_callbacks`: one per open call, in a step with `on_cancel="undo"`.
@@ -213,13 +218,14 @@ class CallSite(NamedTuple):
 
     @property
     def exclusive_run(self) -> ExclusiveRun | None:
-        """The run that must still be current for a call to start. None in a fenced tool, which may always finish."""
-        if not self.model_calls or self.tool_depth:
+        """The agent run that must still be its conversation's newest for a call to start here, if any."""
+        is_in_started_tool = self.tool_depth > 0  # it may always finish, with its nested calls
+        if not self.model_calls or is_in_started_tool:
             return None
         return self.model_calls[0].call.exclusive_run
 
     def register_request(self, tool: str, *, is_direct: bool) -> dict[str, Any]:
-        """Count a new request, and return the ledger metadata used to match it to a chat history."""
+        """Count a new request, and return the metadata to log with it, by which it is found in a chat history."""
         for model_call in self.model_calls:
             model_call.request_count += 1
         if self.model_calls:
@@ -300,7 +306,11 @@ _GENERATOR_BLOCKS: list[OpenBlock] = []
 
 
 def get_current_site() -> CallSite | None:
-    """Return the innermost site, skipping blocks that the context still holds but the running code has left."""
+    """Return the innermost site that really encloses the running code.
+
+    CURRENT_SITE can be stale: a generator that yields inside a `with` block leaves it set for the code that iterates
+    the generator. So return the site just outside the outermost block that the caller is not in.
+    """
     site = CURRENT_SITE.get()
     if _GENERATOR_BLOCKS:
         site = _find_generator_site(site)
@@ -428,6 +438,7 @@ def create_model_call_site(fence: FenceInterface, call: ModelCall) -> CallSite:
         return None
 
     def nested_identity() -> CallIdentity:
+        # The requested tool uses `call.identity` itself. Other fenced functions called here need different ids.
         identity = call.identity() if parent_site is None else parent_site.apply_salt(call.identity())
         return CallIdentity(identity.call_id, "beside", "inside")  # arbitrary words, but hashed into logged call_ids
 
@@ -460,6 +471,7 @@ def create_transaction_site(fence: FenceInterface, transaction: Transaction, par
 def _create_nested_site(
     fence: FenceInterface, run: Run, name: str, conversation: str | None, parent: CallSite | None, *, is_rerun: bool
 ) -> CallSite:
+    # `run.lineage` identifies the parent call or, if that resumes after asking for user input, the call that asked.
     step = StepState(lambda: CallIdentity(run.lineage.call_id, name, "inside"), deduplicate=False)
     site = _derive_site(parent, fence, step, lambda: conversation, parent_run=run, parent_fence=fence)
     return site._replace(salt=short_hash(str(run.lineage))) if is_rerun else site

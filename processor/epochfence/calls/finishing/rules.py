@@ -1,20 +1,17 @@
 """Pure rules for forward recovery (`in_doubt="finish"`): a timed-out payment is looked up or retried, not undone.
 
-A call is *in doubt* while an attempt may have had an effect but no result is known. A request *lands* when it takes
-effect at the backend, which can happen up to `settle_ms` after its timeout. `lookup` is the user's function that
-searches the backend for the effect.
+The payment may have gone through, so sending it again is safe in only two cases: the backend still honours its
+idempotency key, or the user's `lookup` function finds no payment after the last request could *land* (take effect).
+`RetryLoop`, for a waiting caller, and `Reconciler`, in the background, both ask `next_step` what to do.
 
-1. Wait for an attempt that is still running, as shown by its lease.
-2. A result from any attempt, or from `lookup`, resolves the call.
-3. Only a waiting caller starts an attempt, and only if it cannot duplicate the effect: either the backend still honours
-   the idempotency key, or `lookup` found nothing after the last request could have landed. `Retry-After` is always
-   respected.
-4. If nothing can resolve the call, undo or escalate it. Never guess.
-5. The first outcome in `Attempts` (shared through the log) is final, but a rollback overrides DROPPED (unresolved).
-6. An `idempotent` tool that is undone when in doubt can also have several attempts. A repeated request starts one only
-   while the call is open, and only after the latest lease has expired.
+Processes share a call's `Attempts` through the log. A running attempt renews a lease there. If its process dies:
 
-`RetryLoop` and `Reconciler` both call `next_step`. All timestamps use the log's clock.
+    lease_until_ms                                      the lease expires
+    lease_until_ms + LEASE_MARGIN_MS = lease_end_ms()   the attempt no longer counts as running
+    lease_until_ms + settle_ms       = settled_at_ms()  its request can no longer land
+
+Attempts that ended or were replaced can land until `lands_until_ms`, which `settled_at_ms` also covers. All timestamps
+use the log's clock.
 """
 
 from dataclasses import dataclass, replace
@@ -38,7 +35,7 @@ class FinishOptions(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FinishingInputs:
-    """What one process knows about a call in doubt."""
+    """What one process knows about a call that may or may not have had an effect."""
 
     attempts: Attempts
     now_ms: int
@@ -60,7 +57,7 @@ class FinishingInputs:
     last_empty_lookup_ms: int = 0
     """When the latest lookup that found nothing started."""
     has_started: bool = True
-    """False if the call needs resources and the log has no record of its tool starting."""
+    """False if the call must lock resources first, and the log has no record of its tool starting."""
     has_nested_calls: bool = False
 
 
@@ -90,7 +87,7 @@ class FinishingStep(NamedTuple):
 _ACTION_BY_OUTCOME = {
     AttemptOutcome.KEPT: FinishingAction.KEEP,
     AttemptOutcome.NO_EFFECT: FinishingAction.CLOSE,
-    AttemptOutcome.DROPPED: FinishingAction.UNDO,
+    AttemptOutcome.DROPPED: FinishingAction.UNDO,  # recovery was abandoned
     AttemptOutcome.ROLLED_BACK: FinishingAction.UNDO,
 }
 
@@ -106,21 +103,31 @@ def next_step(options: FinishOptions, inputs: FinishingInputs) -> FinishingStep:
         if is_running:
             return FinishingStep(FinishingAction.WAIT, lease_end_ms(inputs.attempts))
         return FinishingStep(FinishingAction.CLOSE)
-    # A lookup that found nothing after the last request could have landed proves that there is no effect.
-    lands_until_ms = settled_at_ms(inputs.attempts, options.settle_ms)
-    if not is_running and options.has_lookup and inputs.last_empty_lookup_ms >= lands_until_ms:
-        if inputs.can_retry and inputs.now_ms < inputs.attempts.retry_after_ms:
-            return FinishingStep(FinishingAction.WAIT, inputs.attempts.retry_after_ms)
-        return FinishingStep(FinishingAction.RERUN if inputs.can_retry else FinishingAction.CLOSE)
+    settled_ms = settled_at_ms(inputs.attempts, options.settle_ms)
+    is_proven_absent = not is_running and options.has_lookup and inputs.last_empty_lookup_ms >= settled_ms
+    if is_proven_absent:
+        return _rerun_or_close(inputs)
+    return _resolve_doubt(options, inputs, is_running=is_running)
 
+
+def _rerun_or_close(inputs: FinishingInputs) -> FinishingStep:
+    if not inputs.can_retry:
+        return FinishingStep(FinishingAction.CLOSE)
+    if inputs.now_ms < inputs.attempts.retry_after_ms:  # the backend's Retry-After
+        return FinishingStep(FinishingAction.WAIT, inputs.attempts.retry_after_ms)
+    return FinishingStep(FinishingAction.RERUN)
+
+
+def _resolve_doubt(options: FinishOptions, inputs: FinishingInputs, *, is_running: bool) -> FinishingStep:
+    """Choose the earliest action that could reveal the outcome. If nothing can, undo or escalate rather than guess."""
     schedule = _schedule_actions(options, inputs, is_running=is_running)
-    if not schedule and not inputs.is_running_locally:
-        can_undo = options.has_undo or inputs.has_nested_calls
-        return FinishingStep(FinishingAction.UNDO if can_undo else FinishingAction.ESCALATE)
-    if not schedule:
+    if schedule:
+        action, due_ms = min(schedule.items(), key=lambda item: item[1])
+        return FinishingStep(action) if due_ms <= inputs.now_ms else FinishingStep(FinishingAction.WAIT, due_ms)
+    if inputs.is_running_locally:
         return FinishingStep(FinishingAction.WAIT)
-    action, due_ms = min(schedule.items(), key=lambda item: item[1])
-    return FinishingStep(action) if due_ms <= inputs.now_ms else FinishingStep(FinishingAction.WAIT, due_ms)
+    can_undo = options.has_undo or inputs.has_nested_calls
+    return FinishingStep(FinishingAction.UNDO if can_undo else FinishingAction.ESCALATE)
 
 
 def _schedule_actions(
@@ -128,31 +135,31 @@ def _schedule_actions(
 ) -> dict[FinishingAction, int]:
     """Map each action that could still resolve the call to its due time. WAIT marks a time to re-evaluate."""
     schedule = {}
-    lands_until_ms = settled_at_ms(inputs.attempts, options.settle_ms)
+    settled_ms = settled_at_ms(inputs.attempts, options.settle_ms)
     if options.has_lookup:
         schedule[FinishingAction.LOOKUP] = inputs.next_lookup_ms
-        if not is_running and inputs.last_lookup_ms < lands_until_ms:
-            schedule[FinishingAction.LOOKUP] = min(inputs.next_lookup_ms, lands_until_ms)
+        if not is_running and inputs.last_lookup_ms < settled_ms:  # the conclusive lookup skips the backoff
+            schedule[FinishingAction.LOOKUP] = min(inputs.next_lookup_ms, settled_ms)
     # A caller that takes over does not wait for the lease to expire, because its holder has most likely died.
-    can_start_now = not is_running or not (inputs.has_attempted or inputs.is_running_locally)
+    is_taking_over = not inputs.has_attempted and not inputs.is_running_locally
     is_key_valid = options.is_idempotent and inputs.now_ms < inputs.opened_ms + KEY_LIFETIME_MS
-    if is_key_valid and inputs.can_retry and can_start_now:
+    if is_key_valid and inputs.can_retry and (is_taking_over or not is_running):
         schedule[FinishingAction.RETRY] = max(inputs.retry_at_ms, inputs.attempts.retry_after_ms)
     if is_running and not inputs.is_running_locally:
         schedule[FinishingAction.WAIT] = lease_end_ms(inputs.attempts)
-    elif options.is_idempotent and not is_running and inputs.now_ms < lands_until_ms:
+    elif options.is_idempotent and not is_running and inputs.now_ms < settled_ms:
         # A caller may still repeat the request.
-        schedule[FinishingAction.WAIT] = lands_until_ms
+        schedule[FinishingAction.WAIT] = settled_ms
     return schedule
 
 
 def takeover_ms(attempts: Attempts, *, age_ms: int) -> int | None:
-    """Return when a repeated request may start the next attempt, or None if it never may (rule 6)."""
+    """For an idempotent tool without forward recovery: return when a repeat may start the next attempt, if ever."""
     return attempts.lease_until_ms if attempts.outcome is None and age_ms < KEY_LIFETIME_MS else None
 
 
 def deadline_ms(attempts: Attempts, settle_ms: int) -> int:
-    """Return the deadline of the latest retry, which has its own timeout, or 0 if there is none (rule 6)."""
+    """Return the deadline of the latest such takeover, which has its own timeout, or 0 if there was none."""
     return attempts.lands_until_ms - settle_ms if attempts.started_count > 1 else 0
 
 
@@ -191,7 +198,7 @@ def can_rerun(options: FinishOptions, outcome: AttemptOutcome | None) -> bool:
     return outcome is AttemptOutcome.NO_EFFECT or (outcome is AttemptOutcome.DROPPED and options.is_idempotent)
 
 
-# ---- ledger state transitions; each returns its input unchanged if it does not apply ---------------------------------
+# ---- updates to `Attempts`; each returns its input unchanged if it does not apply ------------------------------------
 
 
 def start_attempt(attempts: Attempts, lease_until_ms: int, settle_ms: int) -> Attempts:
@@ -235,7 +242,7 @@ def mark_dropped(attempts: Attempts, attempt_number: int) -> Attempts:
 
 
 def set_outcome(attempts: Attempts, outcome: AttemptOutcome, result_seq: int | None = None) -> Attempts:
-    """Set the final outcome, unless there already is one (rule 5)."""
+    """Set the outcome. The first one is final, except that a rollback overrides DROPPED."""
     overrides = outcome is AttemptOutcome.ROLLED_BACK and attempts.outcome is AttemptOutcome.DROPPED
     if attempts.outcome is not None and not overrides:
         return attempts

@@ -1,16 +1,20 @@
 """A lease that lets only one process at a time run a call's undo.
 
-Without it, a slow duplicate undo could remove the effect of the next call. The tool's request can take effect up to
-`settle` after its deadline, so the undo runs up to three times (*stages*). Each does its waiting before a final check:
+Every replica of an agent sees that a seat reservation timed out, and sets out to cancel it. If one finishes and the
+seat is reserved again, a slower replica's cancellation would remove the new reservation. So they take turns through a
+*ledger*: a list in the log with compare-and-append, whose newest entry is the state of the lease.
 
-1. Wait for the call's resources, a concurrency slot and a thread.
-2. Acquire the lease by appending to the call's `undo_leases` ledger. It lasts while the undo's request can take effect.
-3. Run the tool's lookup, which may be slow.
-4. Check that the lease is still held and the call is still open, then start the undo immediately.
-5. Release the lease with another entry.
+A request can take effect up to the tool's `settle` time after its timeout, so the undo runs up to three times, from
+the IMMEDIATE *stage* to the FINAL one. For each, `CompensationAttempt` calls `complete_stage`:
 
-Raising `NoAnswer` ends the compensation attempt without reporting anything. `PersonNeeded` escalates it. The
-`recovery.require_*` checks raise NoAnswer if the attempt is obsolete, and `require_due` also during a backoff.
+1. `_load_newest` is polled until the lease is free, or another process has completed the stage.
+2. `_run_stage` waits for the call's locks (`claim_resources`) and a concurrency slot, and acquires the lease.
+3. `_run_undo` starts the caller's function. That may first run a slow lookup, so it awaits `_check_before_undo` just
+   before the undo itself.
+4. `_release` frees the lease and marks the stage complete.
+
+`NoAnswer` abandons this attempt silently. The `recovery.require_*` checks raise it if the attempt is obsolete, and
+`require_due` also during a backoff. `PersonNeeded` hands the call to an operator.
 """
 
 import asyncio
@@ -37,12 +41,12 @@ log = Logger()
 
 AsyncCallback = Callable[[], Awaitable[None]]
 StageFunction = Callable[[AsyncCallback], Awaitable[None]]
-"""Runs one stage. It must await its argument, the final check, immediately before calling the tool's undo."""
+"""Runs one stage. It must await its argument, `_check_before_undo`, immediately before calling the tool's undo."""
 
 _MIN_UNDO_TIMEOUT_MS = 120_000
 _MAX_TIMEOUT_DOUBLINGS = 10
 _RENEW_AFTER_S = 0.25
-"""The final check renews a lease that is older than this, so that the undo gets the full duration."""
+"""`_confirm` renews a lease that is older than this, so that the undo gets the full duration."""
 
 
 class _LeaseUnconfirmedError(NoAnswer):
@@ -68,7 +72,7 @@ class UndoLease:
         self._tool = tool
         self._claim_resources = claim_resources
         self._ledger = call_log.ledger(ledgers.undo_leases(CallRef(run.call_id, run.token.incarnation)))
-        self._lease_ms = tool.timeout_ms + tool.settle_ms
+        self._lease_ms = tool.timeout_ms + tool.settle_ms  # as long as the undo's own request can take effect
         # Most undos have one stage. So the first attempt expects an empty ledger, and does not read it.
         self._assume_empty_ledger = run.attempt == 1 and claim_resources is None
         self._entry_count = 0
@@ -114,12 +118,15 @@ class UndoLease:
         self._assume_empty_ledger = False
         self._entry_count = 0 if head is None else head.count
         newest = await self._ledger.read_newest_record(head)
-        return call.lease if newest is None else newest.entry  # the in-memory fallback
+        return call.lease if newest is None else newest.entry
 
     async def _run_stage(
         self, call: UnfinishedCall, entry: UndoLeaseEntry, stage: UndoStage, undo: StageFunction | None
     ) -> bool:
-        """Perform steps 1 to 5. Return False if the undo did not run and the ledger must be reread."""
+        """Return False if the undo did not run and the ledger must be reread.
+
+        `entry` is the template for each append. It has no `lease_until_ms`, so a copy without one frees the lease.
+        """
         if undo is None:
             return await self._compare_and_append(call, replace(entry, completed_stage=stage))
         if self._claim_resources is not None:
@@ -149,11 +156,11 @@ class UndoLease:
     def _age_s(self) -> float:
         return asyncio.get_running_loop().time() - self._acquired_at_s
 
-    async def _final_check(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
+    async def _check_before_undo(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
         """Raise NoAnswer unless the undo may start now.
 
-        A slow check can leave less time on the lease than the undo's timeout. In that case, repeat it with a longer
-        lease, so that the undo eventually starts even if the log is consistently slow.
+        The lease has `timeout + settle + margin - age` left, which covers the undo's timeout if `age - margin` is at
+        most `settle`. If a slow log used up more, renew with a larger margin, so that the undo eventually starts.
         """
         margin_s = 0.0
         while True:
@@ -189,7 +196,7 @@ class UndoLease:
         timeout_ms = max(self._lease_ms, _MIN_UNDO_TIMEOUT_MS) * 2 ** min(call.undo_failures, _MAX_TIMEOUT_DOUBLINGS)
         try:
             async with timeout(timeout_ms / 1000):
-                await undo(partial(self._final_check, call, entry))
+                await undo(partial(self._check_before_undo, call, entry))
         except Exception as error:
             failure_entry = entry
             if not isinstance(error, NoAnswer):
@@ -223,7 +230,7 @@ class UndoLease:
         # `quiet_ms` is how long after a call's start its requests can still take effect.
         head = await self._ledger.append(entry, expect=self._entry_count, keep_ms=self._tool.quiet_ms)
         if head is None:
-            call.lease = entry  # the log does not support ledgers, so keep the lease in memory
+            call.lease = entry  # a processor on older rules has no ledgers, so keep the lease in memory
         elif head.accepted:
             self._entry_count = head.count
         return head is None or head.accepted

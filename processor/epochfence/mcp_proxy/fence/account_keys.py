@@ -1,12 +1,12 @@
 """Scopes a deduplication key, such as an order id, to the client's account.
 
-Accounts are derived from credentials, so a rotated token looks like a new account, and the same key could run twice. To
-detect this, the ledger `accounts/<call_id>` (an append-only list in the log) records each account that used the key. If
-another account's call may still be in effect:
+Two users may each pay their own order 17, so the call id includes the account. But the proxy knows an account only as
+a digest of the client's credentials, which can mislead it in two ways:
 
-1. The new call is rejected if the accounts differ only in their token, the arguments are equal, and the other token is
-   no longer in use.
-2. Otherwise it runs, with a warning if either the accounts or the arguments could be the same.
+- One user looks like two after a token rotation, and could pay twice. So before a call opens, the runtime calls
+  `choose`: `_register_account` finds the other accounts that used the key, and `_reject_or_warn` judges their calls.
+- Two users look like one if they differ only in, say, their working directory. So before the proxy reveals an earlier
+  call's result, it calls `require_same_environment`.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ class PerhapsRepeatedError(EpochfenceError):
 
 
 class AccountKey(Key):
-    """A call identity made from a tool, a key and an account. Without an account, the call ids match those of 0.2.0.
+    """A call identity made from a tool, a key and an account.
 
     - `body`: this call's arguments and metadata, as stored in the log.
     - `read_body`: decodes the stored body of another call.
@@ -61,8 +61,8 @@ class AccountKey(Key):
         self._read_body = read_body
         self._is_account_active = is_account_active
         self._account_name = session.account.name
-        self._ledger_entry = AccountEntry(session.account.name, session.account.stable_name, server.account)
-        self._is_resolved = False
+        self._own_entry = AccountEntry(session.account.name, session.account.stable_name, server.account)
+        self._has_chosen = False
         self._schema = schema
         super().__init__(self.run_id(0), differences=self._find_differing_parameters, refuses_conflicts=True)
 
@@ -79,36 +79,30 @@ class AccountKey(Key):
 
     async def choose(self, calls: CallLog) -> None:
         """Select the call ids and check other accounts, before the call opens. Raises PerhapsRepeatedError."""
-        if self._is_resolved:
+        if self._has_chosen:
             return
-        self._is_resolved = True
-        other_entries, _ = await asyncio.gather(self._register_account(calls), self._use_legacy_ids_if_needed(calls))
-        if other_entries and await self._find_call_with_effect(calls, self._account_name) is None:
-            for entry in other_entries:
+        self._has_chosen = True
+        others, _ = await asyncio.gather(self._register_account(calls), self._legacy_drop_account_from_ids(calls))
+        # If this account already has a call in effect, ordinary deduplication applies.
+        if others and await self._find_call_with_effect(calls, self._account_name) is None:
+            for entry in others:
                 if (state := await self._find_call_with_effect(calls, entry.account)) is not None:
                     await self._reject_or_warn(calls, entry, state)
 
-    async def _use_legacy_ids_if_needed(self, call_log: CallLog) -> None:
-        """Switch to call ids without an account if a 0.2.0 call with this key may still be in effect."""
-        state = await find_run_with_effect(call_log, partial(self._build_call_id, "")) if self._account_name else None
-        if state is not None and "account" not in parse_json_object(await _fetch_body(call_log, state)):
-            self._account_name = ""
-            self.first_id = self.run_id(0)
-
     async def _register_account(self, call_log: CallLog) -> list[AccountEntry]:
-        """Add this account to the key's ledger, and return the latest entry of each other account."""
+        """Add this account to the key's ledger (a list in the log), and return each other account's latest entry."""
         ledger = call_log.ledger(accounts_ledger(self._build_call_id(account="", run_number=0)))
-        head = await ledger.append(self._ledger_entry, expect=0, keep_ms=_LEDGER_RETENTION_MS)
-        if head is None or head.accepted:  # the log has no ledgers, or this is the first entry
+        head = await ledger.append(self._own_entry, expect=0, keep_ms=_LEDGER_RETENTION_MS)
+        if head is None or head.accepted:  # the processor's rules predate ledgers, or this is the first entry
             return []
         records = await ledger.read_records(head, max(head.count - _MAX_ACCOUNTS_CHECKED, 0))
         entries = [record.entry for record in records]
-        if self._ledger_entry in entries:
+        if self._own_entry in entries:
             # Already registered, so only extend the ledger's retention.
             await ledger.fetch_head(keep_ms=_LEDGER_RETENTION_MS)
         else:
-            await ledger.append(self._ledger_entry, keep_ms=_LEDGER_RETENTION_MS)
-        entry_by_account = {entry.account: entry for entry in entries if entry.account != self._ledger_entry.account}
+            await ledger.append(self._own_entry, keep_ms=_LEDGER_RETENTION_MS)
+        entry_by_account = {entry.account: entry for entry in entries if entry.account != self._own_entry.account}
         return list(entry_by_account.values())
 
     async def _find_call_with_effect(self, call_log: CallLog, account: str) -> CallState | None:
@@ -117,11 +111,14 @@ class AccountKey(Key):
         return state if state is not None and await call_log.may_have_effect(state.call_id) else None
 
     async def _reject_or_warn(self, call_log: CallLog, other_entry: AccountEntry, state: CallState) -> None:
-        """Apply the rules in the module docstring to another account's call."""
+        """Reject what looks like a repeat after a token rotation, and warn if there is only some resemblance.
+
+        A rotated token goes out of use. So if the other token is still active, it is taken for another user's.
+        """
         # Digests computed under different `account` settings are not comparable, so assume that they may match.
         may_be_same_account = (
-            other_entry.stable_name == self._ledger_entry.stable_name  # a digest that token rotation leaves unchanged
-            or other_entry.account_setting != self._ledger_entry.account_setting
+            other_entry.stable_name == self._own_entry.stable_name  # the digest without the secrets
+            or other_entry.account_setting != self._own_entry.account_setting
         )
         other_body = self._read_body(await _fetch_body(call_log, state))
         has_same_arguments = other_body.get("arguments") == self._body["arguments"]
@@ -138,8 +135,16 @@ class AccountKey(Key):
         account = self._session.account
         body = parse_json_object(await _fetch_body(call_log, state))
         call_environment = body.get("environment", account.environment)  # a digest of the client's environment
-        if self._ledger_entry.account_setting is None and not account.owns(call_environment):
+        is_account_guessed = self._own_entry.account_setting is None
+        if is_account_guessed and not account.owns(call_environment):
             raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
+
+    async def _legacy_drop_account_from_ids(self, call_log: CallLog) -> None:
+        """Release 0.2.0 had no account in its call ids. Use those ids if such a call may still be in effect."""
+        state = await find_run_with_effect(call_log, partial(self._build_call_id, "")) if self._account_name else None
+        if state is not None and "account" not in parse_json_object(await _fetch_body(call_log, state)):
+            self._account_name = ""
+            self.first_id = self.run_id(0)
 
 
 def find_differing_arguments(current: CallValues, previous: CallValues, schema: Schema) -> list[str]:
