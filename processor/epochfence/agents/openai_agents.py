@@ -1,7 +1,12 @@
 """Adapter for the OpenAI Agents SDK.
 
-`fenced_tool` runs a tool's calls through `Fence.around`. `fenced_run` installs an input filter that *restores* the
-history before each model request: it adds logged calls that are missing, e.g. after a crash, and reports rollbacks.
+If a process dies after booking a seat but before saving the result, the next run would book again. So calls are logged,
+and the model is told about those that its history lacks. The SDK calls this module at three points:
+
+1. Before each model request, `_RestoringFilter` (from `fenced_run`) adds the missing calls and reports rollbacks.
+2. For each tool call, the wrapper from `fenced_tool` passes a stable identity to `Fence.around`, which runs the tool.
+   A retry has the same identity, so it gets the logged result instead of booking twice.
+3. After the final reply, `_end_turn` logs that the user's message has been answered.
 
 Example:
 
@@ -77,14 +82,12 @@ Invoke = Callable[[ToolContext[Any], str], Awaitable[Any]]
 _CURRENT_RESTORER = ContextVar[openai_agents_items.RequestRestorer | None]("epochfence_request", default=None)
 """The restorer of the latest model request, for the tools and hooks that handle the reply."""
 
+# `Agent.as_tool` turns a sub-agent's errors into text for the parent model, but re-raises this private UserError.
 _PropagatingError: Any = getattr(exceptions, "_HandoffGuardrailConfigError", exceptions.UserError)
 
 
 class RunEndsError(FenceAwayError, _PropagatingError):
-    """The log is unavailable, so the run must end.
-
-    It derives from the SDK's UserError, because a sub-agent's tool turns other errors into text for the parent model.
-    """
+    """The log is unavailable, so the run must end, even if this is raised in a sub-agent."""
 
 
 class SupersededError(exclusive_runs.SupersededError, _PropagatingError):
@@ -144,21 +147,23 @@ def _wrap_tool(
 ) -> None:
     """Patch the tool in place so that its calls run through `Fence.around`.
 
-    The SDK's own invoker, if any, must stay outermost, because approvals rely on it to check the arguments.
+    `tool` is None if the SDK tool is not fenced itself but may call fenced functions, as a sub-agent does. The patch
+    goes beneath the SDK's own invoker, if any, because approvals rely on that to check the arguments.
     """
     holder, attribute = find_invoker(sdk_tool)
     invoke: Invoke = getattr(holder, attribute)
+    is_fenced_itself = tool is not None
 
     async def invoke_fenced(context: ToolContext[Any], arguments: str) -> Any:
         fence = find_fence(context)
         if fence is None:
             return await invoke(context, arguments)
         parsed_arguments = parse_arguments(arguments)
-        if parsed_arguments is None and tool is not None:
+        if parsed_arguments is None and is_fenced_itself:
             return f"{sdk_tool.name} was not done, and had no effect: its arguments are not a JSON object"
         if input_filter := _find_restoring_filter(context):
             input_filter.invoked_ids.add(context.tool_call_id)
-        elif tool is not None:
+        elif is_fenced_itself:
             _warn_missing_fenced_run()
         # Cached, because the identity includes the run's request count, which a sub-agent would increase.
         identity = cache(partial(_build_identity, context, scope))
@@ -176,10 +181,10 @@ def _wrap_tool(
         try:
             with _propagate_fatal_errors():
                 return await fence.around(call, lambda: invoke(context, arguments))
-        except NotDone as error:
+        except NotDone as error:  # its message is written for the model
             return str(error)
         except exceptions.ModelBehaviorError as error:
-            if tool is None:
+            if not is_fenced_itself:
                 raise
             return f"{sdk_tool.name} was not done, and had no effect: {error}"
 
@@ -207,7 +212,7 @@ def _find_exclusive_run(context: ToolContext[Any]) -> ExclusiveRun | None:
 
 
 def _find_turn(context: ToolContext[Any]) -> Turn | None:
-    """Prefer explicit turn ids, because a run resumed after an approval has not made a model request yet."""
+    """Identify the user message being answered. A run resumed after an approval has no restorer yet, so prefer ids."""
     if turn_ids := _find_turn_ids(context):
         return Turn(turn_ids)
     restorer = _CURRENT_RESTORER.get()
@@ -312,7 +317,7 @@ class _RestoringFilter:
     turn_ids: TurnIds | None
     user_filter: Callable[[CallModelData[Any]], Any] | None
     invoked_ids: set[str] = field(default_factory=set, compare=False)
-    """The tool_call_ids whose tools were called since the last request. A rejected call is not among them."""
+    """The tool_call_ids invoked since the last request. Any other new result may be a user's denial of approval."""
 
     async def __call__(self, data: CallModelData[Any]) -> ModelInputData:
         for tool in data.agent.tools:
@@ -334,7 +339,8 @@ class _RestoringFilter:
             _CURRENT_RESTORER.set(restorer)
             _install_end_hook(data.agent)
             items = await restorer.build_input(self.restore, self.invoked_ids)
-        if current_model_call() is None:  # not in a sub-agent, which shares this filter
+        # A sub-agent, which runs inside a tool call, shares this filter and must not clear its parent's ids.
+        if current_model_call() is None:
             self.invoked_ids.difference_update(item.get("call_id") for item in items)
         return items
 

@@ -1,9 +1,12 @@
 """Replays a log with one hypothetical change, and reports which decisions would differ.
 
-For example: what if this result had arrived before that timeout? Each event is decided twice, in a *baseline* replay
-that must reproduce the log, and in a *modified* replay with the change. Results call the two sides `logged` and
-`computed`. Both use the log's stream time. Calls with a deleted input, or that opened before the first available
-decision, are counted and skipped.
+For example: what if this result had arrived before that timeout? The log holds every input event and the processor's
+decision on it. `what_if` runs a `_PartitionComparison` per partition, which does this for each decision:
+
+1. `_find_input` reads the event. A call whose events are not all available is counted and skipped.
+2. `_replay_baseline` decides it again unchanged. That must reproduce the log, or a difference would prove nothing.
+3. `_replay_modified` decides it with the change, on a second copy of the state.
+4. `_compare` records any difference between the `logged` decision and the one `computed` in step 3.
 
 Memory use is twice the processor's state, plus the calls that differ.
 """
@@ -323,7 +326,7 @@ def what_if(archive: Archive, change: Change) -> WhatIf:
 
 
 class _LoggedTransaction(NamedTuple):
-    """The decisions of one transaction. `checkpoint` is None if it is incomplete."""
+    """One transaction. Its `checkpoint` has the processor's clock, settings and offsets, or is None if cut short."""
 
     decisions: list[Decision]
     checkpoint: Checkpoint | None
@@ -351,7 +354,14 @@ def _partition_from_checkpoint(checkpoint: Checkpoint) -> Partition:
 
 
 class _PartitionComparison:
-    """Runs the baseline and modified replays of one partition in lockstep."""
+    """Runs the baseline and modified replays of one partition in lockstep.
+
+    A moved event is decided at its new position, and compared at whichever position the replay reaches second:
+
+        moved     at its logged position                at its new position
+        later     1. hold it in `_postponed_event`      2. decide it and compare
+        earlier   2. compare with `_early_decision`     1. read ahead and decide it
+    """
 
     def __init__(self, log: Archive, partition: int, change: Change, result: WhatIf) -> None:
         self._partition = partition
@@ -363,13 +373,11 @@ class _PartitionComparison:
         self._differences: dict[str, CallDifference] = {}
         self._skipped_calls: set[str] = set()
         self._calls_missing_input: set[str] = set()
-        """Removed from both replays at the end of the current transaction."""
+        """Skipped calls whose state is now wrong. Removed from both replays at the end of the current transaction."""
         self._starts_mid_log = False
         self._unseen_positions = {position for position in change.positions if position.partition == partition}
-        self._deferred_event: tuple[Decision, FoldInput] | None = None
-        """An event that was moved later, held until the replay reaches its new position."""
-        self._advanced_decision: Decision | None = None
-        """The decision on an event that was moved earlier, held until the replay reaches its original position."""
+        self._postponed_event: tuple[Decision, FoldInput] | None = None
+        self._early_decision: Decision | None = None
 
     def run(self) -> None:
         transactions = _read_transactions(self._log, self._partition)
@@ -413,6 +421,7 @@ class _PartitionComparison:
         for decision in transaction.decisions:
             self._replay_decision(decision)
         for partition, parameters in ((self._baseline, logged_parameters), (self._modified, modified_parameters)):
+            # Use the logged clock, so that skipped or dropped events do not change when calls expire.
             partition.stream_time_ms = checkpoint.stream_time_ms
             partition.end_transaction(checkpoint.stream_time_ms, parameters)
             partition.commit()
@@ -425,64 +434,70 @@ class _PartitionComparison:
         if decision.reason is Reason.REPAIRED:
             # A repair skips deleted records and has no event.
             return None
-        status, fold_input, _ = self._matcher.match(decision)
+        status, decoded, _ = self._matcher.match(decision)
         if status is InputStatus.MISSING:
             # The input may have been written after the end offsets were fetched.
             self._matcher.inputs.refresh_end_offsets()
-            status, fold_input, _ = self._matcher.match(decision)
-        if fold_input is None and status is not InputStatus.DELETED:
+            status, decoded, _ = self._matcher.match(decision)
+        if decoded is None and status is not InputStatus.DELETED:
             raise self._build_mismatch_error(decision, "it answers a record that does not exist")
         if is_marked_erased(decision):
             return None
-        if fold_input is None or fold_input.event is not None or decision.reason is Reason.UNDECODABLE:
-            return fold_input
-        # The processor decoded this record, but the replay cannot.
-        if describe_unknown_schema(fold_input.record.value, self._log.lookup) is not None:
+        if decoded is None:  # deleted
             return None
-        return fold_input
+        is_no_longer_decodable = decoded.event is None and decision.reason is not Reason.UNDECODABLE
+        if is_no_longer_decodable and describe_unknown_schema(decoded.record.value, self._log.lookup) is not None:
+            return None
+        return decoded
 
     def _replay_decision(self, decision: Decision) -> None:
-        fold_input = self._find_input(decision)
+        decoded = self._find_input(decision)
         change = self._change
         position = Position(decision.input.topic, decision.input.partition, decision.input.offset)
+        # Ledgers are lists that clients store in the log. They are not calls, so they are not compared.
         is_selected = not is_ledger_decision(decision) and change.call_id in (None, decision.call_id)
-        if not is_selected or self._skip_if_unreplayable(decision, fold_input):
+        if not is_selected or self._skip_if_unreplayable(decision, decoded):
             self._unseen_positions.discard(position)
             return
-        assert fold_input is not None
+        assert decoded is not None
         if change.move is not None and position == change.move.before:
             self._replay_moved_event(change.move.what)
         self._unseen_positions.discard(position)
-        self._replay_baseline(decision, fold_input)
+        self._replay_baseline(decision, decoded)
         if position in change.without:
             self._compare(decision, computed=None)
         elif change.move is not None and position == change.move.what:
-            if self._advanced_decision is None:
-                self._deferred_event = (decision, fold_input)
+            if self._early_decision is None:
+                self._postponed_event = (decision, decoded)
             else:
-                self._compare(decision, self._advanced_decision)
+                self._compare(decision, self._early_decision)
         else:
-            self._compare(decision, self._replay_modified(fold_input, decision))
+            self._compare(decision, self._replay_modified(decoded, decision))
 
-    def _skip_if_unreplayable(self, decision: Decision, fold_input: FoldInput | None) -> bool:
+    def _skip_if_unreplayable(self, decision: Decision, decoded: FoldInput | None) -> bool:
         """If this event or its call's earlier history is unavailable, record the call as skipped and return True."""
         call_id = decision.call_id
-        if fold_input is None:
-            if not decision.call_seq:
-                return True  # it belongs to no call
-            self._calls_missing_input.add(call_id)
-        elif call_id not in self._calls_missing_input:
-            if decision.call_seq < 2 or call_id in self._baseline.calls:  # call_seq numbers a call's decisions from 1
-                return False
-            if not self._starts_mid_log and call_id not in self._skipped_calls:
-                raise self._build_mismatch_error(decision, f"call_seq {decision.call_seq} of a call that never opened")
+        # `call_seq` numbers a call's decisions from 1, and is 0 for a decision that belongs to no call.
+        if decoded is None:
+            if decision.call_seq:
+                self._calls_missing_input.add(call_id)
+                self._skipped_calls.add(call_id)
+            return True
+        if call_id in self._calls_missing_input:
+            return True
+        lacks_earlier_state = decision.call_seq > 1 and call_id not in self._baseline.calls
+        if not lacks_earlier_state:
+            return False
+        is_gap_expected = self._starts_mid_log or call_id in self._skipped_calls
+        if not is_gap_expected:
+            raise self._build_mismatch_error(decision, f"call_seq {decision.call_seq} of a call that never opened")
         self._skipped_calls.add(call_id)
         return True
 
-    def _replay_baseline(self, decision: Decision, fold_input: FoldInput) -> None:
+    def _replay_baseline(self, decision: Decision, decoded: FoldInput) -> None:
         """Replay the event unchanged. Raises LogError if the result differs from the logged decision."""
         self._baseline.seq = decision.seq - 1
-        replayed = fold_input.replay(self._baseline, decision)
+        replayed = decoded.replay(self._baseline, decision)
         if replayed != decision:
             diff = find_first_difference(_DECISION_FIELDS, decision, replayed)
             mismatch = f"{diff.field}: the log says {diff.logged}, the fold {diff.computed}"
@@ -491,31 +506,30 @@ class _PartitionComparison:
         self._result.calls += decision.call_seq == 1
         _add_to_totals(self._result.logged, decision)
 
-    def _replay_modified(self, fold_input: FoldInput, logged: Decision | None) -> Decision:
+    def _replay_modified(self, decoded: FoldInput, logged: Decision | None) -> Decision:
         """Replay the event with the change. `logged` is None for an event moved ahead of its logged decision."""
-        event = fold_input.event
-        record = fold_input.record
+        event = decoded.event
+        record = decoded.record
         event_id = "" if event is None else event.event_id
-        topic = self._log.facts.input_topics[fold_input.topic_index]
+        topic = self._log.facts.input_topics[decoded.topic_index]
         input_ref = Input(topic, self._partition, record.offset, record.timestamp_ms, event_id)
         if isinstance(event, ToolCall):
             event = self._change.of_call(event, record.offset, self._modified.calls.get(event.call_id))
-        args = event, record.key, fold_input.call_id, fold_input.is_routed_correctly, input_ref
+        args = event, record.key, decoded.call_id, decoded.is_routed_correctly, input_ref
         decision = self._modified.decide(*args) if logged is None else self._modified.replay_decision(logged, *args)
         _add_to_totals(self._result.computed, decision)
         return decision
 
     def _replay_moved_event(self, moved: Position) -> None:
-        """Decide the moved event at its new position, reading ahead if it has not been seen yet."""
-        if self._deferred_event is not None:
-            decision, fold_input = self._deferred_event
-            self._deferred_event = None
-            self._compare(decision, self._replay_modified(fold_input, decision))
+        if self._postponed_event is not None:
+            decision, decoded = self._postponed_event
+            self._postponed_event = None
+            self._compare(decision, self._replay_modified(decoded, decision))
         elif moved in self._unseen_positions:
             moved_input = self._matcher.fetch_input(moved.topic, moved.offset)
             if moved_input is None:
                 raise UsageError(f"there is no record at {moved}")
-            self._advanced_decision = self._replay_modified(moved_input, logged=None)
+            self._early_decision = self._replay_modified(moved_input, logged=None)
 
     def _compare(self, logged: Decision, computed: Decision | None) -> None:
         baseline = _to_judgement(logged)

@@ -1,20 +1,16 @@
 """Recover an agent's unfinished calls, including those of replicas that have died.
 
-Each replica has a `Compensator`, which consumes decisions and runs undos. `CallRecovery` is its policy. It:
+Replica A dies during a booking with a 30 s timeout. At 32 s, replica B finds no heartbeat and *fences* the call: it
+sends a Timeout. The processor then starts a new *epoch*, in which it rejects A's result and requests the undo. Its own
+watchdog would do so too, but too late for a short-lived program.
 
-- closes calls whose tool never started
-- *fences* overdue calls: it sends a Timeout, which starts a new epoch and dispatches the undo. The processor's watchdog
-  would do so too, but too late for a short-lived program
-- keeps retrying the undo of an escalated call, with exponential backoff
-- requests an extra epoch for a late result if none is left, unless an operator chose to keep the effect
-- lets undos wait out the settle time, in which a request can still land, and cuts that wait short at shutdown.
+In each replica, a `Compensator` reads the processor's decisions and runs the undos. `CallRecovery` supplies its hooks:
 
-For example, replica A dies during a booking with a 30 s timeout. At 32 s replica B finds no heartbeat, fences the call
-and runs its undo.
-
-Raising `NoAnswer` ends an undo attempt without reporting success or failure. A *finishing* call (`in_doubt="finish"`)
-is completed by lookup or retry instead of being undone. `call.needs_epoch` means that a late result arrived after the
-last epoch, and `call.awaits_epoch` that an extra epoch would also help, because the result can be undone or kept.
+1. `apply` gets every decision, and keeps the table of open calls current.
+2. `on_caught_up` starts `_sweep_loop`, which fences overdue calls, and closes those whose tool never started.
+3. `backoff_ms` delays each undo attempt. The attempt itself (`calls.undoing`) then uses `wait_for_change` and the
+   `require_*` checks. They raise `NoAnswer` to end it without reporting success or failure.
+4. `before_stopping`, `on_stopping` and `close` shut down. Undos that are due too late are left to another process.
 """
 
 import asyncio
@@ -71,7 +67,7 @@ _MIN_LOGGED_WAIT_S = 2
 _SWEEP_INTERVAL_S = 0.5
 _TIMER_SLACK_MS = 100
 _UNDO_CONCURRENCY = 100_000
-"""High because most undos are idle, waiting for the settle time or for nested undos."""
+"""High because most undos are idle, waiting for a slow request to take effect or for nested undos."""
 
 
 class CallRecovery(RecoveryPolicy):
@@ -107,16 +103,19 @@ class CallRecovery(RecoveryPolicy):
         self._alerts = AlertDeduplicator(call_log, on_attention)
         self._skipped_calls = SkippedCalls(call_log.connection, open_calls.tools)
         self._agent = agent
-        self._caught_up_ms = 0
-        """When this replica first caught up with the log. Earlier decisions may have been skipped."""
+        self.observers: list[Callable[[Decision], None]] = []
+        """Callbacks that receive each decision before it is applied to the open calls."""
+
+        # The sweep.
+        self._first_caught_up_ms = 0
         self.caught_up = asyncio.Event()
         self._sweep_task: asyncio.Task[None] | None = None
         self._adopted_ids: set[str] = set()
         """Calls of other processes that this process has fenced."""
+
+        # Shutdown.
         self._shutdown_started_ms: int | None = None
         self._shutdown_deadline_ms = math.inf
-        self.observers: list[Callable[[Decision], None]] = []
-        """Callbacks that receive each decision before it is applied to the open calls."""
         self._deferred_ids: set[str] = set()
         """Calls whose final undo is due after shutdown, and is left to another replica or the next start."""
         self._has_logged_shutdown_wait = False
@@ -153,27 +152,26 @@ class CallRecovery(RecoveryPolicy):
             raise ClusterError(message) from None
 
     async def fetch_duplicates_since(self, run: CompensationRun, target: Target, since_ms: int) -> list[str]:
-        """Return the calls with this target opened after `since_ms`, whose effects this undo could remove."""
+        """Return the calls on the same backend object since `since_ms`, whose effects this undo could remove."""
         await self.wait_until_current()
         call = self.require_live_call(run)
         was_closed = call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
         was_reopened = was_closed or call.reopened_by is not None
         # A late result can reopen a call from before this replica's start offset. Its duplicates are then not in memory
         # either, so search the skipped part of the log.
-        may_be_skipped = was_reopened and self.compensator.has_skipped and since_ms < self._caught_up_ms
+        may_be_skipped = was_reopened and self.compensator.has_skipped and since_ms < self._first_caught_up_ms
         skipped = await self._skipped_calls.find_duplicates(target, since_ms) if may_be_skipped else []
         skipped_duplicates = [call_id for call_id in skipped if call_id != call.call_id]
         return self._open_calls.find_duplicates_since(call.call_id, target, since_ms) + skipped_duplicates
 
     def on_caught_up(self) -> None:
         """Start the sweep for abandoned calls, which runs while any call is unfinished."""
-        self._caught_up_ms = self._caught_up_ms or self._call_log.now_ms()
+        self._first_caught_up_ms = self._first_caught_up_ms or self._call_log.now_ms()
         self.caught_up.set()
         if self._open_calls.calls and self._sweep_task is None:
             self._sweep_task = self.compensator.spawn(self._sweep_loop(), delays_end=False)
 
     def apply(self, committed: CommittedDecision) -> None:
-        """Update the open calls. If a failed undo has used up the epochs, keep retrying it locally if that can help."""
         for observe in self.observers:
             observe(committed.decision)
         self._skipped_calls.apply(committed)
@@ -183,14 +181,21 @@ class CallRecovery(RecoveryPolicy):
         call = self._open_calls.apply(committed)
         decision = committed.decision
         is_last_failure = decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION
-        if call is not None and is_last_failure and not call.awaits_epoch:
-            has_nothing_to_retry = call.tool.undo is None and call.tool.lookup is None
-            if call.is_undo_refused or has_nothing_to_retry or call.undo_decision is None:
-                self._open_calls.drop(call)
-            elif self._shutdown_started_ms is None:
-                self.compensator.reopen(call.undo_decision)
+        if call is not None and is_last_failure and not call.awaits_epoch:  # else see `_fence_for_late_result`
+            self._retry_or_drop_escalated(call)
         if self._adopted_ids and decision.call_id not in self._open_calls.calls:
             self._adopted_ids.discard(decision.call_id)
+
+    def _retry_or_drop_escalated(self, call: UnfinishedCall) -> None:
+        """Each failed undo uses up an epoch. After the last, the processor escalates to an operator and stops asking.
+
+        The backend may only be down, so retry locally, unless the undo has refused (reported that retries cannot help).
+        """
+        has_nothing_to_retry = call.tool.undo is None and call.tool.lookup is None
+        if call.is_undo_refused or has_nothing_to_retry or call.undo_decision is None:
+            self._open_calls.drop(call)
+        elif self._shutdown_started_ms is None:
+            self.compensator.reopen(call.undo_decision)
 
     def on_start(self, unhandled: list[OpenDispatch]) -> None:
         unhandled_undos = [dispatch for dispatch in unhandled if belongs_to_agent(dispatch.tool, self._agent)]
@@ -229,6 +234,7 @@ class CallRecovery(RecoveryPolicy):
         await _gather_best_effort([close_if_never_started(self._call_log, call) for call in candidates])
 
     def _may_never_have_started(self, call: UnfinishedCall) -> bool:
+        """Whether the call may have opened only after its caller stopped waiting, as in a processor outage."""
         if call.opening is None or call.aborted_at_ms is not None or call.runner != self._call_log.source:
             return False
         if self.is_local(call.call_id) or not may_have_unused_start_right(call.opening):
@@ -241,8 +247,8 @@ class CallRecovery(RecoveryPolicy):
             await _gather_best_effort([self._fence(call) for call in self._open_calls if self._should_fence(call)])
 
     def _should_fence(self, call: UnfinishedCall) -> bool:
-        if call.needs_epoch:
-            return call.awaits_epoch
+        if call.needs_epoch:  # a result arrived with no epochs left, so no undo was requested for it
+            return call.awaits_epoch  # whether another epoch would help: the result can be undone or kept
         if call.aborted_at_ms is not None or call.call_id in self._open_calls.followed:
             return False
         if call.runner not in (self._call_log.source, NO_RUNNER):  # the call names another program as its runner
@@ -256,7 +262,7 @@ class CallRecovery(RecoveryPolicy):
         if call.needs_epoch:
             await self._fence_for_late_result(call)
             return
-        # The ledger response also syncs the log clock, so local clock skew cannot abort another process's call.
+        # Fetching also syncs the log's clock, so local clock skew cannot abort another process's call.
         fetch_deadline = self._fetch_finishing_deadline_ms if call.is_finishing else self._fetch_heartbeat_deadline_ms
         alive_until_ms = await fetch_deadline(call)
         if call.tool.idempotent and not call.is_finishing:
@@ -269,7 +275,7 @@ class CallRecovery(RecoveryPolicy):
     async def _fence_for_late_result(self, call: UnfinishedCall) -> None:
         """Send an operator Timeout, the only event that can raise the epoch beyond `max_epochs`.
 
-        A call that an operator kept stays escalated, since the late result probably reports that same effect.
+        Send none if an operator chose to keep the effect, since the late result probably reports that same effect.
         `needs_epoch` is cleared only after the log responds, so an outage merely delays the request.
         """
         late_decision = call.reopened_by if call.undo_decision is None else None  # the decision on the late result
@@ -293,27 +299,27 @@ class CallRecovery(RecoveryPolicy):
             await submit_event(self._connection, watch, event, self._call_log.answer_timeout_ms)
 
     async def _fetch_heartbeat_deadline_ms(self, call: UnfinishedCall) -> int:
-        """Return the deadline set by the last heartbeat, or 0 if none. Without ledgers, assume the maximum."""
+        """Return the deadline set by the last heartbeat, or 0 if none."""
         timeout_ms, max_timeout_ms = call.timeouts_ms
         heartbeats = self._call_log.ledger(ledgers.heartbeats(call.ref))
         head = await heartbeats.fetch_head()
-        if head is None:
+        if head is None:  # an upgrade holds the processor at older rules, which cannot store heartbeats
             return (call.opened_at_ms or 0) + max_timeout_ms
         heartbeat = await heartbeats.read_newest_record(head)
         return 0 if heartbeat is None else heartbeat.at_ms + HEARTBEAT_INTERVAL_MS + timeout_ms
 
     async def _fetch_retry_deadline_ms(self, call: UnfinishedCall) -> int:
-        """Return the deadline of the attempt that replaced the first one, or 0."""
+        """Return the deadline of an idempotent tool that a repeated request has started again, or 0."""
         ledger = AttemptLedger(self._call_log, call.ref, Attempts(), finishes=False)
         return deadline_ms((await ledger.read()).attempts, call.tool.settle_ms)
 
     async def _fetch_finishing_deadline_ms(self, call: UnfinishedCall) -> int:
-        """Return the time until which a finishing call's caller may still be waiting on an attempt or lookup."""
+        """Return until when the caller may still try to complete an `in_doubt="finish"` call by retry or lookup."""
         timeout_ms, max_timeout_ms = call.timeouts_ms
         opened_ms = call.opened_at_ms or 0
         ref = call.ref
         attempts, entry_count = await AttemptLedger(self._call_log, ref, initial_attempts(opened_ms, timeout_ms)).read()
-        # An empty ledger means that the process died during the first attempt.
+        # Without any entry, the process died during the first attempt.
         if not entry_count:
             await set_undo_barrier(self._call_log, ref)  # keeps 0.3.0 replicas from undoing the call
         if attempts.outcome is not None:

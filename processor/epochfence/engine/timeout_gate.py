@@ -1,15 +1,15 @@
 """Holds back a Timeout until the replies (results and compensations) that the broker received first are fetched.
 
-An open Kafka transaction hides all later records in its partition from a read_committed consumer, even those of other
-producers. A result that arrived in time could thus lose to its Timeout. Only the high watermark reveals such records,
-so a Timeout waits until the consumer reaches its *barrier*: the high watermark when the Timeout was first seen. The
-barrier is fixed, so a producer that always has a transaction open cannot starve the Timeout.
+`Merge` orders the input topics by timestamp, but only sees fetched records. Suppose a timely result is at offset 12,
+behind another producer's open transaction at offset 10. A read_committed consumer stops at 10, so the Timeout would
+win. Only the high watermark, 13, reveals the hidden records. So the scheduler keeps calling `update`:
 
-A frozen leader also hides records (kafka/leader_ends.py). If the known high watermark is stale when a Timeout is first
-seen, the next one that is valid for that moment becomes the barrier.
+1. `_add_barrier` gives the newly seen Timeouts a *barrier*: the offset that fetching a reply topic must reach first.
+2. `_resolve_barriers` sets it to the high watermark, once that is known to be recent. The barrier never moves again, so
+   a producer that always has a transaction open cannot starve the Timeout.
+3. The merge holds the first Timeout that must wait, and all behind it. The other inputs continue.
 
-Later records in `timeouts` wait too, to preserve offset order, while the other inputs continue. Nothing is persisted:
-the partition's next owner simply waits again. See docs/protocol.md, "Merge order".
+Nothing is persisted: the partition's next owner simply waits again. See docs/protocol.md, "Merge order".
 """
 
 import math
@@ -30,7 +30,7 @@ RESULTS_INDEX: Final[int] = INPUT_TOPICS.index("results")
 REPLY_INPUTS: Final[tuple[int, ...]] = (RESULTS_INDEX, INPUT_TOPICS.index("compensations"))
 _UNKNOWN_WATERMARK: Final[int] = 1 << 60
 """A placeholder above every offset, so that an unresolved barrier is never reached."""
-_BY_TIMEOUTS_TO: Final = attrgetter("timeouts_to")
+_BY_TIMEOUTS_END: Final = attrgetter("timeouts_end")
 _BY_SEEN_S: Final = attrgetter("seen_s")
 
 
@@ -40,13 +40,13 @@ class InputEnd(NamedTuple):
     fetched_to: int
     high_watermark: int
     valid_until_s: float = math.inf
-    """A Timeout that is first seen after this time cannot rely on the high watermark."""
+    """Timeouts first seen later need a newer watermark: a frozen leader's successor may have accepted more records."""
 
 
 class _Barrier(NamedTuple):
-    """An input's high watermark when the Timeouts before the offset `timeouts_to` were first seen."""
+    """An input's high watermark when the Timeouts before the offset `timeouts_end` were first seen."""
 
-    timeouts_to: int
+    timeouts_end: int
     high_watermark: int
     seen_s: float
 
@@ -59,7 +59,7 @@ def get_awaited_inputs(event: Event | None) -> tuple[int, ...]:
 
 
 def may_hide_earlier_reply(*, timeout_at_ms: int, barrier: int, fetched_to: int, newest_fetched_ms: int) -> bool:
-    """Whether an input may have a record that is not fetched yet and precedes a Timeout in merge order."""
+    """Whether an unfetched record may precede the Timeout. None can once a record newer than it has been fetched."""
     return fetched_to < barrier and newest_fetched_ms <= timeout_at_ms
 
 
@@ -70,9 +70,10 @@ class TimeoutGate:
         self._merge = merge
         self._decode = decode
         self._barriers: dict[int, list[_Barrier]] = {}
+        """Per input, oldest first. A Timeout's barrier is the first that ends after its offset."""
         self._cached_offset = -1
         self._cached_inputs: tuple[int, ...] = ()
-        self._expired_offset = -1
+        self._waived_up_to = -1  # the offset of the last Timeout released for waiting too long
         self.waiting_since_s: float | None = None
         """When the oldest held Timeout was first seen."""
 
@@ -97,21 +98,21 @@ class TimeoutGate:
             self._resolve_barriers(input_index, end)
         expired = 0
         for timeout in timeouts:
-            since_s = self._get_wait_start_s(timeout, uncertain_ends) if timeout.offset > self._expired_offset else None
+            since_s = self._get_wait_start_s(timeout, uncertain_ends) if timeout.offset > self._waived_up_to else None
             if since_s is None:
                 continue
             if now_s - since_s < max_wait_s:
                 self._merge.hold_from(TIMEOUTS_INDEX, timeout.offset)
                 self.waiting_since_s = since_s
                 break
-            self._expired_offset = timeout.offset
+            self._waived_up_to = timeout.offset
             expired += 1
         return expired
 
     def _add_barrier(self, input_index: int, barrier: _Barrier, first_undecided: int) -> None:
         barriers = self._barriers.setdefault(input_index, [])
-        del barriers[: bisect_right(barriers, first_undecided, key=_BY_TIMEOUTS_TO)]
-        if not barriers or barriers[-1].timeouts_to < barrier.timeouts_to:
+        del barriers[: bisect_right(barriers, first_undecided, key=_BY_TIMEOUTS_END)]
+        if not barriers or barriers[-1].timeouts_end < barrier.timeouts_end:
             barriers.append(barrier)
 
     def _resolve_barriers(self, input_index: int, end: InputEnd) -> None:
@@ -119,14 +120,14 @@ class TimeoutGate:
         barriers = self._barriers[input_index]
         index = bisect_right(barriers, end.valid_until_s, key=_BY_SEEN_S) - 1
         while index >= 0 and barriers[index].high_watermark == _UNKNOWN_WATERMARK:
-            barriers[index] = _Barrier(barriers[index].timeouts_to, end.high_watermark, barriers[index].seen_s)
+            barriers[index] = _Barrier(barriers[index].timeouts_end, end.high_watermark, barriers[index].seen_s)
             index -= 1
 
     def _get_wait_start_s(self, timeout: InputRecord, uncertain_ends: dict[int, InputEnd]) -> float | None:
         """Return when the Timeout was first seen, or None if it need not wait."""
         for input_index, end in uncertain_ends.items():
             barriers = self._barriers[input_index]
-            barrier = barriers[bisect_right(barriers, timeout.offset, key=_BY_TIMEOUTS_TO)]
+            barrier = barriers[bisect_right(barriers, timeout.offset, key=_BY_TIMEOUTS_END)]
             may_hide = may_hide_earlier_reply(
                 timeout_at_ms=timeout.timestamp_ms,
                 barrier=barrier.high_watermark,

@@ -1,11 +1,14 @@
-"""The transactional in-memory state of one partition: its call and ledger records.
+"""The transactional in-memory state of one partition: a record for each call and ledger (a client's append-only list).
 
-A transaction is any number of `decide` calls, then `end_transaction`, then `commit` or `abort` depending on whether the
-decisions were written.
+Writing a batch of decisions to the log can fail, and the state must then be as if they had never been made:
 
-A call is *closed* once it is cancelled, or committed with no undo pending. It expires `retention_ms` after its
-`closed_at_ms`, measured in *stream time* (the highest broker timestamp decided so far). Ledgers (shared append-only
-lists) are stored as `CallRecord`s too, and extend their retention by moving `closed_at_ms` into the future.
+1. `decide` applies each event, and remembers the record that it replaces.
+2. `end_transaction` expires old records, and returns the changes for the caller to write.
+3. `commit` keeps the new state if the write succeeded. Otherwise `abort` restores the old one.
+
+A call *closes* once it is cancelled, or committed with no undo pending. A record expires `retention_ms` after its
+`closed_at_ms`, in *stream time* (the highest broker timestamp decided so far), so that a replay expires the same ones.
+A ledger counts as closed from the start, and lives longer by moving its `closed_at_ms` to `keep_ms` in the future.
 """
 
 import heapq
@@ -36,7 +39,7 @@ class TableChanges(NamedTuple):
 
 
 class ClosedCallStore(Protocol):
-    """Stores closed calls and ledgers outside the `Partition`, as of the last commit."""
+    """Holds the closed records as of the last commit. The processor attaches one, and keeps it current itself."""
 
     def get_record(self, call_id: str) -> CallRecord | None:
         """Return the stored record, or None."""
@@ -63,8 +66,10 @@ class Partition:
         self.stream_time_ms = stream_time_ms
         self.calls: dict[str, CallRecord] = {}
         """All records or, if a store is attached, only open calls and records changed in this transaction."""
+
+        # Expiry. A store tracks the order itself: the heap is then unused, and the queue only holds what is due.
         self._ledger_expiry_heap: list[tuple[int, str]] = []
-        """(time, key) for each ledger, where time <= its closed_at_ms. Unused if a store is attached."""
+        """(time, key) for each ledger, where time <= its closed_at_ms. A heap, because `keep_ms` varies."""
         self._keep_ms_by_ledger: dict[str, int] = {}
         """The longest keep_ms of each ledger that the transaction has changed."""
         self._popped_ledgers: list[tuple[int, str]] = []
@@ -72,11 +77,13 @@ class Partition:
         self._closed_store: ClosedCallStore | None = None
         self._call_expiry_queue: deque[tuple[int, str]] = deque()
         """(closed_at_ms, call_id), oldest first: stream time never decreases, so appending keeps it sorted."""
+
+        # The current transaction.
         self._original_records: dict[str, CallRecord | None] = {}
-        """The previous value of each record changed in this transaction, to restore on abort."""
+        """The previous value of each changed record. None means that `abort` removes it from `calls`."""
         self._committed_state = _CommittedState(seq, stream_time_ms, parameters)
         self._max_timestamp_ms: int | None = None
-        # This transaction's changes to `_call_expiry_queue`, to revert on abort.
+        # Its changes to `_call_expiry_queue`, to revert on abort.
         self._dequeued_calls: list[tuple[int, str]] = []
         self._enqueued_count = 0
 
@@ -245,7 +252,7 @@ class Partition:
             record = self.get_record(call_id)
             # Skip stale entries: a call that was reopened gets a new entry when it closes again.
             if record is not None and record.closed_at_ms == closed_at_ms:
-                # Stored calls are not copied for abort. There may be millions, and the store still has them.
+                # A record that is only in the store needs no copy for `abort`: the store has it until the commit.
                 self._original_records.setdefault(call_id, self.calls.pop(call_id, None))
                 expired.append(call_id)
         if self._ledger_expiry_heap:

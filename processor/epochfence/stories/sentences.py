@@ -1,12 +1,16 @@
 """Renders a call's state (`CallView`) as English for operators, claiming only what the log proves.
 
-A summary covers the tool, the undo, the effect and any related calls. For example: "book for order 4711 timed out after
-5 s and has not answered. The undo has failed 3 times. An effect may stand." The `_describe_*` helpers build these
-parts, and the `_summarize_*` helpers build short phrases for grouping calls. They return "" if they do not apply.
+`format_call_summary` names the call ("book for order 4711") and adds four parts, each "" if it does not apply:
 
-In `CallView`, "given up" means aborted and "answer" means the tool's result. A fence "finishes" a call whose outcome is
-unknown by obtaining its result instead of undoing it. A "kept" call was aborted, but its effect stays. A block is a
-transaction or rollback, which only groups other calls. A state `is_open` while a program or operator must still act.
+    _describe_tool            timed out after 5 s and has not answered.
+    _describe_undo            The undo has failed 3 times.
+    _describe_effect          An effect may stand.
+    _describe_related_calls   Earlier calls that are taken back with it wait for this undo.
+
+`format_group_reason` builds a short phrase instead, from the `_summarize_*` helpers: "timed out; the undo fails".
+
+An aborted ("given up") call is normally undone. It is *kept* if its effect stays: either an operator chose that, or the
+agent's runtime ("the fence") *finished* the call, by obtaining its result after all.
 """
 
 import re
@@ -29,14 +33,14 @@ _IDENTIFIER_NAME = re.compile(r"(.*_)?(id|order|invoice|booking|ticket|issue|pat
 _MAX_NAME_LENGTH = 200
 _MAX_SUBJECT_LENGTH = 60
 _LONG_NUMBERS = re.compile(r"\b(?=\w*[0-9])\w{4,}(?:-\w+)*")
-_CALL_IN_BRACKETS = re.compile(r" \(\S*/\S*\)(?= was not undone)")
+_CALL_ID_IN_REFUSAL = re.compile(r" \(\S*/\S*\)(?= was not undone)")  # as in "book (shop/17) was not undone"
 _LATE_VERB_BY_OUTCOME = {Outcome.SUCCESS: "succeeded", Outcome.FAILURE: "failed without an effect"}
 _LATE_NOUN_BY_OUTCOME: dict[Outcome | None, str] = {Outcome.SUCCESS: "a late effect", Outcome.UNKNOWN: "a late error"}
 _TEXT_BY_PARENT_STATE = {
     State.BEING_UNDONE: "The call around it is being undone, and its own undo has not begun.",
     State.NEEDS_A_PERSON: "The call around it needs a person.",
 }
-_TEXT_BY_BLOCK_STATE = {
+_TEXT_BY_BLOCK_STATE = {  # a block is a transaction or rollback, which only groups other calls
     State.BEING_UNDONE: "Its calls are being undone.",
     State.UNDONE: "It has ended. Each of its calls has an outcome of its own.",
     State.NEEDS_A_PERSON: "The effect of one of its calls may stand.",
@@ -54,6 +58,19 @@ _TEXT_BY_ABORT_SOURCE = {
     "operator": "ended by an operator",
     "request": "taken back",
 }
+
+
+def _is_rolled_back_success(view: CallView) -> bool:
+    return view.given_up_by == "request" or is_undo(view.call_id)
+
+
+def _has_effect_after_close(view: CallView) -> bool:
+    return view.is_reported
+
+
+def _has_full_history(view: CallView) -> bool:
+    """If reading began after the call opened, a missing result does not prove that the tool never answered."""
+    return view.opened_at_ms is not None
 
 
 def format_rounded_duration(ms: int) -> str:
@@ -120,7 +137,7 @@ def format_group_reason(view: CallView) -> str:
     if view.state is State.RUNNING:
         return ""
     if view.is_success:
-        return _summarize_recovery(view)
+        return _summarize_finishing(view)
     if view.state is State.FAILED and not view.is_answered:
         return "cancelled before it began"
     if view.state is State.FAILED:
@@ -130,7 +147,7 @@ def format_group_reason(view: CallView) -> str:
     return _LONG_NUMBERS.sub("#", "; ".join(parts))
 
 
-def _summarize_recovery(view: CallView) -> str:
+def _summarize_finishing(view: CallView) -> str:
     if view.finished_by is None:
         return ""
     verb = "finished" if view.state is State.DONE else "kept"
@@ -144,7 +161,7 @@ def _describe_result_source(view: CallView) -> str:
 
 
 def _summarize_abort(view: CallView) -> str:
-    if view.given_up_by == "request" or is_undo(view.call_id) or get_block_kind(view.call_id, view.tool) == ROLLBACK:
+    if _is_rolled_back_success(view) or get_block_kind(view.call_id, view.tool) == ROLLBACK:
         return _TEXT_BY_ABORT_SOURCE["request"]
     if view.given_up_by == "error":
         return view.tool_error or "error"
@@ -159,16 +176,16 @@ def _summarize_undo_problem(view: CallView) -> str:
     if not view.has_undo and view.state is not State.UNDONE:
         return "the tool has no undo"
     if view.refusal and view.state.is_open:
-        return f"the undo was refused: {_CALL_IN_BRACKETS.sub('', view.refusal)}"
+        return f"the undo was refused: {_CALL_ID_IN_REFUSAL.sub('', view.refusal)}"
     if view.undo_failures and view.state.is_open:
         return f"the undo fails: {view.undo_error}" if view.undo_error else "the undo fails"
     if view.state is State.NEEDS_A_PERSON:
-        if view.is_reported and view.tool_outcome is Outcome.SUCCESS:  # reported: by the tool, after the commit
+        if _has_effect_after_close(view) and view.tool_outcome is Outcome.SUCCESS:
             return "an effect came after the undo"
-        if view.is_reported:
+        if _has_effect_after_close(view):
             return "an error came after the undo"
         return "no undo has succeeded"
-    if view.state is State.UNDONE and not view.is_answered and view.opened_at_ms is not None:
+    if view.state is State.UNDONE and not view.is_answered and _has_full_history(view):
         return _describe_missing_result(view)
     return ""
 
@@ -212,7 +229,7 @@ def _format_elapsed(view: CallView, at_ms: int | None) -> str:
 
 def _describe_tool(view: CallView) -> str:
     """The first sentence without its subject: what the tool did."""
-    if view.given_up_by == "request" or is_undo(view.call_id):  # "request": a rollback
+    if _is_rolled_back_success(view):
         return "succeeded, and its undo was asked for later."
     if get_block_kind(view.call_id, view.tool) == ROLLBACK:
         return "was asked for."
@@ -253,7 +270,7 @@ def _describe_abort(view: CallView) -> str:
 def _describe_late_result(view: CallView) -> str:
     """Return a clause on what the tool did after the abort, such as ` and succeeded 2 s later`."""
     if view.answered_at_ms is None:
-        return "" if view.opened_at_ms is None or not view.has_tool else " and has not answered"
+        return " and has not answered" if _has_full_history(view) and view.has_tool else ""
     delay = ""
     if view.given_up_at_ms is not None:
         delay = f"{format_rounded_duration(view.answered_at_ms - view.given_up_at_ms)} "
@@ -268,7 +285,7 @@ def _describe_undo(view: CallView) -> str:
         if view.state in (State.NEEDS_A_PERSON, State.KEPT) or view.resolved_by is not None:
             return "The tool has no undo."
         return ""
-    if view.is_reported and view.given_up_by is not None:
+    if _has_effect_after_close(view) and view.given_up_by is not None:
         if view.tool_outcome is Outcome.SUCCESS:
             return "The success came after the undo."
         return "The error came after the undo."
@@ -286,10 +303,10 @@ def _describe_undo(view: CallView) -> str:
 
 def _describe_effect(view: CallView) -> str:
     """Describe the effect, preferring a fence's or operator's resolution over what the results imply."""
-    return _describe_recovery(view) or _describe_operator_resolution(view) or _describe_inferred_effect(view)
+    return _describe_finishing(view) or _describe_operator_resolution(view) or _describe_inferred_effect(view)
 
 
-def _describe_recovery(view: CallView) -> str:
+def _describe_finishing(view: CallView) -> str:
     if view.is_under_way:
         return "The fence waits for its outcome."
     if view.finished_by is None or not view.is_success:
@@ -307,7 +324,7 @@ def _describe_operator_resolution(view: CallView) -> str:
         return _end_sentence(f"{operator} decided that the effect stays", view.note)
     if view.state is not State.UNDONE or view.resolved_by is None:
         return ""
-    if view.tool_outcome is Outcome.SUCCESS or not view.has_tool:  # blocks and undo calls have no tool
+    if view.tool_outcome is Outcome.SUCCESS or not view.has_tool:  # transactions and rollbacks have no tool
         return _end_sentence(f"{operator} recorded that the effect is gone", view.note)
     return _end_sentence(f"{operator} recorded that no effect stands", view.note)
 
@@ -320,14 +337,14 @@ def _describe_inferred_effect(view: CallView) -> str:
     if view.state is State.UNDONE and not view.has_undo:
         return "No effect was found."
     if view.state is State.UNDONE:
-        is_sure = view.is_answered or view.opened_at_ms is None  # without a result, it may land after the undo
-        return "It is undone." if is_sure else f"It is undone, but {_describe_missing_result(view)}."
+        may_land_after_undo = not view.is_answered and _has_full_history(view)
+        return f"It is undone, but {_describe_missing_result(view)}." if may_land_after_undo else "It is undone."
     if view.state is State.BEING_UNDONE:
         return "It is being undone." if view.has_undo else "An effect may stand, and the tool has no undo."
     if view.state is not State.NEEDS_A_PERSON:
         return ""
     has_succeeded = view.tool_outcome is Outcome.SUCCESS or is_undo(view.call_id)
-    if not has_succeeded or view.is_reported:
+    if not has_succeeded or _has_effect_after_close(view):
         return "An effect may stand."
     # An undo may have done its work before it failed, or without reporting a result.
     return "The effect stands, as far as the log knows." if view.has_undo else "The effect stands."

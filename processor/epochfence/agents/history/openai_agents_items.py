@@ -1,13 +1,14 @@
-"""Restore lost tool calls and add notices to the model input of OpenAI Agents.
+"""Repair the model input of OpenAI Agents, so that it agrees with the calls in the log.
 
-A call is *lost* if the log has it but the history lacks its result, as after a crash. This code runs in the framework's
-input filter, whose changes apply to one request and are not saved. So it saves each *addition* itself, in the run's
-session or else in a ledger (an append-only list in the log). An addition is anchored by the digest of the items before
-it, and later requests reinsert it there.
+Suppose a process books a seat and dies before the result is saved. The next request must show that call and its result,
+or the model books again. Likewise, it needs a *notice* (a short message) if a booking that it sees has been undone.
 
-`History` describes the items to the `restoring` module, which returns what is missing as `Restored`. The *bookmark* is
-a cursor that records how much of the conversation's log the history has seen. A *turn* starts with a user message;
-a *run* is one execution of the agent, and makes several model requests.
+The adapter can add such items only in the SDK's input filter, whose changes last for one request. So each *addition* is
+stored, in the run's session or else in the log. For every request, the filter calls `RequestRestorer.build_input`:
+
+1. `insert_additions` puts earlier additions back. Each is anchored by the digest of the items before it.
+2. `restoring.restored` compares the items with the log, and returns what is still missing.
+3. `_store_missing_items` turns that into a new addition, and stores it before the model can act on it.
 """
 
 import hashlib
@@ -56,7 +57,7 @@ class _ModelRequest:
 
     length: int = 0
     digest: str = ""
-    bookmark: str | None = None
+    bookmark: str | None = None  # the position in the log up to which the input has been checked
     additions: tuple[HistoryAddition, ...] = ()
     handoff_targets: Collection[str] = ()
     user_text: str | None = None
@@ -70,6 +71,8 @@ _LAST_REQUESTS: "WeakKeyDictionary[Fence, BoundedDict[object, _ModelRequest]]" =
 
 
 class RequestRestorer:
+    """Repairs one model request. `turn` identifies the user message that the model is answering."""
+
     def __init__(
         self, fence: Fence, conversation: str, session: Session | None, data: CallModelData[Any], ids: TurnIds | None
     ) -> None:
@@ -91,24 +94,31 @@ class RequestRestorer:
     async def end_turn(self, reply: str) -> None:
         """Record that `reply` was the run's final output."""
         turn = self.turn
-        latest_turn = _find_turn(self._items)  # `self.turn` is from the run's first request
+        latest_turn = _find_turn(self._items)  # `self.turn` dates from the first request, before the run's tool calls
         if turn is not None and latest_turn is not None:
             turn = replace(turn, texts=partial(_merge_last_call, turn, latest_turn))
         await restoring.end_turn(self._fence, History(self._conversation, turn=turn), self._bookmark, reply=reply)
         previous = self._last_requests.pop(self._key, None)
         if previous is not None and self._turn_ids is None:
+            # The next run has the same key. It may reuse the bookmark, but must not be mistaken for a handoff.
             self._last_requests[self._key] = replace(previous, handoff_targets=())
         self.turn = None  # a later run without the fence may inherit this object
 
     async def build_input(self, restore: Restore, invoked: Collection[str]) -> list[Item]:
-        """Return the repaired input. `invoked` has the tool_call_ids whose tools were called in this run."""
-        # 1. Reinsert earlier additions, and find the items that are newer than the bookmark.
+        """Return the repaired input. `invoked` has the tool_call_ids whose tools were called in this run.
+
+        What must be checked against the log depends on how the input relates to the previous request's:
+
+        - It extends that input, as is usual: only the new items.
+        - A handoff to another agent has filtered it: everything, but the removed calls come back only as a notice.
+        - It is unrelated, as after a restart: everything.
+        """
+        # 1. Put earlier additions back.
         previous = self._last_requests.get(self._key, _ModelRequest())
         if self._is_incremental_input(previous):
             previous = self._drop_sent_items(previous)
         new_items = self._items[previous.length :]
         extends_previous = bool(new_items) and self._prefix_digests[previous.length] == previous.digest
-        # A handoff to another agent may filter the input, which then no longer extends the previous one.
         is_filtered_handoff = not extends_previous and self._is_handoff_from(previous)
         is_same_turn = is_filtered_handoff or (extends_previous and _find_turn(new_items) is None)
         if is_same_turn and previous.turn is not None:
@@ -116,42 +126,42 @@ class RequestRestorer:
         if self._session is None:
             additions = await self._load_valid_additions()
         else:
+            # A run reads its session only at the start, so its input lacks the additions stored since.
             additions = list(previous.additions) if extends_previous else []
         if is_filtered_handoff:
             additions += self._carry_over_notices(previous)
         full_input = insert_additions(self._items, additions, self._prefix_digests)
+
+        # 2. Compare with the log.
         if extends_previous:
             new_additions = [addition for addition in additions if addition not in previous.additions]
-            after_bookmark = insert_additions(new_items, new_additions, self._prefix_digests[previous.length :])
+            unchecked_items = insert_additions(new_items, new_additions, self._prefix_digests[previous.length :])
         else:
-            after_bookmark = await self._load_full_history(full_input)
-
-        # 2. Compare them with the log. Calls removed by a handoff's input filter are reported only in a notice.
+            unchecked_items = await self._load_full_history(full_input)
         tools = {tool.name for tool in self._data.agent.tools}
         bookmark = previous.bookmark if extends_previous else None
-        history = build_history(self._conversation, bookmark, after_bookmark, full_input, tools)
-        recent = _FORMAT.wrap_all(after_bookmark if extends_previous else self._items)
-        # A new result whose tool was never invoked may be a user's refusal to approve the call.
-        bypassed = ordering.find_unread_result_ids(recent).difference(invoked)
+        history = build_history(self._conversation, bookmark, unchecked_items, full_input, tools)
+        recent = _FORMAT.wrap_all(unchecked_items if extends_previous else self._items)
+        # If a user denies approval, the SDK writes a result without invoking the tool. Another attempt may have run the
+        # call anyway. Its result is then in the session, unseen by the model, so for these ids only the input counts.
+        maybe_denied_ids = ordering.find_unread_result_ids(recent).difference(invoked)
 
         def get_results(tool_call_id: str) -> list[Any]:
-            """For denials, ignore the session: it may hold another attempt's result, which the model will not see."""
-            return _get_results(self._items if tool_call_id in bypassed else after_bookmark, tool_call_id)
+            return _get_results(self._items if tool_call_id in maybe_denied_ids else unchecked_items, tool_call_id)
 
-        # `inserts_earlier_calls` also restores the lost calls of earlier turns, before the user's message.
         history = replace(history, turn=self.turn, inserts_earlier_calls=True, answers_to=get_results)
-        history = replace(history, begins_run=not is_same_turn, bypassed=bypassed)
+        history = replace(history, begins_run=not is_same_turn, bypassed=maybe_denied_ids)
         restored = await restoring.restored(self._fence, history, "notes" if is_filtered_handoff else restore)
 
-        # 3. Store the new additions before the model reads them.
+        # 3. Store what is missing.
         added = await self._store_missing_items(restored, full_input)
         if added:
             additions.append(HistoryAddition(self._prefix_digests[-1], added))
         self._bookmark = restored.bookmark
         self._cache_request(restored.bookmark, additions)
-        return self._arrange(full_input + added)
+        return self._arrange_for_provider(full_input + added)
 
-    def _arrange(self, items: list[Item]) -> list[Item]:
+    def _arrange_for_provider(self, items: list[Item]) -> list[Item]:
         # Without a session, the matching calls may be stored by the provider.
         if self._session is not None:
             items = _drop_unmatched_outputs(items)
@@ -159,13 +169,13 @@ class RequestRestorer:
         return _FORMAT.unwrap_all(arranged)
 
     def _is_incremental_input(self, previous: _ModelRequest) -> bool:
-        """Detect `previous_response_id` or `conversation_id` mode, where later inputs have results but no calls."""
+        """Whether the provider stores the history (`previous_response_id`), so that results come without calls."""
         if not previous.sent_items or not self._items or self._items[-1] in previous.sent_items:
             return False
         return self._items[-1].get("type") == "function_call_output" and not _has_calls(self._items)
 
     def _drop_sent_items(self, previous: _ModelRequest) -> _ModelRequest:
-        """Drop items that the framework resends because a notice was appended. Return `previous` with no input."""
+        """Drop items that the SDK resends after a notice. Return `previous` emptied, so that the rest extends it."""
         self._sent_items = previous.sent_items
         self._items = [item for item in self._items if item not in previous.sent_items]
         self._prefix_digests = _hash_prefixes(self._items, self._sub_agent)
@@ -184,7 +194,7 @@ class RequestRestorer:
         return older
 
     async def _store_addition(self, items: list[Item], *, replaces: bool = False) -> None:
-        """Append the items to the ledger, anchored at the end of the input."""
+        """Append the items to the conversation's ledger (a list in the log), anchored at the end of the input."""
         fence = self._fence
         addition = HistoryAddition(self._prefix_digests[-1], items, replaces=replaces)
         ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(fence.in_log(""), self._conversation))
@@ -384,21 +394,21 @@ def _get_last_user_text(items: Sequence[Item]) -> str | None:
 
 
 def build_rewind_history(conversation: str, items: Sequence[Item]) -> History:
-    history = build_history(conversation, bookmark=None, after_bookmark=items, full_input=items)
+    history = build_history(conversation, bookmark=None, unchecked_items=items, full_input=items)
     return replace(history, turn=_find_turn(items), messages=_FORMAT.wrap_all(items))
 
 
 def build_history(
     conversation: str,
     bookmark: str | None,
-    after_bookmark: Sequence[Item],
+    unchecked_items: Sequence[Item],
     full_input: Sequence[Item],
     tools: Collection[str] | None = None,
 ) -> History:
     calls = [item for item in full_input if item.get("type") == "function_call"]
     tool_by_id = {item["call_id"]: item["name"] for item in calls}
     answered = []
-    for item in after_bookmark:
+    for item in unchecked_items:
         if item.get("type") == "function_call":
             tool_by_id[item["call_id"]] = item["name"]
         elif item.get("type") == "function_call_output" and not rules.is_placeholder_result(get_text(item)):
@@ -408,7 +418,7 @@ def build_history(
         bookmark,
         answered,
         # Notices found in these texts are not repeated.
-        said=[get_text(item) for item in (*after_bookmark, *full_input) if item.get("role") != "assistant"],
+        said=[get_text(item) for item in (*unchecked_items, *full_input) if item.get("role") != "assistant"],
         tool_call_ids={item["call_id"] for item in calls},
         tools=tools,
         unanswered=ordering.find_unanswered_calls(map(_FORMAT.wrap, full_input)),

@@ -1,9 +1,12 @@
-"""Build the one-line updates for calls that completed or were undone since the model last saw them.
+"""Build one-line updates that tell a model what has become of its calls.
 
-`missed_reader` drafts the updates, fetches each call's *path* (the enclosing model tool calls, one more per sub-agent),
-and then builds them. `Seen` is a logged call with its current state. In `Unseen`, `ends` has the completed calls,
-`taken_back` the undone ones, and `made_again` the ids of those that were retried. `lost_and_undone` calls are missing
-from the history, so their undo is reported only where a notice has mentioned them (`Audience.HAS_NOTE`).
+The model was told that `book(seat=12)` is still running, and it has since succeeded. Or it saw a success that has since
+been undone. `missed_reader` finds such calls in the log (each is a `Seen`), and then:
+
+1. `draft_updates` chooses which to report, and the wording.
+2. The reader fetches each call's *path*: the model's tool calls that led to it. If the main agent calls the sub-agent
+   `travel`, which calls `book`, that is (travel, book). The main agent has depth 0, and `travel` depth 1.
+3. `build_updates` renders those that concern one agent.
 """
 
 from collections.abc import Callable, Mapping
@@ -35,11 +38,11 @@ class _UpdateDraft(NamedTuple):
 
 
 def draft_updates(unseen: Unseen, depth: int) -> list[_UpdateDraft]:
-    """Draft an update for each completion and undo. `depth` is the reader's sub-agent nesting level."""
     completions = [logged for logged in unseen.ends if _should_report_completion(logged, depth)]
     return [
         *(_UpdateDraft(logged, _make_completion_formatter(logged, unseen), Audience.EVERY) for logged in completions),
         *(_UpdateDraft(logged, _make_undo_formatter(logged), Audience.EVERY) for logged in unseen.taken_back),
+        # The history lacks these calls, so their undo matters only if an earlier notice has mentioned them.
         *(_UpdateDraft(logged, _make_undo_formatter(logged), Audience.HAS_NOTE) for logged in unseen.lost_and_undone),
     ]
 
@@ -47,7 +50,7 @@ def draft_updates(unseen: Unseen, depth: int) -> list[_UpdateDraft]:
 def build_updates(
     drafts: list[_UpdateDraft], tools: Mapping[str, FencedTool], paths: Mapping[str, CallPath], parent_path: CallPath
 ) -> list[PendingUpdate]:
-    """Render the drafts that concern the agent at `parent_path`. `paths` has each call's path, by call_id."""
+    """Render the drafts for the agent at `parent_path`, which is empty for the main agent. `paths` is by call_id."""
     depth = len(parent_path)
     updates = []
     for logged, render, audience in drafts:
@@ -59,8 +62,9 @@ def build_updates(
         tool = tools.get(logged.call.tool)
         tool_call_id = path[depth].tool_call_id if path else None
         tag = format_tag(logged)  # such as "(call 1a2b3c4d)"
+        # A notice may be appended to a user message, so it omits untrusted strings. A tool result may show them.
         notice = f"{render(format_redacted(logged, tool))} {tag}"
-        tool_text = render(format_unredacted(logged, tool))  # may be shown only inside a tool result
+        tool_text = render(format_unredacted(logged, tool))
         success = None  # if the call itself can be added to the history, it replaces the notice
         if isinstance(logged.state, Committed) and logged.undo is None:
             success = replace(to_missed_call(logged, depth, tool), note=notice)
@@ -71,11 +75,12 @@ def build_updates(
 
 
 def _should_report_completion(completed: Seen, depth: int) -> bool:
-    """Always report successes. Skip failures nested in a fenced tool, since only that tool's code saw the call."""
+    """Report successes, but not failures inside another fenced tool, since only that tool's code saw the call."""
     if isinstance(completed.state, Committed):
         return True
     request = completed.request
-    if request.has_tool_depth:  # `tool_depth` is the path length at the innermost enclosing fenced tool
+    if request.has_tool_depth:  # only calls with a path have it
+        # The path length at the innermost enclosing fenced tool. Above `depth`, the agent is outside it.
         return request.tool_depth <= depth
     return request.parent_id is None or parse_call_kind(request.parent_id) == TRANSACTION
 

@@ -1,8 +1,13 @@
-"""The context manager behind `fence.transaction`: a block whose calls are undone together if it fails.
+"""The context manager behind `fence.transaction`: a `with` block whose calls are undone together if it fails.
 
-The transaction itself runs on the fence's event loop (`calls.transactions`). This wrapper makes it the current *call
-site* (the context that calls inherit), and adds notes to the block's exception that say what was undone. If an earlier
-run already committed the transaction, the block is a replay (`is_repeated`), and exiting it undoes nothing.
+If it books a flight and then raises, `calls.transactions` cancels the flight, on the fence's own event loop.
+
+1. `_begin` logs the transaction as a call of its own.
+2. `_enter` makes it the current *call site*, a context variable from which the block's calls learn their parent.
+3. On exit, `_exit_scope` resets that variable, and `Transaction.end` commits or rolls back.
+4. `_report_outcome` raises if the commit failed, or adds notes to the block's exception that say what was undone.
+
+If an earlier run has committed the transaction (`is_repeated`), its calls return stored results and nothing is undone.
 """
 
 import sys
@@ -32,8 +37,8 @@ _MAX_LISTED_CALLS = 10
 class TransactionBlock:
     """A single-use context manager, sync or async. It may exit in a different thread or task than it entered.
 
-    `call_id` is the transaction's id, set on entry. `covers_reader` says whether the consumer of a generator that
-    yields inside the block is part of the transaction. None means that the application has not declared this.
+    `call_id` is set on entry. If a generator yields inside the block, its consumer runs while the block is open.
+    `covers_reader` says whether the consumer's calls are included. None excludes them too, but warns.
     """
 
     def __init__(
@@ -49,7 +54,7 @@ class TransactionBlock:
         self._undeclared_scope: UndeclaredScope | None = None
         self._initial_exception_id = id(sys.exception())
         self._is_used = False
-        self._calls_outside: Counter[str] = Counter()
+        self._escaped_calls: Counter[str] = Counter()
         self.call_id = ""
 
     async def __aenter__(self) -> "TransactionBlock":
@@ -79,11 +84,12 @@ class TransactionBlock:
                 if parent_site.parent_fence is self._fence:
                     parent_run = parent_site.parent_run
                     self._transaction.enclosing = parent_site.transaction
+                # The model message being handled, and a counter within it, give a retry the same call_id.
                 step, occurrence = parent_site.step.next_transaction_position(self._fence, self._name)
                 call_result = await self._transaction.begin(parent_site.conversation(), parent_run, step, occurrence)
         except (BusyError, OuterCallEndedError) as error:
             raise build_no_effect_error(self._label, outcome=None, message=str(error)) from None
-        if call_result is not None:
+        if call_result is not None:  # it ended before the block could run
             self._raise_unless_committed(call_result)
 
     def _enter(self, parent_site: call_sites.CallSite | None, frame: FrameType) -> "TransactionBlock":
@@ -96,7 +102,8 @@ class TransactionBlock:
         self._open_block = call_sites.OpenBlock(site, parent_site, block)
         if block.generator is not None and self._covers_reader is None:
             self._undeclared_scope = UndeclaredScope(self.call_id)  # counts the consumer's calls, to warn of them
-        self._bridge.unscoped_calls[self] = self._calls_outside  # counts calls outside any step or transaction
+        # A plain thread does not inherit the call site, so its calls escape. `host_warnings` counts them here.
+        self._bridge.unscoped_calls[self] = self._escaped_calls
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:
@@ -149,6 +156,7 @@ class TransactionBlock:
             error.add_note(f"An earlier run of {self._label} has ended well. Its calls stand, and were not undone.")
 
     def _warn_if_context_was_dropped(self, block: Block) -> None:
+        """Detect a block opened in a short-lived setup task, whose context the request handler never saw."""
         if self._covers_reader is False or not block.is_opener_done() or self._transaction.calls_with_effect:
             return
         log.warning(
@@ -178,8 +186,8 @@ class TransactionBlock:
         if self._undeclared_scope is not None and self._undeclared_scope.consumer_calls:
             tools = _format_counts(self._undeclared_scope.consumer_calls)
             error.add_note(f"The calls of the generator's reader were not undone ({tools}): {COVERS_READER_HINT}.")
-        if self._calls_outside:
-            tools = _format_counts(self._calls_outside)
+        if self._escaped_calls:
+            tools = _format_counts(self._escaped_calls)
             error.add_note(
                 f"Meanwhile this process made calls outside of any step or transaction, which were not undone: {tools}."
                 " Give a thread of the block its function as epochfence.agents.carry(function)."

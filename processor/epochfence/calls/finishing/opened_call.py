@@ -1,8 +1,11 @@
 """Log and backend operations on an `in_doubt="finish"` call, shared by `RetryLoop` and `Reconciler`.
 
-If its outcome is unknown, such a call is completed by lookup or retry (*forward recovery*) instead of being undone.
-`OpenedCall` sends the call's Result events. `LookupRunner` runs the tool's `lookup`, the user's function that searches
-the backend for the call's effect.
+If a payment times out, such a call is completed instead of being undone. `LookupRunner` runs the tool's `lookup`, the
+user's function that searches the backend for the payment. `OpenedCall` reports what a lookup or retry has shown:
+
+- `send_success`: the payment was made.
+- `send_refusal`: it certainly was not.
+- `drop`: the call cannot be completed, so it must be undone or escalated after all.
 """
 
 import zlib
@@ -51,7 +54,7 @@ class OpenedCall:
     call_log: CallLog
     tool: Tool
     ref: CallRef
-    ledger: AttemptLedger
+    ledger: AttemptLedger  # the call's attempts and outcome, which all processes share through the log
     has_resources: bool
 
     @property
@@ -59,7 +62,7 @@ class OpenedCall:
         return finish_options(self.tool)
 
     async def read_start(self) -> StartEntry | None:
-        """Read the call's resource claims and saved state. Return None if it has resources but has not started."""
+        """Read the locks and old state that a call with resources stores before it starts. None if it has not yet."""
         if not self.has_resources:
             return StartEntry({})
         return await self.call_log.ledger(ledgers.tool_start(self.ref)).fetch_newest_entry()
@@ -67,7 +70,7 @@ class OpenedCall:
     async def send_success(self, result: bytes, finished_by: FinishedBy | None, *, is_resent: bool = False) -> None:
         """Send the tool's result to the log. `finished_by` is None if it arrived on time.
 
-        If the result is too large and the tool has no placeholder for it, forward recovery is abandoned.
+        If the result is too large and the tool has no placeholder for it, the call is dropped.
         """
         reason = "" if finished_by is None else format_finished_reason(finished_by, is_resent=is_resent)
         result = await replace_if_oversized(self.call_log, self.tool, result)
@@ -89,17 +92,17 @@ class OpenedCall:
         await self._send(Outcome.FAILURE, payload=None, reason="", execution_id=new_id())
 
     async def send_unknown(self, reason: str) -> None:
-        """Report that the outcome is unknown. This fences the call, which dispatches its compensation."""
+        """Report that the outcome is unknown. The processor then aborts the call and requests its undo."""
         await self._send(Outcome.UNKNOWN, payload=None, reason=reason, execution_id=new_id())
 
     async def drop(self, reason: str) -> None:
-        """Stop forward recovery, so that the call is undone or escalated."""
+        """Stop trying to complete the call, unless a late result has been accepted first (KEPT)."""
         attempts = await retry(partial(self.ledger.set_outcome, AttemptOutcome.DROPPED))
-        if attempts.outcome is not AttemptOutcome.KEPT:  # KEPT: a late result was kept first
+        if attempts.outcome is not AttemptOutcome.KEPT:
             await self.send_unknown(reason)
 
     async def _send(self, outcome: Outcome, payload: bytes | None, reason: str, execution_id: str) -> Decision:
-        """Send a Result event. All attempts use epoch 1, so a result commits only while the call is not yet fenced."""
+        """Send a Result event. Every attempt uses epoch 1. An abort starts epoch 2, so later results cannot commit."""
         call_log = self.call_log
         call_id, incarnation = self.ref
         now_ms = call_log.connection.now_ms()
@@ -151,7 +154,8 @@ class LookupRunner:
     async def run(self, effect: Effect, attempt_count: int) -> bytes | None:
         """Return the call's result, or None if the backend shows no effect. Errors from `lookup` propagate.
 
-        NoEffect propagates only if it is conclusive: a refused retry says nothing about earlier attempts.
+        `lookup` raises NoEffect if the backend refused the request. After a retry of an idempotent tool, an earlier
+        attempt may still have succeeded, so that counts as None. Other tools are retried only once that is ruled out.
         """
         assert self._tool.lookup is not None
         self._last_lookup_ms = self._call_log.now_ms()

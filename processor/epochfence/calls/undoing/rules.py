@@ -1,16 +1,13 @@
 """Pure rules for when to run the undo of an aborted call.
 
-A request can still take effect (*land*) up to `settle` after its deadline, so the undo may run up to three times. Each
-run is a *stage*. `lookup` is the user's function that searches the backend for the effect.
+A booking request can still take effect (*land*) up to `settle` after its deadline, when an early undo has already found
+nothing to cancel. So the undo runs in up to three *stages*. With timeout=30 s, settle=10 s and a tool error at 2 s:
 
-1. A call that certainly had no effect needs no undo.
-2. If the tool returned a result, one undo is enough. But if `settle` was set explicitly, the effect may trail a late
-   result, as with HTTP 202, so a final undo runs after `settle`.
-3. Without a result, the undo runs immediately, and a final time once no request can land any more.
-4. It also runs once in between: when `lookup` finds the effect, or `settle` after the tool raised an error.
-5. A call without an undo is escalated, unless `lookup` finds nothing when the final stage is due.
+    IMMEDIATE      2 s   removes an effect that already exists
+    INTERMEDIATE  12 s   `settle` after the error, or as soon as the user's `lookup` function finds the effect
+    FINAL         40 s   no request can land any more
 
-Example: with timeout=30 s and settle=10 s, a tool that raises after 2 s is undone at 2 s, 12 s and 40 s.
+`compensation.py` calls `next_step` in a loop, and carries out each step.
 """
 
 from dataclasses import dataclass
@@ -30,7 +27,7 @@ _FAILURE_REPORT_TIMEOUT_MS = 10_000
 
 
 class UndoStage(IntEnum):
-    """The values are stored in the `undo_leases` ledger."""
+    """The values are stored in the log."""
 
     IMMEDIATE = 1
     INTERMEDIATE = 2
@@ -54,7 +51,8 @@ class UndoInputs:
     other_attempts_land_ms: int = 0
     """Requests from the call's other attempts may land until this time."""
     has_result: bool = False
-    settles_after_result: bool = False  # `settle` was set explicitly (rule 2)
+    settles_after_result: bool = False
+    """Whether the effect may land even after the result, as with HTTP 202. Assumed if `settle` is explicit."""
     had_no_effect: bool = False
     is_effect_found: bool = False
     """Whether `lookup` has found the effect since the first undo."""
@@ -84,8 +82,10 @@ class NextUndoStep(NamedTuple):
 
 
 def next_step(inputs: UndoInputs) -> NextUndoStep:
+    """Choose the latest stage that is due, which makes earlier ones unnecessary. Until one is due, poll or wait."""
     if (inputs.had_no_effect and not inputs.has_result) or inputs.completed_stage == UndoStage.FINAL:
         return NextUndoStep(UndoAction.DONE)
+    # Without an undo, an operator is needed, unless `lookup` may yet show at the FINAL stage that there is no effect.
     if not inputs.has_undo and (not inputs.has_lookup or inputs.has_result or inputs.is_effect_found):
         return NextUndoStep(UndoAction.ESCALATE)
     schedule = schedule_stages(inputs)
@@ -112,6 +112,7 @@ def schedule_stages(inputs: UndoInputs) -> dict[UndoStage, int]:
     schedule = {}
     lands_until_ms = max(inputs.deadline_ms, inputs.tool_ended_ms or 0) + inputs.settle_ms
     if inputs.has_result:
+        # Normally nothing can land after a result. FINAL is then due at once too, and the undo runs only once.
         schedule[UndoStage.IMMEDIATE] = 0
         result_lands_ms = lands_until_ms if inputs.settles_after_result else 0
         schedule[UndoStage.FINAL] = max(inputs.other_attempts_land_ms, result_lands_ms)
@@ -124,7 +125,8 @@ def schedule_stages(inputs: UndoInputs) -> dict[UndoStage, int]:
             schedule[UndoStage.INTERMEDIATE] = 0
         elif inputs.has_undo and inputs.tool_ended_ms is not None:
             settled_ms = inputs.tool_ended_ms + inputs.settle_ms
-            if settled_ms + _MIN_STAGE_GAP_MS < schedule[UndoStage.FINAL]:
+            is_well_before_final = settled_ms + _MIN_STAGE_GAP_MS < schedule[UndoStage.FINAL]
+            if is_well_before_final:
                 schedule[UndoStage.INTERMEDIATE] = settled_ms
     return {stage: at_ms + inputs.head_start_ms if at_ms else 0 for stage, at_ms in schedule.items()}
 
@@ -143,7 +145,7 @@ def evaluate_lease(
 ) -> tuple[LeaseState, UndoLeaseEntry]:
     """Return the stage's state according to the newest lease entry, and a template for the next entry.
 
-    A late result gives the compensation a new idempotency `key`, which restarts its stages.
+    A late result may report an effect that earlier stages missed. The undo then gets a new `key` and starts over.
     """
     completed_stage = newest.completed_stage if newest.key == key else 0
     entry = UndoLeaseEntry(key, completed_stage, newest.doubt_until_ms)

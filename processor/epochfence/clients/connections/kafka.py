@@ -1,10 +1,16 @@
 """A client's connection to a log stored in Kafka.
 
-All calls share one producer and one background consumer, the follower. It tails the `decisions` topic and serves the
-per-call watches, the cache of recent records, and the `read` iterators that have caught up (`kafka_feed.py`). Blocking
-queries for older records run in a dedicated lookup thread.
+A client writes an event, such as "call `book`", and waits for the processor's decision on it. A consumer per call would
+be too costly, so all calls share one producer and one background consumer, the *follower*:
 
-Only sealed decisions are returned: those followed by the checkpoint that ends their transaction. The others are void.
+1. The client calls the inherited `watch(call_id)` to subscribe to the call's decisions.
+2. `append` produces the event, and `_poll_producer` collects the broker's acknowledgement.
+3. `_follow` tails the `decisions` topic. It passes each decision to the watches, a cache and the `read` iterators.
+
+Older records that the cache lacks are fetched in a thread, through `_run_query`.
+
+read_committed is not enough here: a delayed Kafka commit or abort can expose part of a transaction. So `SealFilter`
+holds decisions back until they are *sealed*, that is, until the checkpoint that ends their transaction arrives.
 """
 
 import asyncio
@@ -104,28 +110,35 @@ class KafkaConnection(LogConnection):
             self._checked_roles: set[Role] = set()
             self._warn_missing_acls("reader", missing)
             self._schema_lookup = TopicSchemaLookup(settings, bootstrap, self._admin)
-            self._positions = self._read_last_stable_offsets()  # partition -> the follower's next offset
+            self._follower_positions = self._read_last_stable_offsets()
         except BaseException:
             close_admin(self._admin)
             raise
         self._point_lookup = PointLookup(settings, bootstrap, self._topic_metadata, self._schema_lookup, self._admin)
         self._producer = EventProducer(low_latency_sender_config(settings, bootstrap))
+
+        # Reading.
         decoder = OutputDecoder(self._schema_lookup)
         self._decoder = decoder
         self._seal_filter = SealFilter(self._topic, self._decoder)
         # Do not capture `self`: if `connect` is cancelled, only reference counting closes the Kafka clients.
         self._recent = RecentRecords(lambda record: decode_committed(decisions_topic, record, decoder))
-        self._initial_positions = dict(self._positions)
+        self._initial_positions = dict(self._follower_positions)
         self._feeds: set[FollowerFeed] = set()  # each passes the follower's fetches to one `read` iterator
         self._is_following = False
         self._backfill_tasks: dict[int, asyncio.Task[None]] = {}
+
+        # Appending.
         self._unacknowledged: set[asyncio.Future[Appended]] = set()
         self._undecided_since_s: dict[int, float] = {}
         """Partition -> monotonic time of the first append since that partition's last decision."""
+
+        # Background work.
         self._producer_thread = ThreadPool(1, "epochfence-producer")
         # A dedicated thread keeps a backlog of lookups from exhausting the shared pool.
         self._lookup_thread = ThreadPool(1, "epochfence-lookup")
-        self._barrier_thread = ThreadPool(1, "epochfence-barrier")  # `committed_ends` must not queue behind lookups
+        # `committed_ends` must not queue behind lookups.
+        self._end_offsets_thread = ThreadPool(1, "epochfence-barrier")
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = False
         self._fatal_error: Exception | None = None  # once set, it fails every append
@@ -166,7 +179,7 @@ class KafkaConnection(LogConnection):
 
     def _close_lookup_clients(self) -> None:
         """Close the Kafka clients used by the lookup thread. Must run in that thread."""
-        self._barrier_thread.shutdown(wait=True)
+        self._end_offsets_thread.shutdown(wait=True)
         self._point_lookup.close()
         close_admin(self._admin)
 
@@ -322,14 +335,14 @@ class KafkaConnection(LogConnection):
         delays = retry_delays_s()
         try:
             while not self._closing:
-                previous_positions = dict(self._positions)
+                previous_positions = dict(self._follower_positions)
                 try:
                     with self._detach_feeds_on_exit():
-                        await self._follow_from(self._positions)
+                        await self._follow_from(self._follower_positions)
                 except (ClusterError, AccessError, RuntimeError, MemoryError) as error:
                     # RuntimeError means that the consumer's thread could not be started.
                     self.outage.record_failure("reading", f"decisions cannot be read at the moment: {error}")
-                    if self._positions != previous_positions:
+                    if self._follower_positions != previous_positions:
                         delays = retry_delays_s()
                     await asyncio.sleep(next(delays))
         except Exception as error:
@@ -380,7 +393,7 @@ class KafkaConnection(LogConnection):
         decoder = OutputDecoder(self._schema_lookup)
         decode = partial(decode_committed, self._topic, decoder=decoder)
         seal_filter = SealFilter(self._topic, decoder, positions)
-        # Start early, to see the previous checkpoint. A deleted position stays, so that the fetch reports the loss.
+        # A transaction is valid only if it continues the previous checkpoint, so start early enough to see that one.
         read_from = {
             partition: get_lookback_offset(offset, first_offsets[partition]) for partition, offset in positions.items()
         }
@@ -397,7 +410,11 @@ class KafkaConnection(LogConnection):
     async def _stream_fetches(
         self, start: dict[int, int], get_partitions_to_pause: Callable[[], set[int]]
     ) -> AsyncGenerator[FetchedBatch, None]:
-        """Yield fetches from a private consumer while catching up, then from the follower (see `kafka_feed.py`)."""
+        """Yield fetches from a private consumer while catching up, then from the follower.
+
+        An attached feed buffers the follower's fetches. Once the private consumer reaches the start of that buffer, it
+        can close without leaving a gap. If the buffer overflows or the follower fails, the feed detaches: start over.
+        """
         config = reader_config(self._settings, self._bootstrap)
         positions: dict[int, int] = {}
         feed = FollowerFeed()
@@ -408,11 +425,11 @@ class KafkaConnection(LogConnection):
                 async with _closing(AsyncCommittedReader(config, self._topic, start | positions)) as consumer:
                     while not feed.can_resume_from(positions):
                         if feed.is_detached and self._is_following:
-                            feed.attach(self._positions)
+                            feed.attach(self._follower_positions)
                         fetched = await consumer.fetch()
                         positions |= fetched.next_offsets
                         yield fetched
-                        consumer.pause(get_partitions_to_pause())
+                        consumer.pause(get_partitions_to_pause())  # limits the memory for unsealed decisions
                 while not feed.is_detached:
                     fetched = await feed.get(positions)
                     positions |= fetched.next_offsets
@@ -421,7 +438,7 @@ class KafkaConnection(LogConnection):
             self._feeds.discard(feed)
 
     async def skip_finished(self, start: Mapping[int, int]) -> Batch:
-        """Fast-forward to the newest snapshots, returning only the decisions about unfinished calls."""
+        """Skip ahead to the processor's newest snapshots (lists of unfinished calls). Return those calls' decisions."""
         return await self.open_work(start, tool_prefix="")
 
     async def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
@@ -430,7 +447,7 @@ class KafkaConnection(LogConnection):
         next_offsets = {}
         for partition in range(self.partition_count):
             position = start.get(partition, 0)
-            if self._positions[partition] - position <= _SNAPSHOT_MIN_LAG:
+            if self._follower_positions[partition] - position <= _SNAPSHOT_MIN_LAG:
                 continue
             work = await self._run_query(self._point_lookup.fetch_open_work, partition, position, tool_prefix)
             if work is not None:
@@ -444,7 +461,7 @@ class KafkaConnection(LogConnection):
         Waiting for the offset after it would need another fetch, which can block for `fetch.wait.max.ms`.
         """
         self._require_open()
-        stable_offsets = await self._loop.run_in_executor(self._barrier_thread, self._read_last_stable_offsets)
+        stable_offsets = await self._loop.run_in_executor(self._end_offsets_thread, self._read_last_stable_offsets)
         return {partition: offset - 1 for partition, offset in stable_offsets.items()}
 
     async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
@@ -557,7 +574,7 @@ def _filter_by_tool(records: list[CommittedRecord], tool_prefix: str) -> list[Co
     """Drop records that cannot be about a tool with this prefix, except the last one of each partition.
 
     A substring test avoids decoding. It is valid only for the current schema, in which every decision about a call
-    contains the tool name.
+    contains the tool name. The last record is needed for its checkpoint, which shows which events have been decided.
     """
     if not tool_prefix:
         return records
@@ -575,8 +592,9 @@ def _filter_by_tool(records: list[CommittedRecord], tool_prefix: str) -> list[Co
 
 
 def _build_batch(decisions: list[CommittedDecision], sealed: SealedBatch, *, caught_up: bool) -> Batch:
+    """If the scan ended in unsealed decisions, a restart must resume before them, so the batch needs both offsets."""
     resumes_where_scan_ended = sealed.delivered_offsets.items() <= sealed.resume_offsets.items()
-    if resumes_where_scan_ended:  # false if the scan ended in void or unsealed decisions
+    if resumes_where_scan_ended:
         return Batch(decisions, sealed.resume_offsets, caught_up)
     batch = BatchWithVoidTail(decisions, sealed.resume_offsets, caught_up)
     batch.scanned_to = sealed.delivered_offsets

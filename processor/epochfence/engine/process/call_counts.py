@@ -1,11 +1,12 @@
 """Counts a partition's calls by state, for the Prometheus gauges.
 
-The counts start from the restored table and are updated incrementally with committed changes, so an abort needs no
-rollback. A *standing* call is one whose unwanted side effect may still exist. A *clean-up* is the undo of such an
-effect after its call has committed.
+The counts start from the restored table. `on_commit` applies only committed changes, so an abort needs no rollback.
+A call is *standing* if it is escalated, or has a reported effect that is unwanted and not undone. The counts overlap,
+as for this booking with `orphans = COMPENSATE`:
 
-A record does not show whether a clean-up's last attempt is still running or has failed. So it counts as needing an
-operator only after its ESCALATE decision, or if it was already in that epoch when the partition was restored.
+    it runs, times out and is being undone     open
+    its success arrives late                   open, unsettled, standing
+    the last undo attempt fails                escalated, unsettled, standing, needing an operator
 """
 
 from collections import Counter
@@ -34,36 +35,36 @@ class CallCounts:
         self._tool_by_standing_call: dict[str, str] = {}
         self._operator_call_ids: set[str] = set()
         """The standing calls that need an operator. The others are being undone."""
-        self._failed_epochs: dict[str, int] = {}
-        """By call_id, the newest epoch in which the undo may have failed permanently."""
+        self._escalated_epochs: dict[str, int] = {}
+        """By call_id, the epoch of the last ESCALATE decision. After a restore, the live epoch is assumed."""
         self._seen_tools: set[str] = set()
         """Tools that ever had a standing call. They keep being reported, as 0, so that alerts resolve."""
         self._observe(records, is_restored=True)
 
     def on_commit(self, table_changes: TableChanges, escalated: Iterable[tuple[str, int]] = ()) -> None:
         """Apply a committed transaction. `escalated` has the (call_id, epoch) of its ESCALATE decisions."""
-        self._failed_epochs.update(escalated)
+        self._escalated_epochs.update(escalated)
         self._observe(table_changes.changed.values(), is_restored=False)
         for call_id in table_changes.expired:
             self._tool_by_standing_call.pop(call_id, None)  # a closed call is in no other count
             self._operator_call_ids.discard(call_id)
-            self._failed_epochs.pop(call_id, None)
+            self._escalated_epochs.pop(call_id, None)
 
     def _observe(self, records: Iterable[CallRecord], is_restored: bool) -> None:
         for record in records:
             call_id = record.call_id
-            if record.may_stand or record.has_flagged_effect:  # standing; a flagged effect can no longer be undone
+            if record.may_stand or record.has_flagged_effect:  # the latter can only be undone by hand
                 self._tool_by_standing_call[call_id] = record.tool
                 if is_restored:
-                    self._failed_epochs[call_id] = record.live_epoch
+                    self._escalated_epochs[call_id] = record.live_epoch
                 _set_membership(self._operator_call_ids, call_id, self._needs_operator(record))
                 if len(self._seen_tools) < MAX_TOOL_LABELS:
                     self._seen_tools.add(record.tool)
             elif self._tool_by_standing_call and self._tool_by_standing_call.pop(call_id, None) is not None:
                 self._operator_call_ids.discard(call_id)
             if record.closed_at_ms is not None and record.closed:  # the cheap test first
-                if self._failed_epochs:
-                    self._failed_epochs.pop(call_id, None)
+                if self._escalated_epochs:
+                    self._escalated_epochs.pop(call_id, None)
                 self._remove_closed(call_id)
                 continue
             if has_open_epoch(record):
@@ -74,7 +75,9 @@ class CallCounts:
             _set_membership(self._escalated, call_id, record.status is Status.ESCALATED)
 
     def _needs_operator(self, record: CallRecord) -> bool:
-        if is_cleaning_up(record) and self._failed_epochs.get(record.call_id) != record.live_epoch:
+        # A clean-up undoes a late effect of a committed call. Its record looks the same whether the last attempt is
+        # running or has failed, so only an ESCALATE decision in that epoch shows that an operator is needed.
+        if is_cleaning_up(record) and self._escalated_epochs.get(record.call_id) != record.live_epoch:
             return False
         return state_of_record(record) is State.NEEDS_A_PERSON
 
@@ -86,12 +89,12 @@ class CallCounts:
 
     @property
     def open(self) -> int:
-        """Calls that are INFLIGHT or COMPENSATING, or have a clean-up in flight."""
+        """Calls that wait for the result of their tool or undo."""
         return len(self._open_since_ms)
 
     @property
     def unsettled(self) -> int:
-        """Calls with an orphaned effect (one from an attempt that was not accepted) that is not undone yet."""
+        """Calls with a rejected result whose effect is not undone yet."""
         return len(self._unsettled)
 
     @property

@@ -1,13 +1,16 @@
 """Connects the MCP proxy's client sessions to the call runtime (`Calls`) and its log.
 
-The daemon runs one `ProxyFence` per config. Sessions pass it each `tools/call` for which `is_fenced` is true. The
-tool's `in_doubt` setting selects how the call is handled:
+Suppose a client stops waiting for `create_issue`, but the server creates the issue anyway. With `in_doubt = "undo"`,
+the proxy removes it. With "finish", the issue stays and the proxy delivers the result later: in reply to a *repeat* (an
+identical call), or as a notice appended to another result.
 
-- "undo": an `UndoableCall` is aborted and undone if it times out or is cancelled.
-- "finish": a `FinishingCall` runs to completion. If its client missed the result, a *repeat* (an identical call) gets
-  it, or it is appended to a later result as a notice. Each such outcome is tracked as a *delivery*.
+The daemon runs one `ProxyFence` per config, and `run` keeps it connected to the log. For each `tools/call`:
 
-A *body* is a call's arguments or result as stored in the log.
+1. The session asks `is_fenced`, and if so passes the request to `call`.
+2. `call` starts `_handle_call` as a task of its own, which can outlive the client's wait for the reply.
+3. `_handle_finishing_call` answers repeats, and forwards calls that turn out to need no fencing.
+4. For the rest, `_run_in_runtime` logs the call and sends it to the server, once no conflicting call is in its way.
+   If that does not happen in time, `_reject_if_blocked` tells the model why.
 """
 
 import asyncio
@@ -86,7 +89,7 @@ class ProxyFence(SessionFence):
     """
 
     # Replaced on each connection to the log, before `_ready` is set.
-    _body_store: BodyStore
+    _body_store: BodyStore  # encodes bodies (arguments and results) for the log, spilling large ones to files
     _runtime: Calls
     _opener: CallOpener
 
@@ -102,10 +105,14 @@ class ProxyFence(SessionFence):
         self._get_undo_session = get_undo_session
         self._settings = settings
         self._daemon_name = files.get_or_create_name()
+
+        # Tools.
         self._undoer: McpUndoer | None = None
         self._tools: dict[str, PausingTool] = {}
         """The runtime's tool definitions, keyed by `<server>/<tool>`."""
         self._unconfigured_tools = set(unconfigured_tools.load_names(files.other_tools))
+
+        # Sessions and their calls.
         self._finishing = FinishingCoordinator(self._read_body)
         self._prepare_locks: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()
         self._prepared_sessions: WeakSet[Session] = WeakSet()
@@ -115,7 +122,9 @@ class ProxyFence(SessionFence):
         self._in_flight: set[ProxiedCall] = set()
         """Calls submitted to the runtime whose tools are running or may still start."""
         self._tasks = RunningTasks()
-        self._ready = asyncio.Event()
+
+        # Lifecycle and alerts.
+        self._ready = asyncio.Event()  # set while the log is connected and recovery is complete
         self._stopping = asyncio.Event()
         self._not_ready_reason = "it is being opened"
         self._alert = _AlertCommand()
@@ -187,6 +196,7 @@ class ProxyFence(SessionFence):
         """Periodically delete the spilled bodies of calls that have expired from the log."""
 
         def is_unfinished(call_id: str) -> bool:
+            # A success is rolled back by a second call, whose id is `to_undo_id(call_id)`.
             return any(related_id in self._runtime.unfinished.calls for related_id in (call_id, to_undo_id(call_id)))
 
         async def is_retained(call_id: str) -> bool:
@@ -246,13 +256,13 @@ class ProxyFence(SessionFence):
     def _has_active_undo(self, call: UnfinishedCall) -> bool:
         """Whether the daemon must stay alive for this call's undo.
 
-        An undo that is waiting for a client does not count, because that client will start a new daemon. A failing
-        undo keeps it alive only for `_UNDO_RETRY_WINDOW_MS`.
+        An undo that waits for a sign-in counts, since this daemon retries it. One that waits for a client does not,
+        since that client will start a new daemon. A failing undo counts only for `_UNDO_RETRY_WINDOW_MS`.
         """
         assert self._undoer is not None
         for call_id, undo in self._undoer.waiting.items():
             if call.call_id in (call_id, to_undo_id(call_id)):
-                return undo.needs_sign_in  # False if it waits for a client
+                return undo.needs_sign_in
         if call.aborted_at_ms is None:
             return False
         return not call.is_escalated or self._runtime.log.now_ms() < call.aborted_at_ms + _UNDO_RETRY_WINDOW_MS
@@ -311,18 +321,17 @@ class ProxyFence(SessionFence):
     # ---- SessionFence interface --------------------------------------------------------------------------------------
 
     def is_fenced(self, session: Session, tool: str) -> bool:
-        """Whether the session must route a call to this tool through `call`.
-
-        This includes some calls that are then just forwarded: a session's first call, a call that would overtake an
-        earlier one, and an unfenced write that may come between a call and its repeat.
-        """
-        if tool in self.config.tools or self._order.has_unsent_calls(session):
+        """Whether the session must route a call to this tool through `call`, even if only to have it forwarded."""
+        if tool in self.config.tools:
             return True
-        if not self.config.finishes:  # no tool has in_doubt = "finish"
-            return False
+        if self._order.has_unsent_calls(session):
+            return True  # it must not overtake them
+        if not self.config.finishes:
+            return False  # no tool has in_doubt = "finish", so there are no repeats to detect
         if session not in self._prepared_sessions:
-            return True
-        if self.config.server.other_tools == "pass":  # unconfigured tools run unfenced
+            return True  # the first call runs `_prepare_session`
+        if self.config.server.other_tools == "pass":
+            # The tool runs unfenced, but `_record_write` must see it while another call may still be repeated.
             return bool(self._finishing.running or self._finishing.deliveries.pending)
         return unconfigured_tools.may_have_effect(session, tool)
 
@@ -423,7 +432,7 @@ class ProxyFence(SessionFence):
             self._prepared_sessions.add(session)
 
     def _record_write(self, call: ProxiedCall) -> None:
-        """Record an undoable or unfenced write, because a repeat that follows it no longer counts as a retry."""
+        """Record an undoable or unfenced write. After create and delete, the same create does not count as a retry."""
         if call.name in self.config.tools or unconfigured_tools.may_have_effect(call.session, call.name):
             # The empty digest matches no call, so this write differs from all of them.
             self._finishing.recipients.record_write(call.session, digest="", running=self._finishing.running)
@@ -452,7 +461,7 @@ class ProxyFence(SessionFence):
         return await self._opener.run(call, self._register_if_new(call), self.config.server)
 
     def _on_tool_done(self, call: ProxiedCall) -> None:
-        """Correct an outcome already reported to the model, if a late response proves the status without the log."""
+        """Called by `CallOpener`. A conclusive late response corrects an outcome already set, such as "unknown"."""
         self._in_flight.discard(call)
         if isinstance(call, FinishingCall) and call.delivery.outcome_ready.done() and call.proven_status is not None:
             self._finishing.deliveries.resolve(call.delivery, call.proven_status, call.payload)

@@ -1,11 +1,13 @@
 """Decides which client should receive the outcome of a call with `in_doubt = "finish"`, and whether it has.
 
-An outcome (a `Delivery`) is *pending* if its client missed it. It is then sent in reply to an identical call, or as a
-*notice* appended to another result. Once the original client has disconnected, any client of the same account may
-repeat the call. Notices go only to clients that connected after the call, since only they can be that client again.
+A client stops waiting for `send_email`, but the email goes out. Until the model learns that, the outcome (a `Delivery`)
+is *pending*. `FinishingCoordinator` delivers it:
 
-A model sees no results until all tool calls in its message have finished, whether they run in parallel or in sequence.
-So a notice counts as read only after the client has been idle for a moment.
+1. It replies with it to an identical call (`may_be_same_client`), or appends it to another result as a *notice*
+   (`is_notice_due`). Either way, it calls `record_sent`.
+2. A reply counts as received at once. A notice does only after the client has been idle for `TURN_WINDOW_S`, because a
+   model sees no results until all calls in its message have finished, and one of those may still be the repeat.
+3. If the client drops the response within `_CANCEL_RACE_WINDOW_S`, `set_reading` makes the outcome pending again.
 """
 
 import asyncio
@@ -25,12 +27,12 @@ _CANCEL_RACE_WINDOW_S = 5.0
 
 def may_be_same_client(session: Session, delivery: Delivery) -> bool:
     """Whether an identical call from this session could be the original client's repeat."""
-    # `environment` identifies an account. Once its repeat has been rejected, the next one counts as a new call.
+    # An ambiguous repeat is rejected once per account (`environment`). If the model insists, it is a new call.
     if delivery.age_s > DELIVERY_RETENTION_S or session.account.environment in delivery.refused_for:
         return False
     if delivery.has_client:  # the original client is still connected
         return delivery.client() is session
-    # `lasting` is the account digest that survives token rotation. Calls imported from 0.4.0 have none.
+    # A new token changes `environment`, but not the weaker fingerprint `lasting`. Calls imported from 0.4.0 lack that.
     return session.account.owns(delivery.environment) or delivery.lasting in (session.account.stable_name, None)
 
 
@@ -58,22 +60,22 @@ class RecipientTracker:
         self._deliveries = deliveries
         self._recently_sent: dict[tuple[Session, str], list[Delivery]] = {}
         """The outcomes in each response, by session and request id, until the race window closes."""
-        self._unread_response_ids: WeakKeyDictionary[Delivery, str] = WeakKeyDictionary()
-        """The response that carries each outcome. The client may still fetch it by resuming the stream."""
+        self._dropped_response_ids: WeakKeyDictionary[Delivery, str] = WeakKeyDictionary()
+        """The dropped response that carries each outcome. The client may still fetch it by resuming the stream."""
         self._sent_as_notice: WeakSet[Delivery] = WeakSet()
         self._unread_notices: dict[Delivery, _UnreadNotice] = {}
         self._last_write: WeakKeyDictionary[Session, tuple[str, float]] = WeakKeyDictionary()
         """The call digest and event loop time of each session's latest write."""
 
     def record_write(self, session: Session, digest: str, running: Iterable[Delivery]) -> None:
-        """Record a write, after which a repeat of the client's other calls no longer counts as a retry."""
+        """Record a write, so that in `set(1)`, `set(2)`, `set(1)` the third call is not taken for a retry."""
         self._last_write[session] = digest, asyncio.get_running_loop().time()
         self._deliveries.record_client_write(session.account.environment, digest)
         for delivery in [*self._deliveries.pending.values(), *running]:
             if not delivery.has_write_after and delivery.digest != digest and is_recipient(session, delivery):
                 delivery.has_write_after = True
                 if delivery.call_id in self._deliveries.pending:
-                    self._deliveries.mark_pending(delivery)
+                    self._deliveries.mark_pending(delivery)  # stores the changed flag
 
     def has_written_since(self, session: Session, delivery: Delivery) -> bool:
         """Whether the original client or this session has made a different write since the call."""
@@ -144,11 +146,11 @@ class RecipientTracker:
                 self._keep_pending(delivery, session, request_id)
             return
         for delivery in list(self._deliveries.pending.values()):
-            if delivery.client() is session and self._unread_response_ids.get(delivery) == normalize_id(request_id):
+            if delivery.client() is session and self._dropped_response_ids.get(delivery) == normalize_id(request_id):
                 self.record_sent(delivery, session, request_id, as_notice=delivery in self._sent_as_notice)
 
     def _keep_pending(self, delivery: Delivery, session: Session, request_id: object) -> None:
         self._unread_notices.pop(delivery, None)
         delivery.client = ref(session)
-        self._unread_response_ids[delivery] = normalize_id(request_id)
+        self._dropped_response_ids[delivery] = normalize_id(request_id)
         self._deliveries.mark_pending(delivery)
