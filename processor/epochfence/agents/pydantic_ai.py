@@ -1,8 +1,15 @@
 """Adapter for Pydantic AI agents.
 
-`FenceCapability` runs each tool call through `Fence.around`. Before each model request it also *restores* the history:
-it adds logged calls and results that are missing, e.g. after a crash, and a text notice about rollbacks. A *bookmark*
-in the message metadata records how far the history is up to date.
+Suppose that `book` succeeds, and the process dies before the messages are saved. The model would book again. To prevent
+that, Pydantic AI calls two hooks of `FenceCapability`:
+
+1. `wrap_tool_execute` runs each tool call through the fence, which records it in a durable log.
+2. `wrap_model_request` *restores* what the log has and the history lacks: lost results, lost calls, and a text *notice*
+   about rollbacks. A *bookmark* in the message metadata records how much of the log the history now reflects.
+
+Each edit is made in two lists: the run's history (`ctx.messages`) and the outgoing request. Edits to older messages can
+still get lost, because an application may save only `new_messages()`, or keep the history in a web browser. So they
+are also stored in the metadata of a new message, and reapplied before each request.
 
 If a tool may raise ModelRetry before it has any effect, declare that with `@fenced(no_effect=ModelRetry, …)`.
 
@@ -140,29 +147,28 @@ class FenceCapability(AbstractCapability[Any]):
         if not unanswered:
             return False
         calls = await self._fence.calls_of(ctx.conversation_id)
-        # `stands` means that its effect may exist.
         calls_in_effect = [AskedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.stands]
         return any(matching.is_same_call(pending, logged) for pending in unanswered for logged in calls_in_effect)
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: dict[str, Any], handler: Any
     ) -> Any:
-        """Run a tool call through the fence, unless a recorded result is being replayed."""
+        """Run a tool call through the fence, unless it comes from `_replay_through_hooks` and so is already logged."""
         if recorded_result.RECORDED_RESULT.get() is not None:
             return await handler(args)
         tool = self._fence.tool_of(_find_tool_function(ctx, call.tool_name) or call.tool_name)
         identity = partial(_build_identity, ctx, call)
-        legacy_identities = partial(_list_legacy_identities, ctx, call)
+        legacy_identities = partial(_legacy_list_identities, ctx, call)
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
         model_call = ModelCall(
-            (lambda: _to_renamed_identity(identity())) if is_renamed else identity,
+            (lambda: _legacy_renamed_identity(identity())) if is_renamed else identity,
             call.tool_name,
             call.tool_call_id,
             args,
             tool=tool,
             asks=_INTERRUPT_TYPES,  # raised to ask for user input, before any effect
             rebuild=_rebuild_result,
-            earlier=(lambda: map(_to_renamed_identity, legacy_identities())) if is_renamed else legacy_identities,
+            earlier=(lambda: map(_legacy_renamed_identity, legacy_identities())) if is_renamed else legacy_identities,
             conversation=lambda: ctx.conversation_id,
             turn=lambda: _find_turn(ctx.messages, self._get_turn_ids(ctx)),
             exclusive_run=self._exclusive_run,
@@ -171,7 +177,7 @@ class FenceCapability(AbstractCapability[Any]):
             return await self._fence.around(model_call, lambda: handler(args))
         except NotDone as error:  # the fence's error for a call without a result
             if error.is_without_effect and isinstance(error.__cause__, _CONTROL_FLOW_ERRORS):
-                raise error.__cause__ from None
+                raise error.__cause__ from None  # nothing happened, so the framework may safely act on it, e.g. retry
             raise ToolFailed(str(error)) from error.__cause__
 
     async def wrap_model_request(
@@ -186,16 +192,17 @@ class FenceCapability(AbstractCapability[Any]):
         _reapply_notices(ctx.messages, request_context)
         tools = {tool.name for tool in request_context.model_request_parameters.function_tools}
         history = _build_history(ctx.conversation_id, ctx.messages, tools, self._get_turn_ids(ctx))
-        # If the last response came from another run, this is the run's first model request.
-        if ctx.messages[_find_last_response_index(ctx.messages)].run_id != ctx.run_id:
+        is_first_request_of_run = ctx.messages[_find_last_response_index(ctx.messages)].run_id != ctx.run_id
+        if is_first_request_of_run:
             history = replace(history, answers_to=partial(_list_results, ctx.messages), begins_run=True)
         additions = await restoring.restored(self._fence, history, self._restore)
 
+        # A lost result goes next to its call. A lost call goes last, or before the prompt if an earlier turn made it.
         filled_results = await self._fill_in_results(history.unanswered, additions, ctx, request_context)
         before_prompt: list[ModelMessage] = []
         after_prompt: list[ModelMessage] = []
         for call in additions.calls:
-            messages = before_prompt if call.is_earlier else after_prompt  # from an earlier turn
+            messages = before_prompt if call.is_earlier else after_prompt
             result = await self._restore_result(call, additions, ctx)
             messages += _build_call_messages(call, result, ctx, last_message.instructions)
         if before_prompt:
@@ -330,11 +337,6 @@ def _find_tool_function(ctx: RunContext[Any], name: str) -> object:
     return getattr(schema, "function", None)
 
 
-def _to_renamed_identity(identity: CallIdentity) -> CallIdentity:
-    """Preserve the call_ids of 0.2.0, which treated a renamed tool as a function called inside an unfenced tool."""
-    return CallIdentity(identity.call_id, "beside", "inside")  # the fixed id parts of such a call
-
-
 def _build_identity(ctx: RunContext[Any], call: ToolCallPart) -> CallIdentity:
     """Identify a call by its conversation, its model response, and its position among calls with the same id.
 
@@ -350,13 +352,6 @@ def _build_identity(ctx: RunContext[Any], call: ToolCallPart) -> CallIdentity:
         prompt_digest = hashlib.sha256(prompt_json.encode()).hexdigest()[:32]
         step = f"response {sum(isinstance(message, ModelResponse) for message in preceding)} {prompt_digest}"
     return CallIdentity(ctx.conversation_id or "", step, call.tool_call_id, ordinal)
-
-
-def _list_legacy_identities(ctx: RunContext[Any], call: ToolCallPart) -> list[CallIdentity]:
-    """Version 0.2.0 identified every response by its timestamp."""
-    _, response, ordinal = _locate_call(ctx, call)
-    identity = CallIdentity(ctx.conversation_id or "", _build_timestamp_key(response), call.tool_call_id, ordinal)
-    return [identity] if response.run_id is None else []
 
 
 def _build_timestamp_key(response: ModelResponse) -> str:
@@ -527,7 +522,7 @@ def _insert_results(
 
 
 def _reapply_results(messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
-    """Reinsert filled-in results from metadata. Browsers and `new_messages()` omit edits to older messages."""
+    """Repeat earlier edits of `_fill_in_results` from metadata, wherever the same calls are unanswered again."""
     for index, message in enumerate(messages):
         stored = (message.metadata or {}).get(_FILLED_RESULTS_KEY)
         if not isinstance(stored, str):
@@ -543,7 +538,8 @@ def _reapply_results(messages: list[ModelMessage], request_context: ModelRequest
         if not candidate_indexes:
             continue
         response_index = candidate_indexes[-1]
-        if ids == [call.tool_call_id for call in _find_unanswered_calls(messages[response_index : response_index + 2])]:
+        response_and_next_request = messages[response_index : response_index + 2]
+        if ids == [call.tool_call_id for call in _find_unanswered_calls(response_and_next_request)]:
             _insert_results(response_index, results, messages, request_context)
 
 
@@ -631,7 +627,10 @@ def _build_call_messages(
 
 
 def _insert_before_prompt(calls: list[ModelMessage], ctx: RunContext[Any], request: ModelRequestContext) -> None:
-    """Split the newest request before the user's prompt, and put the calls of earlier turns between its halves."""
+    """Split the newest request before the user's prompt, and put the calls of earlier turns between its halves.
+
+    Two fixed texts, OPENING and CLOSING, tell the model where the earlier calls start and end.
+    """
     old = ctx.messages[-1]
     assert isinstance(old, ModelRequest)
     index = max(index for index, part in enumerate(old.parts) if isinstance(part, UserPromptPart))
@@ -648,3 +647,15 @@ def _insert_before_prompt(calls: list[ModelMessage], ctx: RunContext[Any], reque
 
 def _store_successes(restored: Sequence[MissedCall], response: ModelMessage) -> None:
     _set_metadata(_SUCCESSES_KEY, [call.call_id for call in restored if call.error is None], response)
+
+
+def _legacy_renamed_identity(identity: CallIdentity) -> CallIdentity:
+    """Preserve the call_ids of 0.2.0, which treated a renamed tool as a function called inside an unfenced tool."""
+    return CallIdentity(identity.call_id, "beside", "inside")  # the fixed id parts of such a call
+
+
+def _legacy_list_identities(ctx: RunContext[Any], call: ToolCallPart) -> list[CallIdentity]:
+    """Return the call's identity in 0.2.0 if that differs. That version identified every response by its timestamp."""
+    _, response, ordinal = _locate_call(ctx, call)
+    identity = CallIdentity(ctx.conversation_id or "", _build_timestamp_key(response), call.tool_call_id, ordinal)
+    return [identity] if response.run_id is None else []

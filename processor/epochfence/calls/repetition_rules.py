@@ -1,19 +1,17 @@
 """Pure rules for whether a request returns an existing outcome or runs the tool again. `lifecycle.py` does the I/O.
 
-A call has one or more *runs*, each with its own call_id. A request visits them in order:
+After a crash, an agent repeats its last *step* (one model message), and requests `book` again. The log has each earlier
+*run* of that call under its own call_id. The request visits them in order:
 
 1. If this request started the run's tool, return the outcome, whatever it is.
-2. If the run succeeded and was not rolled back, return its result.
+2. If the run succeeded (`Committed`) and was not rolled back, return its result.
 3. If the tool never started, or stopped to ask for input, go to the next run.
 4. If the run was redirected to an earlier duplicate call, follow that call.
-5. If the tool refused (failed without effect), go to the next run.
-6. If the run was aborted or rolled back, return that outcome. However, a keyed call, or an `in_doubt="finish"` call
-   that is still needed, waits for the undo and goes to the next run if the effect is gone.
-7. Rules 5 and 6 start no run if the same agent step has since had another effect. For example, if booking hotel A
-   failed and the step booked hotel B instead, replaying the step must not book A too.
-
-`Committed` is a success, `Failed` a failure without effect, and `Permit` a call in flight. An aborted run is
-`Compensating`, then `Compensated` or `Escalated` to an operator. It is `UnderWay` if its result may still be kept.
+5. If the tool refused, go to the next run. Cases 3 to 5 have no effect, and are all logged as `Failed`.
+6. If the run was aborted or rolled back, return that outcome. But with `may_rerun`, wait for the undo, and go to the
+   next run if the effect is gone.
+7. Rules 5 and 6 start no run if the step has since had another effect. If booking hotel A failed and the step booked
+   hotel B instead, repeating the step must not book A too.
 """
 
 from dataclasses import dataclass, replace
@@ -46,16 +44,14 @@ class CompletedRun:
     undo: OpenedState | None = None
     """For a success: the state of the call that rolls it back."""
     is_expired: bool = False
-    """Whether the run has expired from the log since its outcome was read."""
     may_rerun: bool = False
-    """Whether the call may run again after an undo (rule 6)."""
+    """True if the call has a deduplication key, or has `in_doubt="finish"` and its work is still wanted."""
     has_waited_for_undo: bool = False
     has_step_advanced: bool | None = None
     """Whether the step has had a later effect (rule 7). None until checked."""
 
     @property
     def effective_state(self) -> CallState:
-        """The state of the undo call if there is one, otherwise the run's own outcome."""
         return self.outcome if self.undo is None else self.undo
 
 
@@ -63,7 +59,7 @@ class RunAction(Enum):
     RETURN_OUTCOME = auto()
     NEXT_RUN = auto()
     REOPEN_RUN = auto()
-    """The run has expired, so its call_id can be opened again."""
+    """The run has expired from the log, so its call_id can be opened again."""
     FOLLOW_DUPLICATE = auto()
     WAIT_FOR_UNDO = auto()
     CHECK_STEP = auto()
@@ -87,13 +83,19 @@ def choose_action(completed: CompletedRun) -> RunAction:
         kind = parse_no_effect_reason(completed.outcome.payload).kind
         if kind is NoEffectKind.DUPLICATE:  # rule 4
             return RunAction.FOLLOW_DUPLICATE
-        if kind is not NoEffectKind.REFUSED:  # rule 3
-            return RunAction.NEXT_RUN
-    elif not completed.may_rerun or isinstance(completed.effective_state, Escalated | UnderWay):  # rule 6
+        if kind is NoEffectKind.REFUSED:  # rule 5
+            return _rerun_unless_step_advanced(completed)
+        return RunAction.NEXT_RUN  # rule 3
+    # Rule 6. Await no undo if an operator has the call (Escalated) or its result may still be kept (UnderWay).
+    if not completed.may_rerun or isinstance(completed.effective_state, Escalated | UnderWay):
         return RunAction.RETURN_OUTCOME
-    elif not has_no_effect(completed.effective_state):
-        return RunAction.RETURN_OUTCOME if completed.has_waited_for_undo else RunAction.WAIT_FOR_UNDO
-    if completed.has_step_advanced is None:  # rule 7
+    if has_no_effect(completed.effective_state):
+        return _rerun_unless_step_advanced(completed)
+    return RunAction.RETURN_OUTCOME if completed.has_waited_for_undo else RunAction.WAIT_FOR_UNDO
+
+
+def _rerun_unless_step_advanced(completed: CompletedRun) -> RunAction:
+    if completed.has_step_advanced is None:
         return RunAction.CHECK_STEP
     return RunAction.RETURN_OUTCOME if completed.has_step_advanced else RunAction.NEXT_RUN
 
@@ -101,9 +103,9 @@ def choose_action(completed: CompletedRun) -> RunAction:
 def to_caller_outcome(completed: CompletedRun, *, is_undo_refused: bool) -> RunOutcome:
     """Return the caller's outcome. A rolled-back success shows its undo's state under the original call_id."""
     state = completed.effective_state
-    if isinstance(state, Compensated) and is_undo_refused:
+    if isinstance(state, Compensated) and is_undo_refused:  # undone, but a late effect could not be removed
         state = Escalated(state.call_id, state.incarnation, state.epoch, state.reason)
-    if isinstance(state, Permit):
+    if isinstance(state, Permit):  # the undo call is still open
         state = Compensating(state.call_id, state.incarnation, state.epoch)
     if completed.undo is not None and isinstance(state, Compensating | Compensated | Escalated):
         return replace(state, call_id=completed.outcome.call_id, reason=TAKEN_BACK)

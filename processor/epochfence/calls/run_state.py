@@ -3,9 +3,14 @@
 The log decides a call's outcome. `Run` tracks what only this process knows: whether the tool started, returned or
 raised. For example, a call can be aborted in the log while its tool is still RUNNING here.
 
-A *lookup* is the user's function that recovers a lost result from the backend. A *finishing* call (`in_doubt="finish"`)
-is completed by lookup or retry instead of being undone at its deadline. A *claim* locks a resource that the tool will
-modify.
+The code that runs the tool reports its progress to `Run.apply`, and enforces `deadline_s`. With a `tool.timeout_ms` of
+30 s and a `tool.longest_ms` of 60 s, that moves as follows:
+
+    time  method       deadline  its upper limit
+    0     mark_opened  30        60
+    20    heartbeat    50        60
+    25    pause        52        62
+    45    heartbeat    62        62
 """
 
 import asyncio
@@ -25,6 +30,8 @@ HEARTBEAT_INTERVAL_MS = 2_000
 
 
 class RunPhase(Enum):
+    """Entries register the call in the log, claims lock its data, and a lookup asks the backend for a lost result."""
+
     PREPARING = "the call is open, and its entries and claims are being made"
     RUNNING = "the tool runs"
     LOOKING_UP = "the tool has raised, and its lookup is asked for the answer"
@@ -83,35 +90,39 @@ class Run:
         self.parent = parent
         self.phase = RunPhase.PREPARING
         self.is_aborted = False
-        self.has_ended = False
-        """Set when a transaction's block has exited."""
-        self.has_lost_caller = False
-        """Set for a finishing call whose caller is cancelled."""
+
+        # Set by `lifecycle` and `prerequisites` before the tool starts.
+        self.incarnation = -1  # the log offset at which the call opened
+        self.lineage = Lineage(call_id, -1)
+        self.resources: frozenset[str] = frozenset()
         self.is_later_run = False
         """Whether this run starts afresh after an earlier run, whose nested calls were undone."""
         self.shares_uuid: bool | None = None
-        """For a keyed call: whether an expired call with the same UUID may have an effect. None until checked."""
+        """Whether an expired call with the same deduplication key may have an effect. None until checked."""
+
+        # Set each time the tool starts.
+        self.task: asyncio.Task[Any] | None = None
+        """Runs the tool, and completes once the result is in the log."""
+        self.slot: ThreadSlot | None = None
         self.unlogged_arguments: dict[int, object] = {}
         """Argument values of this call and its nested calls that must stay out of the log, keyed by `id()`."""
-        self.incarnation = -1  # the offset of the ToolCall, once the call has opened
-        self.lineage = Lineage(call_id, -1)
-        self.resources: frozenset[str] = frozenset()
+
+        # Set by the calls that the tool itself makes.
         self.nested_call_ids: list[str] = []
         self.has_nested_requests = False
         """Set before a nested call opens, so it also covers a ToolCall that is still in transit."""
         self.failed_nested_ids: set[str] = set()
         """Nested calls that failed permanently: retrying this tool would get the same failure."""
-        self.task: asyncio.Task[Any] | None = None
-        """Runs the tool, and completes once the result is in the log."""
-        self.slot: ThreadSlot | None = None
-        """The latest attempt's thread slot, if the tool needs one."""
-        self.is_closed = False
-        """Set once the caller of a finishing call has seen its final outcome."""
+
+        # Set when the caller leaves.
         self.cancel_task: asyncio.Task[Any] | None = None
         """Writes the caller's cancellation. The result is sent after it, because the first event in the log wins."""
+        self.has_ended = False  # the run stands for a transaction, whose `with` block has exited
+        self.has_lost_caller = False  # an `in_doubt="finish"` call continues without its cancelled caller
+        self.is_closed = False  # the caller of such a call has seen the final outcome
+
         self.deadline_s = self._max_deadline_s = self._last_heartbeat_s = 0.0
         self.paused_s = 0.0
-        """The time by which `pause` has moved the deadline."""
         self._paused_until_s = 0.0
         self._loop = asyncio.get_running_loop()
         self._record_heartbeat = record_heartbeat
@@ -136,7 +147,7 @@ class Run:
 
     @property
     def is_obsolete(self) -> bool:
-        """Whether it is too late to start the tool or its lookup. A finishing call continues past its deadline."""
+        """Whether it is too late to start the tool or its lookup. `in_doubt="finish"` ignores the deadline."""
         return self.is_closed or (self.is_aborted if self.tool.finishes else self.is_late)
 
     async def raise_if_obsolete(self) -> None:
@@ -185,12 +196,12 @@ class Run:
         self._max_deadline_s += seconds
 
     def pause(self) -> None:
-        """Suspend the timeout for the next heartbeat interval, and notify the other replicas."""
+        """Stop the clock for one heartbeat interval. Called repeatedly while the tool waits for a nested undo."""
         if self.is_aborted or (self.is_late and not self.tool.finishes):
             return
         now_s = self._loop.time()
         until_s = now_s + HEARTBEAT_INTERVAL_MS / 1000
-        added_s = until_s - max(now_s, self._paused_until_s)
+        added_s = until_s - max(now_s, self._paused_until_s)  # overlapping pauses count once
         self._paused_until_s = until_s
         self.paused_s += added_s
         self.extend_deadline(added_s)
@@ -198,7 +209,7 @@ class Run:
 
     def heartbeat(self) -> None:
         """Restart the timeout, up to the tool's `max_timeout_ms`. Has no effect after the deadline."""
-        if self.tool.longest_ms == self.tool.timeout_ms or self.is_late:  # `longest_ms` is the effective maximum
+        if self.tool.longest_ms == self.tool.timeout_ms or self.is_late:
             return
         now_s = self._loop.time()
         self.deadline_s = min(max(now_s, self._paused_until_s) + self.tool.timeout_ms / 1000, self._max_deadline_s)

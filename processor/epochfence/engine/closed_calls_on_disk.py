@@ -1,8 +1,14 @@
 """The interfaces for storing closed (finished) calls, and an implementation on a sorted key-value store.
 
-`StoredTable` is a local copy of one partition of the `epoch-table` topic, so that only open calls need memory. It is
-written after the Kafka commit, so a crash can leave it one transaction behind, which recovery replays. An invalid store
-is cleared and refilled from the topic.
+`StoredTable` is a local copy of one partition of the `epoch-table` topic, so that only open calls need memory. In each
+Kafka transaction:
+
+1. `Partition` finds expired calls with `list_closed_before`. It reads every closed call with `get_record` before it
+   changes or expires it, for example when a late result reopens the call.
+2. `stage` prepares the writes. It updates the count and indexes from what `get_record` saw, without reading again.
+3. `commit` writes them after Kafka's commit. Recovery replays the transaction if a crash comes in between.
+
+An invalid store is cleared and refilled from the topic.
 """
 
 from collections.abc import Iterable, Iterator
@@ -82,7 +88,7 @@ class StoredTable:
     - `o` call_id: the record of an open call
     - `c` call_id: the record of a closed call, or of a ledger (a named list, whose key starts with NUL)
     - `l` call_id: marks a *lingering* call, a closed one whose side effect may still exist. The mark may be stale
-    - `t` closed_at_ms call_id: the expiry index. A call that closed twice may have two entries
+    - `t` closed_at_ms call_id: the expiry index. `Partition` skips the old entry of a call that was reopened
     - `s`: the number of closed calls (eight bytes), then the checkpoint
     """
 
@@ -96,11 +102,10 @@ class StoredTable:
         self._expiry_prefix = self._prefix + b"t"
         self._state_key = self._prefix + b"s"
         self._staged: list[KeyValueRow] = []
-        self._loaded_ids: set[str] = set()
-        """Closed calls read since the last commit. They are already counted, which `stage` must allow for."""
-        self._loaded_lingering: set[bytes] = set()
+        # What `get_record` saw in this transaction: calls included in `closed_count`, `l` marks and ledgers' `t` keys.
+        self._counted_ids: set[str] = set()
+        self._marked_lingering: set[bytes] = set()
         self._ledger_expiry_keys: dict[bytes, bytes] = {}
-        """The expiry index key of each ledger read since the last commit."""
         self._oldest_ms = 0
         """A lower bound on all closing times, where expiry scans start."""
         state = store.get(self._state_key)
@@ -171,9 +176,9 @@ class StoredTable:
             key = call_id.encode()
             self._ledger_expiry_keys[key] = self._expiry_prefix + _encode_sortable_time(record.closed_at_ms or 0) + key
             return record
-        self._loaded_ids.add(call_id)
+        self._counted_ids.add(call_id)
         if has_lingering_effect(record):
-            self._loaded_lingering.add(call_id.encode())
+            self._marked_lingering.add(call_id.encode())
         return record
 
     def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
@@ -201,10 +206,11 @@ class StoredTable:
                 self._staged.append((self._ledger_expiry_keys[key], None))
             self._stage_record(record, key, value)
             if not is_ledger_key(record.call_id):
-                self._closed_delta += (record.closed_at_ms is not None) - (record.call_id in self._loaded_ids)
+                # +1 if the call has just closed, -1 if it was reopened, otherwise 0.
+                self._closed_delta += (record.closed_at_ms is not None) - (record.call_id in self._counted_ids)
         for call_id in table_changes.expired:
             self._stage_delete(call_id.encode())
-            self._closed_delta -= call_id in self._loaded_ids
+            self._closed_delta -= call_id in self._counted_ids
         self._stage_state(self._closed_count + self._closed_delta, rows[-1][1] or b"")
 
     def _stage_record(self, record: CallRecord, key: bytes, value: bytes) -> None:
@@ -213,16 +219,16 @@ class StoredTable:
         else:
             expiry_key = self._expiry_prefix + _encode_sortable_time(record.closed_at_ms) + key
             self._staged += ((self._open_prefix + key, None), (self._closed_prefix + key, value), (expiry_key, b""))
-            # The bound may come from a ledger, whose closing time can be in the future.
+            # A ledger postpones its expiry with a closing time in the future, and the last scan may have stopped there.
             self._oldest_ms = min(self._oldest_ms, record.closed_at_ms)
         if record.closed_at_ms is not None and has_lingering_effect(record):
             self._staged.append((self._lingering_prefix + key, b""))
-        elif key in self._loaded_lingering:
+        elif key in self._marked_lingering:
             self._staged.append((self._lingering_prefix + key, None))
 
     def _stage_delete(self, key: bytes) -> None:
         self._staged += ((self._open_prefix + key, None), (self._closed_prefix + key, None))
-        if key in self._loaded_lingering:
+        if key in self._marked_lingering:
             self._staged.append((self._lingering_prefix + key, None))
 
     def _stage_state(self, closed_count: int, checkpoint: bytes) -> None:
@@ -235,11 +241,11 @@ class StoredTable:
 
     def abort(self) -> None:
         self._staged = []
-        self._oldest_ms = 0
+        self._oldest_ms = 0  # the scanned index entries were not deleted after all
         self._reset_transaction()
 
     def _reset_transaction(self) -> None:
-        self._loaded_ids, self._loaded_lingering, self._ledger_expiry_keys = set(), set(), {}
+        self._counted_ids, self._marked_lingering, self._ledger_expiry_keys = set(), set(), {}
         self._closed_delta = 0
 
     def _flush(self) -> None:

@@ -1,8 +1,11 @@
 """Convert LangChain messages to and from the framework-independent `rules.Message`.
 
-A *replay message* is an AIMessage that `langchain_replay` generates to request calls that the history has lost. Their
-results are restored *in place* if the history still has the original call. The *bookmark* is a cursor into the
-conversation's log, saved on each model reply.
+If a crash loses the result of `book`, `langchain_replay` adds a *replay message*: an AIMessage that requests the call
+again, so that the tool returns its logged result. The model must see each call only once, so `wrap_messages` keeps:
+
+- the replayed call and its result, if the history had lost both;
+- only the result, if the history still has the original call (the result is restored *in place*);
+- neither, if the replay was interrupted or denied.
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,8 +33,8 @@ NO_FENCED_CALL = "epochfence_no_fenced_call"
 REPLAY_KEY = "epochfence_restored"
 """Metadata key on a replay message. Its value maps each tool_call_id to a dict:
 
-"note" (the notice text), "in_place", "success" (the call_id, if it succeeded) and "closed" (the history has the call
-elsewhere, with a result such as "Stopped").
+"in_place", "note" (the call described as text), "success" (the call_id, if it succeeded) and "closed" (the history has
+the call elsewhere, with a result such as "Stopped").
 """
 
 
@@ -75,7 +78,8 @@ def to_messages(messages: Sequence[Any]) -> list[BaseMessage]:
 def count_stable_prefix(messages: Sequence[Any]) -> int:
     """Count the leading messages that an earlier request stored in final order, so that they can be skipped.
 
-    These precede the last reply that has a bookmark. Return 0 if the application has since broken their order.
+    These precede the last reply that the fence has marked with BOOKMARK. The application may have edited them since, so
+    return 0 unless each call is directly followed by its result, and every other message has an id and a usual type.
     """
     newest_first = reversed(range(len(messages)))
     stable_count = next((index for index in newest_first if messages[index].response_metadata.get(BOOKMARK)), 0)
@@ -96,21 +100,22 @@ def count_stable_prefix(messages: Sequence[Any]) -> int:
 
 
 def wrap_messages(messages: Sequence[BaseMessage]) -> list[WrappedMessage]:
-    """Classify the messages. Replayed calls that got no valid result are dropped."""
     wrapped: list[WrappedMessage] = []
-    replay_metadata: Mapping[str, Any] = {}
+    replayed_calls: Mapping[str, Any] = {}  # those of the latest AIMessage
     for index, message in enumerate(messages):
         if isinstance(message, AIMessage):
-            replay_metadata = message.response_metadata.get(REPLAY_KEY, {})
-        if isinstance(message, AIMessage) and replay_metadata:
+            replayed_calls = message.response_metadata.get(REPLAY_KEY, {})
+        if isinstance(message, AIMessage) and replayed_calls:
             wrapped += _prune_replay_message(message, messages[index + 1 :])
-        elif not isinstance(message, ToolMessage) or message.tool_call_id not in replay_metadata:
-            wrapped.append(_wrap_message(message))
-        elif _is_restored_result(message):
+        elif isinstance(message, ToolMessage) and message.tool_call_id in replayed_calls:
+            if not _is_restored_result(message):
+                continue
             result = _mark_fenced(message)
-            in_place = replay_metadata[message.tool_call_id]["in_place"]
-            kind = restored_ids.classify_restored_id(message.tool_call_id)  # the id says if it is from an earlier turn
-            wrapped.append(_wrap_message(result) if in_place else Message(kind, result))
+            in_place = replayed_calls[message.tool_call_id]["in_place"]
+            restored_kind = restored_ids.classify_restored_id(message.tool_call_id)
+            wrapped.append(_wrap_message(result) if in_place else Message(restored_kind, result))
+        else:
+            wrapped.append(_wrap_message(message))
     return wrapped
 
 
@@ -136,8 +141,8 @@ def _prune_replay_message(replay_message: AIMessage, following: Sequence[BaseMes
             break
         if isinstance(message, ToolMessage) and _is_restored_result(message):
             answered.add(message.tool_call_id)
-    replay_metadata = replay_message.response_metadata[REPLAY_KEY]
-    appended_ids = {tool_call_id for tool_call_id, metadata in replay_metadata.items() if not metadata["in_place"]}
+    replayed_calls = replay_message.response_metadata[REPLAY_KEY]
+    appended_ids = {tool_call_id for tool_call_id, metadata in replayed_calls.items() if not metadata["in_place"]}
     remaining_ids = appended_ids & answered
     calls = [call for call in replay_message.tool_calls if call["id"] in remaining_ids]
     if not calls:

@@ -1,15 +1,14 @@
-"""Decide whether the running code is still inside the `with` block of a step or transaction.
+"""Decide whether the running code is still inside a `with fence.step(…)` or `with fence.transaction(…)` block.
 
-A context variable holds the innermost block, but it is stale in two cases:
+A tool call finds its block in a context variable, which can be stale. Suppose a generator yields inside a transaction.
+Its consumer shares its context, so the consumer's own calls would be rolled back with that transaction. The variable
+also stays set after a *foreign exit*, one in another context, as when Python closes an abandoned async generator.
 
-1. A generator yields inside the block. It shares its context with its consumer, which is outside the block.
-2. The block exits in a different context, as when Python closes an abandoned async generator in a separate task.
+1. On entry, `find_block_frame` finds the frame with the `with` statement, and a `Block` is created for it.
+2. Before it trusts the variable, `call_sites` asks `Block.is_caller_outside`.
 
-So `Block` tracks its generator's frame and how it exited. The consumer, and any task or thread it awaits, counts as
-outside a transaction. For backward compatibility, it counts as inside a step until the step exits.
-
-A generator used as a context manager or injected dependency is different: it yields so that its consumer can run inside
-the block. Known injectors are detected; for others, the application passes `covers_reader=True`.
+The consumer does count as inside a context manager or injected dependency, which yields for that very purpose (unknown
+injectors need `covers_reader=True`), and, for backward compatibility, inside an open step.
 """
 
 import asyncio
@@ -90,19 +89,17 @@ def _skip_wrapper_frames(caller: FrameType, modules: tuple[str, ...]) -> FrameTy
 class Block:
     """The extent of a `with` statement running in `frame`.
 
-    `covers_consumer`: if the frame is a generator, its consumer counts as inside. `is_declared`: the application
-    requested that explicitly.
+    `covers_consumer`: a generator's consumer counts as inside. `is_declared`: the application asked for that.
     """
 
     def __init__(self, frame: FrameType, *, covers_consumer: bool, is_declared: bool = False) -> None:
         self.generator = frame if frame.f_code.co_flags & _GENERATOR_FLAGS else None
         self._covers_consumer = covers_consumer
         self.is_declared = is_declared
-        self.is_committed = False
+        self.is_committed = False  # set by a transaction when it commits
         self._opener: object = _get_task_or_thread()
         self._has_ended = False
-        self._tasks_at_exit: WeakSet[asyncio.Task[object]] | None = None
-        """Set only if the block exited in a different context."""
+        self._tasks_at_foreign_exit: WeakSet[asyncio.Task[object]] | None = None
 
     def end(self, *, is_same_context: bool) -> None:
         """Mark the block as exited. Tasks that it started may still be running."""
@@ -111,21 +108,24 @@ class Block:
         if is_same_context:
             return
         runner = _get_task_or_thread()
-        self._tasks_at_exit = WeakSet(asyncio.all_tasks() if isinstance(runner, asyncio.Task) else ())
+        self._tasks_at_foreign_exit = WeakSet(asyncio.all_tasks() if isinstance(runner, asyncio.Task) else ())
 
     def is_caller_outside(self) -> bool:
         """Return whether the running code is outside the block, even though its context still holds the block."""
         if not self._has_ended and (self.generator is None or self._covers_consumer):
             return False
         runner = _get_task_or_thread()
+        # The opening task runs both the generator and its consumer. Only the stack tells them apart.
         if runner is self._opener:
             return self._has_ended or all(frame is not self.generator for frame in walk_stack(sys._getframe()))
+        # Another task works for the consumer if the opening task awaits it while the generator is paused.
         if not self._has_ended:
             return self.is_suspended_at_yield() and self._is_awaited_by_opener()
-        if self._tasks_at_exit is None:
+        # A normal exit resets the variable, so a task that still sees the block was spawned from inside it.
+        if self._tasks_at_foreign_exit is None:
             return False
-        # A task created after the exit merely inherited the stale context.
-        return runner not in self._tasks_at_exit or self._is_awaited_by_opener()
+        # After a foreign exit, new tasks inherit the stale variable too.
+        return runner not in self._tasks_at_foreign_exit or self._is_awaited_by_opener()
 
     def is_opener_done(self) -> bool:
         return isinstance(self._opener, asyncio.Task) and self._opener.done()

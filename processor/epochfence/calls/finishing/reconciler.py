@@ -1,9 +1,13 @@
 """Decides whether to keep or undo an `in_doubt="finish"` call that timed out or raised.
 
-Suppose `book` times out, and the processor dispatches its compensation. This module runs first, in any replica, and
-never starts the tool. If the result arrives late, or the tool's `lookup` finds the booking, the call is *kept*: the
-compensation reports OK without undoing anything. Otherwise the normal undo proceeds. Replicas agree on the outcome
-through the call's attempt ledger, a list in the log that tracks the tool's executions (*attempts*).
+When `book` times out, the processor orders its undo (a *compensation*), but this tool would rather keep the booking.
+So before undoing, any replica calls `reconcile`, which loops:
+
+1. Read the call's *ledger*, the state that replicas share in the log. If it has an outcome, obey that.
+2. Otherwise `_run_next_step` waits, searches the backend with the tool's `lookup`, or proposes an outcome by
+   compare-and-set. It never starts the tool.
+
+A late result causes a new compensation, which carries it as `evidence` and so proposes to keep the call.
 """
 
 import math
@@ -20,6 +24,7 @@ from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import Effect, PersonNeeded, UndoFailedError
 from epochfence.clients.compensator import CompensationRun, NoAnswer
 from epochfence.clients.function_runner import NoEffect
+from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
@@ -37,7 +42,7 @@ _OUTCOME_BY_ACTION = {
 
 
 class Reconciler:
-    """Serves one execution (`run`) of a compensation. `lineage` is the id of the call's list of nested calls."""
+    """Serves one compensation, `run`. `lineage` names the list of calls that the tool itself made (nested calls)."""
 
     def __init__(
         self, recovery: CallRecovery, open_calls: OpenCalls, call: OpenedCall, run: CompensationRun, lineage: str
@@ -46,42 +51,38 @@ class Reconciler:
         self._open_calls = open_calls
         self._call = call
         self._call_log = call.call_log
-        self._run = run
+        self._compensation = run
         self._nested_ledger = call.call_log.ledger(ledgers.nested_calls(lineage))
         self._lookups = LookupRunner(call.call_log, call.tool)
 
     async def reconcile(self, effect: Effect) -> Attempts:
-        """Return the final attempt state if the call is not kept. `effect` is passed to `lookup`.
+        """Return the ledger's final state if the call is not kept. `effect` is passed to `lookup`.
 
-        Raises NoAnswer after keeping the call, so that the compensator sends nothing more. Raises PersonNeeded to
-        escalate, and UndoFailedError if the final lookup fails.
+        Raises NoAnswer, which ends the compensation silently, if the call is kept or the compensation is obsolete.
+        Raises PersonNeeded to escalate to an operator, and UndoFailedError if the final lookup fails.
         """
         while True:
-            was_running = self._open_calls.is_tool_running(self._run.call_id)
+            was_running = self._open_calls.is_tool_running(self._compensation.call_id)
             snapshot = await self._call.ledger.read()
             if snapshot.attempts.outcome is AttemptOutcome.KEPT:
-                await self._close_as_kept(snapshot.attempts)
+                await self._send_kept_and_raise(snapshot.attempts)
             if snapshot.attempts.outcome is not None:
                 return snapshot.attempts
             start = await self._call.read_start()  # None if the call locks resources and has not started
             nested_head = await self._nested_ledger.fetch_head()
-            open_call = self._recovery.require_live_call(self._run)  # raises NoAnswer if `run` is obsolete
-            if was_running != self._open_calls.is_tool_running(self._run.call_id):
-                # A local attempt started or finished during the reads, so the snapshot may be stale.
-                continue
-            has_nested_calls = nested_head is not None and nested_head.count > 0
-            # `closed` (to appends) means that a replica of an older release has started to undo the nested calls.
-            is_nested_undo_started = nested_head is not None and nested_head.count > 0 and nested_head.closed
-            if _is_cancelled_or_committed(open_call) or is_nested_undo_started:
+            live_call = self._recovery.require_live_call(self._compensation)
+            if was_running != self._open_calls.is_tool_running(self._compensation.call_id):
+                continue  # the tool started or finished during the reads, so they may be stale
+            if _is_too_late_to_keep(live_call) or _legacy_has_undo_started(nested_head):
                 await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
                 continue
             inputs = FinishingInputs(
                 snapshot.attempts,
                 self._call_log.now_ms(),
-                has_result=self._run.evidence is not None,  # the dispatch carries a late result
+                has_result=self._compensation.evidence is not None,
                 is_running_locally=was_running,
                 has_started=start is not None,
-                has_nested_calls=has_nested_calls,
+                has_nested_calls=nested_head is not None and nested_head.count > 0,
             )
             lookup_effect = effect if start is None else replace(effect, before=start.before)
             await self._run_next_step(self._lookups.with_lookup_times(inputs), snapshot, lookup_effect)
@@ -90,20 +91,21 @@ class Reconciler:
         action, until_ms = rules.next_step(self._call.options, inputs)
         settled_ms = rules.settled_at_ms(inputs.attempts, self._call.tool.settle_ms)  # no request lands after this
         if action is FinishingAction.WAIT:
-            await self._recovery.wait_for_change(self._run, math.inf if until_ms is None else until_ms, settled_ms)
+            wake_ms = math.inf if until_ms is None else until_ms
+            await self._recovery.wait_for_change(self._compensation, wake_ms, settled_ms)
         elif action is FinishingAction.LOOKUP:
             await self._run_lookup(effect, snapshot, is_last=inputs.now_ms >= settled_ms)
         elif action is FinishingAction.ESCALATE:
             raise PersonNeeded(ReasonCode.NO_UNDO.value)
         else:
-            dispatched = self._recovery.require_live_call(self._run).undo_decision
+            dispatched = self._recovery.require_live_call(self._compensation).undo_decision
             assert dispatched is not None, "a compensation has its decision"
             result_seq = dispatched.decision.seq if action is FinishingAction.KEEP else None
             updated = rules.set_outcome(snapshot.attempts, _OUTCOME_BY_ACTION[action], result_seq)
-            await self._call.ledger.compare_and_set(snapshot, updated)  # `reconcile` rereads to see who won
+            await self._call.ledger.compare_and_set(snapshot, updated)
 
     async def _run_lookup(self, effect: Effect, snapshot: AttemptSnapshot, *, is_last: bool) -> None:
-        """Run `lookup` and send any result. That starts a new epoch, whose compensation gets it as `evidence`."""
+        """Run `lookup`, and log what it finds as a late result. Before `is_last`, an error just leads to a retry."""
         try:
             result = await self._lookups.run(effect, snapshot.attempts.started_count)
         except NoEffect:  # the lookup reports a definite failure
@@ -119,20 +121,25 @@ class Reconciler:
             if result is not None:
                 await self._call.send_success(result, FinishedBy.LOOKUP)
 
-    async def _close_as_kept(self, attempts: Attempts) -> NoReturn:
-        """Send the compensation's OK. All replicas use one execution_id, so a second OK is a harmless duplicate."""
+    async def _send_kept_and_raise(self, attempts: Attempts) -> NoReturn:
+        """Close the call by reporting the compensation as done. A fixed execution_id makes a second report harmless."""
         assert attempts.result_seq is not None, "a kept call has an answer"
         connection = self._call_log.connection
-        incarnation, epoch = self._run.token
+        incarnation, epoch = self._compensation.token
         event_id = new_id(format_kept_reason(attempts.result_seq))
-        call_id, source = self._run.call_id, self._call_log.source
+        call_id, source = self._compensation.call_id, self._call_log.source
         now_ms = connection.now_ms()
         event = Compensation(event_id, call_id, epoch, incarnation, KEPT_EXECUTION_ID, Outcome.OK, None, source, now_ms)
         await connection.append(event)
         raise NoAnswer
 
 
-def _is_cancelled_or_committed(call: UnfinishedCall) -> bool:
-    """Such a call must not be kept, because a caller may already rely on it having no effect."""
+def _is_too_late_to_keep(call: UnfinishedCall) -> bool:
+    """Once a call is cancelled, or committed as failed or undone, a caller may rely on it having no effect."""
     is_committed = call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
     return call.is_cancelled or is_committed
+
+
+def _legacy_has_undo_started(nested_head: LedgerHead | None) -> bool:
+    """An older release skips this module. It closes the list of nested calls, and then undoes them."""
+    return nested_head is not None and nested_head.count > 0 and nested_head.closed

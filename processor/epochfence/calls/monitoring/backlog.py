@@ -1,6 +1,8 @@
-"""Tracks an agent's calls that are in doubt, being undone or escalated, and describes each state change.
+"""Tracks an agent's unhealthy calls, for its metrics and log messages.
 
-The backlog is derived only from the processor's decisions, so it is the same in every replica.
+The monitor passes each of the processor's decisions to `Backlog.apply` in log order, so all replicas agree. If `book`
+times out, it enters the backlog ("a call is given up"), and leaves once its undo succeeds ("a call is undone").
+Meanwhile a `CallView` folds its decisions into a `State`. A call that succeeds in time never enters.
 """
 
 from collections.abc import Iterable
@@ -17,15 +19,13 @@ from epochfence.stories.states import State, state_after
 
 
 class BacklogChange(NamedTuple):
-    """A log message about a call's state change."""
-
     message: str
     is_problem: bool = False
     reason: str | None = None
 
 
 class Backlog:
-    """Pass each decision to `apply` in log order, before `open_calls` receives it."""
+    """Must see each decision before `open_calls` does, because that drops a call as soon as it ends."""
 
     def __init__(self, open_calls: OpenCalls) -> None:
         self._open_calls = open_calls
@@ -49,27 +49,25 @@ class Backlog:
         if view is None:
             return None
         has_changed = view.take(decision)
-        if view.state.is_open:  # running, being undone or escalated
+        if view.state.is_open:
             self._views[view.call_id] = view
         else:
             self._views.pop(view.call_id, None)
         if has_changed:
             return _describe_transition(view, decision)
-        if view.state is State.BEING_UNDONE and decision.event is EventType.RESULT and decision.dispatch is not None:
+        has_result_triggered_undo = decision.event is EventType.RESULT and decision.dispatch is not None
+        if view.state is State.BEING_UNDONE and has_result_triggered_undo:
             return BacklogChange("an attempt of a given-up call has ended")
         return None
 
     def _create_view(self, decision: Decision) -> CallView | None:
-        """Create a view for a call that has just left the happy path, or return None if it is not tracked.
-
-        A block (a transaction or rollback) is represented by its calls. It is tracked itself only once it is escalated,
-        which matches `audit find`.
-        """
+        """Return a view if the call needs more work, or if its lost result was just recovered."""
         state = state_after(decision)
         if state is None or (not state.is_open and parse_finished_by(decision) is None):
-            return None  # it has ended, and not by recovering a result that was in doubt
+            return None
         tool = decision.tool or ""
         is_agent_tool = tool in self._open_calls.tools or tool in self._open_calls.missing_tools
+        # A transaction or rollback is logged as a call too. Its member calls represent it until it is escalated.
         is_block = get_block_kind(decision.call_id, tool) is not None
         if not is_agent_tool or (is_block and state is not State.NEEDS_A_PERSON):
             return None
@@ -79,14 +77,14 @@ class Backlog:
 
 def _describe_transition(view: CallView, decision: Decision) -> BacklogChange | None:
     """Describe the state that a call has just entered. Escalations are logged by the alerting code instead."""
-    if view.state is State.RUNNING:
+    if view.state is State.RUNNING:  # `apply` skips healthy calls, so this one's result is being recovered
         return BacklogChange("a call is in doubt", is_problem=True, reason=view.given_up_why)
     if view.state is State.BEING_UNDONE:
         if view.has_needed_a_person:
             return BacklogChange("the undo of an escalated call is retried")
         if is_undo(view.call_id):
             return BacklogChange("a call is being rolled back")
-        if decision.status is Status.COMMITTED:
+        if decision.status is Status.COMMITTED:  # it had already ended, so this undo is for a late effect
             return BacklogChange("a possible late effect is being undone", is_problem=True)
         return BacklogChange("a call is given up", is_problem=True, reason=view.given_up_why)
     if view.closed_by is Closer.PERSON:

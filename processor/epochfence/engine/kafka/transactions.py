@@ -1,15 +1,23 @@
-"""Runs Kafka transactions on a fixed transactional id, and handles librdkafka's errors.
+"""Runs a worker's Kafka transactions on a fixed transactional id, and handles librdkafka's errors.
 
-A commit has four steps:
-1. Send the input offsets. The broker rejects them if the partitions were reassigned. While they are pending, a new
-   owner blocks at startup.
-2. Produce the records, asynchronously. Failures surface in step 4.
-3. Send the offsets again if step 1 was over a second ago. A delayed commit request may have cleared their pending
-   state, and a new owner would then not block.
-4. Commit, which flushes the records.
+The worker calls `start` once, then `produce` for each record and `commit` for each batch. After any failure, the
+transaction is aborted and the worker checks its partitions against the log, because a commit without a response may
+still have succeeded.
 
-After any failure, the transaction is aborted and the worker checks its partitions against the log, because a commit
-without a response may still have succeeded.
+**Delayed requests.** In version 1 of the transaction protocol, which librdkafka uses, a request can end the wrong
+transaction. Suppose the network delays an EndTxn, and librdkafka resends it and reports success. The first copy then
+arrives with the same producer epoch, and commits half of the next transaction. So `_replace_producer` fences the old
+producer's requests after each abort and whenever one may still be in flight: after a lost connection, a request
+timeout, or a transaction slow enough for a retry. It also runs after a long idle period, because librdkafka does not
+recover if the cluster or a proxy has closed its connections or expired the id.
+
+**The steps of `commit`.**
+1. `_send_offsets` sends the input offsets. The broker rejects them if the partitions were reassigned. While they are
+   uncommitted, a new owner blocks at startup, so it cannot write alongside this worker.
+2. `_send_buffered` produces the records, asynchronously. Failures surface in step 4.
+3. If step 1 was over a second ago, it is repeated. A delayed EndTxn may have committed those offsets, and a new owner
+   would then not block.
+4. librdkafka flushes the records and commits.
 
 **Buffering.** A small transaction buffers its records so that the offsets go first. While the broker writes the
 previous transaction's markers, it rejects the first request with CONCURRENT_TRANSACTIONS. librdkafka retries offsets
@@ -17,20 +25,11 @@ after retry.backoff.ms, but records only after 20 ms. A large transaction takes 
 current offsets and then streams its records. Step 1 costs two of a commit's five round trips, so a worker can run it
 early (`begin_with_offsets`) and still include the events that arrive meanwhile.
 
-**Producer replacement.** In version 1 of the transaction protocol, which librdkafka uses, a delayed request can end the
-wrong transaction:
-1. The network delays an EndTxn. librdkafka resends it and reports success.
-2. The next transaction writes some decisions.
-3. The first EndTxn arrives with the same producer epoch and commits them. That transaction is now torn, and must be
-   decided again.
-
-So a new producer takes over the transactional id, fencing the old one's requests, after each abort and whenever a
-request may still be in flight: after a lost connection, a request timeout, or a transaction slow enough for a retry. It
-also does so after a long idle period, because librdkafka does not recover if the cluster or a proxy has closed its
-connections or expired the id.
-
-**Extended timeout.** `TransactionPacer` keeps transactions small enough for their timeout. Those that expire many calls
-or write a table cannot be split, and get a producer with an extended timeout.
+**Extended timeout.** The transaction timeout is short, because a dead process's open transaction blocks all readers.
+`TransactionPacer` sizes batches to fit, but one that expires many calls or writes a table cannot be split. A producer's
+timeout is fixed, so `_extend_timeout` switches to a new one, until that batch has committed, when:
+- `produce` counts more than _EXTEND_AT_RECORDS records;
+- a broker quota would make the transaction too slow (`_begin`), or it has failed under one (`_abort_and_raise`).
 """
 
 import re
@@ -136,6 +135,8 @@ class Transactions:
     ) -> None:
         self._open_producer, self._topic = open_producer, topic
         self._hang_guard = hang_guard or HangGuard()
+
+        # The transaction timeout and broker quotas. The worker adds a throttle listener and sets `should_stop`.
         self._is_extended = False
         """Whether the current producer has the extended transaction timeout."""
         self._is_extended_for_quota = False
@@ -145,7 +146,8 @@ class Transactions:
         """Called with each throttle time in seconds. They must not reference this object (see `_create_producer`)."""
         self.should_stop: Callable[[], bool] = _never
         """Polled during a throttled flush. True cancels the wait."""
-        # Do not close idle connections: a throttled response may take longer than the idle limit.
+
+        # The producer. It must not close idle connections: a throttled response may take longer than the idle limit.
         self._config = {name: value for name, value in config.items() if name != "connections.max.idle.ms"}
         self._max_idle_s = (int(config.get("connections.max.idle.ms", 0)) or MAX_IDLE_MS) / 1000
         self._timeout_s = get_call_timeout_s(transaction_timeout_ms)
@@ -153,8 +155,10 @@ class Transactions:
         """If a transaction takes longer, librdkafka may have resent one of its requests."""
         self._create_producer()
         self._deadline: float | None = None
+
+        # The current transaction.
         self._is_open = False
-        """Whether the cluster may know of the transaction."""
+        """False while all its records are only in `_buffer`, so that the cluster cannot know of it."""
         self._started_at = self._ended_at = time.monotonic()
         self._offsets_sent_at: float | None = None
         """When `begin_with_offsets` sent this transaction's offsets."""
@@ -204,7 +208,7 @@ class Transactions:
         except KafkaException as error:
             raise self._to_fatal_error("take over the transactional id", error.args[0]) from None
         self._ended_at = time.monotonic()
-        self._flag_if_slow(started_at)
+        self._request_replacement_if_slow(started_at)
 
     def _warm_up_connection(self) -> None:
         """Send two metadata requests, so that librdkafka has a persistent broker connection.
@@ -250,22 +254,19 @@ class Transactions:
                 raise self._to_fatal_error("use the transactional id", error.args[0]) from None
             raise
 
-    def _flag_if_slow(self, started_at: float) -> None:
+    def _request_replacement_if_slow(self, started_at: float) -> None:
         elapsed_s = time.monotonic() - started_at
         if elapsed_s > self._retry_risk_s and not self._is_extended:
             watch = self._connection_watch
             watch.replace_reason = watch.replace_reason or f"a request may have been sent twice in {elapsed_s:.1f} s"
 
     def _abort_and_extend(self) -> None:
-        """Abort and raise TransactionAbortedError, so that the caller retries with the extended timeout.
-
-        The normal timeout is short because a dead process's open transaction blocks all readers.
-        """
-        self._extend_timeout(self.abort)
+        """Abort and raise TransactionAbortedError, so that the caller retries with the extended timeout."""
+        self._extend_timeout(self.abort)  # aborting also replaces the producer
         raise TransactionAbortedError(f"more than {_EXTEND_AT_RECORDS:,} records: it is given more time")
 
     def _extend_timeout(self, replace_producer: Callable[[], None]) -> None:
-        """Switch to a producer with the extended timeout, reducing it until the cluster accepts it."""
+        """Switch to a producer with the extended timeout, reducing it while the cluster rejects it (UsageError)."""
         self._is_extended = True
         while True:
             try:
@@ -376,7 +377,8 @@ class Transactions:
                 self._producer.commit_transaction(self._get_timeout_s())
         except KafkaException as error:
             self._handle_failure("commit", error)
-        self._flag_if_slow(self._started_at)
+        self._request_replacement_if_slow(self._started_at)
+        # After `_abort_and_extend`, smaller transactions may commit before the large one that needs the extension.
         if self._is_extended and (self._is_extended_for_quota or self.record_count > _EXTEND_AT_RECORDS):
             self._is_extended = self._is_extended_for_quota = False
             # Force a new producer with the normal timeout.
@@ -384,6 +386,7 @@ class Transactions:
         self._reset_transaction()
 
     def _flush_while_progressing(self) -> None:
+        """Flush before the commit, whose fixed timeout may be too short for a throttled producer."""
         pending, progressed_at_s = self.record_count, time.monotonic()
         while (
             pending

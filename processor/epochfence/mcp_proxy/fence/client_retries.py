@@ -1,19 +1,20 @@
 """Delivers the outcomes of calls with `in_doubt = "finish"`, which keep running after their client stops waiting.
 
-1. A client that is still waiting gets the server's response, however late.
-2. Otherwise the outcome (a `Delivery`) is *pending*, and is appended as a notice to the client's next tool result.
-3. A call identical to a pending one is a *repeat*. `RepeatedCall.action` decides whether it gets the original's result,
-   waits, is rejected, or runs. A *retry* is a repeat from the same account with no other write in between.
+A client times out on `send_email` and sends the same request again. Only one email must go out. `ProxyFence` calls:
 
-For example, a client times out on `send_email` and sends the same request again. The retry waits for the original and
-receives its result, so only one email is sent.
+1. `supervise` for the original call. A client that keeps waiting gets the response, however late.
+2. `record_abandoned` when the client gives up. The call's outcome (a `Delivery`) is now *pending*: owed to the client.
+3. `reply_if_repeat` before each new call, to catch a *repeat*: a call identical to a pending one.
+4. `add_notices` for each tool result, to append the outcomes that are still pending as text.
 
-Some clients time out without sending a cancellation. A call therefore also counts as a repeat if an identical running
-call lost its connection, or came from the same client at least a second earlier. Identical calls in one model message
-arrive closer together, and both run.
+A repeat could also be a deliberate second email. It counts as a *retry* only if it comes from the same account with no
+other write in between. `RepeatedCall.action` is:
 
-`call.reply` is a future that is done once the client has its reply or has stopped waiting. `runtime_task` runs the call
-through the log, and returns its outcome (`Ended`). A *lookup* searches the backend for the effect.
+    original   retry              other repeat
+    running    WAIT               REJECT once
+    succeeded  REPLAY its result  REJECT once
+    failed     RUN                RUN
+    unknown    both: RUN if the tool is idempotent, otherwise REJECT once
 """
 
 import asyncio
@@ -40,6 +41,8 @@ _MAX_NOTICES_PER_RESPONSE = 5
 
 
 class FinishingCoordinator:
+    """One per proxy daemon. A call's `reply` future is done once its client has a reply or has stopped waiting."""
+
     def __init__(self, read_body: ReadBody) -> None:
         self.deliveries = DeliveryTracker()
         self.recipients = RecipientTracker(self.deliveries)
@@ -48,26 +51,28 @@ class FinishingCoordinator:
 
     async def reply_if_repeat(self, call: FinishingCall) -> None:
         """Reply if the call repeats one known to this daemon. If it should run, `call.reply` stays unresolved."""
+        # Some clients time out without sending a cancellation, so their call is still running and not yet pending.
         abandoned = [other.delivery for other in self.running.values() if other.appears_abandoned(call)]
         await self._reply_from_candidates(call, dict.fromkeys([*self.deliveries.pending.values(), *abandoned]))
 
     async def _reply_if_remote_repeat(self, call: FinishingCall, record_task: asyncio.Task[None], call_id: str) -> None:
         """Just before sending, check the log for an identical call on another daemon, and reply if there is one."""
         await record_task
-        if call.delivery.call_id != call_id:
+        if call.delivery.call_id != call_id:  # it was recorded before the runtime chose its final id
             call.delivery.call_id = call_id
             await self.deliveries.record_request(call.delivery)
         while not call.reply.done() and (other := await self.deliveries.find_running_duplicate(call.delivery)):
             await self._wait_for_original(other, call, timeout_s=None)
+        # Reading the log may have added pending calls of other daemons. Those have no client object here.
         without_client = [other for other in self.deliveries.pending.values() if other.client() is None]
         await self._reply_from_candidates(call, without_client)
 
     async def _reply_from_candidates(self, call: FinishingCall, candidates: Iterable[Delivery]) -> None:
-        """Match the call against identical candidates, starting with those that have the fewest waiting repeats."""
+        """Try each candidate that the call may repeat. The sort spreads several repeats over identical originals."""
         identical = (other for other in candidates if other.digest in call.digests)
-        duplicates = [other for other in identical if may_be_same_client(call.session, other)]
-        duplicates.sort(key=lambda other: len(self.running[other].repeats) if other in self.running else 0)
-        for original in duplicates:
+        originals = [other for other in identical if may_be_same_client(call.session, other)]
+        originals.sort(key=lambda other: len(self.running[other].repeats) if other in self.running else 0)
+        for original in originals:
             if call.reply.done():
                 return
             original_call = self.running.get(original)
@@ -96,7 +101,7 @@ class FinishingCoordinator:
 
     async def _wait_for_original(self, original: Delivery, repeat: FinishingCall, timeout_s: float | None) -> None:
         """Wait until the original finishes or the repeat's client stops waiting."""
-        # Only a retry defers the original's cancellation.
+        # A retry still wants the result, so it registers with the original to defer that call's cancellation.
         original_call = self.running.get(original) if self._compare_with_original(repeat, original).is_retry else None
         with repeat.waiting_as_repeat(original_call):
             await wait_for_first(original.outcome_ready, repeat.reply, timeout_s=timeout_s)
@@ -111,14 +116,14 @@ class FinishingCoordinator:
                 is_same_client = original.client() is repeat.session
                 notice = model_messages.format_replay_notice(repeat.name, is_same_client=is_same_client)
                 response = result_notices.append_notices(response, [notice])
-            self._deliver(repeat, original, repeat.encode_response(response))
-        elif comparison.action is RepeatAction.WAIT:
+            self._reply_with_outcome(repeat, original, repeat.encode_response(response))
+        elif comparison.action is RepeatAction.WAIT:  # it has already waited as long as it may
             repeat.send_reply(model_messages.format_still_running(repeat.name))
         elif comparison.action is RepeatAction.REJECT:
             self._reject_once(repeat, original, comparison)
         elif comparison.is_retry and original_call and (refusal := original_call.reusable_refusal):
-            # The original failed while this retry was waiting for it, so the retry gets the same error.
-            self._deliver(repeat, original, repeat.encode_response(refusal.message))
+            # The action is RUN, but the original failed while this retry waited for it, so it gets the same error.
+            self._reply_with_outcome(repeat, original, repeat.encode_response(refusal.message))
         elif comparison.is_same_account:
             self.deliveries.mark_received(original)  # the repeat runs, so the original needs no notice
         if original_call is not None and repeat.reply.done():
@@ -128,23 +133,25 @@ class FinishingCoordinator:
         """Reject this repeat, but let the next one run. The outcome is never revealed to another account."""
         outcome = self._describe_outcome(original, repeat.session) if comparison.is_same_account else None
         rejection = model_messages.format_ambiguous_repeat(repeat.name, original.age_s, outcome)
-        if comparison.is_retry:
+        # Delivering the outcome ends the pending state, so the next identical call matches nothing.
+        if comparison.is_retry:  # rejected only because the outcome is unknown
             message = model_messages.format_repeat_in_doubt(repeat.name, has_key=repeat.tool.key is not None)
-            self._deliver(repeat, original, message)
+            self._reply_with_outcome(repeat, original, message)
         elif comparison.is_same_account and original.status is not EffectStatus.RUNNING:
-            self._deliver(repeat, original, rejection)
+            self._reply_with_outcome(repeat, original, rejection)
         else:
-            original.refused_for.append(repeat.session.account.environment)  # each account is rejected only once
+            # The outcome is still owed to its client, so only exempt this account from matching it again.
+            original.refused_for.append(repeat.session.account.environment)
             if original.call_id in self.deliveries.pending:
                 self.deliveries.mark_pending(original)  # to store the changed field
             repeat.send_reply(rejection)
 
-    def _deliver(self, call: FinishingCall, delivery: Delivery, reply: bytes | str) -> None:
+    def _reply_with_outcome(self, call: FinishingCall, delivery: Delivery, reply: bytes | str) -> None:
         call.send_reply(reply)
         self.recipients.record_sent(delivery, call.session, call.request["id"])
 
     async def supervise(self, call: FinishingCall, runtime_task: asyncio.Future[Ended]) -> None:
-        """Wait for a new call, and reply to its client. Runtime errors propagate only if the tool has not started."""
+        """Wait for `runtime_task`, which runs the call, and reply. Its errors propagate only if nothing was sent."""
         self.recipients.record_write(call.session, call.delivery.digest, self.running)
         self.running[call.delivery] = call
         # Calls with a key are already deduplicated across daemons.
@@ -152,7 +159,7 @@ class FinishingCoordinator:
             record_task = asyncio.create_task(self.deliveries.record_request(call.delivery))
             call.before_sending = partial(self._reply_if_remote_repeat, call, record_task)
         try:
-            await wait_for_first(runtime_task, call.started)  # started: sent to the server
+            await wait_for_first(runtime_task, call.started)
             if not call.started.done():
                 call.send_reply(call.build_reply(runtime_task.result(), self._read_body))
                 return
@@ -179,7 +186,7 @@ class FinishingCoordinator:
             self.deliveries.mark_pending(call.delivery)
 
     def _report_outcome(self, call: FinishingCall, call_result: Ended | None) -> None:
-        """Set the outcome, and notify the client. `call_result` is None without a log decision."""
+        """Take the outcome from the log (`call_result`), the server's response, or a lookup in the backend."""
         delivery = call.delivery
         outcome = None if call_result is None else call_result.outcome
         reply: bytes | str = model_messages.format_undecided(call.name)
@@ -216,9 +223,9 @@ class FinishingCoordinator:
             self.deliveries.mark_pending(delivery)
             call.send_reply(call.encode_server_response())
         elif delivery.status is EffectStatus.FAILED:
-            call.send_reply(reply)
+            call.send_reply(reply)  # not tracked: if this reply is lost, a repeat can safely run
         else:
-            self._deliver(call, delivery, reply)
+            self._reply_with_outcome(call, delivery, reply)
 
     def add_notices(self, session: Session, request_id: object, line: bytes) -> bytes:
         """Return a tool's response line with notices about the pending calls that have finished."""

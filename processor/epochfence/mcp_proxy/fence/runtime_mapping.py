@@ -1,13 +1,11 @@
-"""Translates a tool's config into the call runtime's timeouts and targets.
+"""Translates a tool's config into what the call runtime needs: its timeouts, and which calls conflict.
 
-A *target* is a digest of what a call's undo would change. The runtime uses it to keep conflicting calls apart. It is
-computed from the call's *body*, the JSON object that the proxy stores as the call's arguments:
+Suppose two `write_file` calls are both undone by `delete_file("a.txt")`. Undoing one would remove the other's effect,
+so they must not overlap. The runtime detects this by their equal *target*, a digest of the undo request.
 
-- `arguments`, `meta`: from the MCP request. `meta` has only the keys that the config uses.
-- `by`: the daemon that made the call.
-- `request`: a unique name for the request.
-- `account`, `environment`: digests of the client's account. Version 0.2.0 wrote neither.
-- `before`, `before_error`: the state before the call. Stored here only if the log does not support ledgers.
+Targets are computed from a call's *body*, the JSON that the proxy logs for it: the MCP request's `arguments` and the
+`meta` keys that the config uses, and a digest of the client's `account` (not in 0.2.0). A body also names its daemon
+(`by`), `request` and `environment`, and has the old state (`before`, `before_error`) on logs with older rules.
 """
 
 import hashlib
@@ -21,49 +19,53 @@ from epochfence.mcp_proxy.fence.undo_plan import CallValues
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, uses_root
 from epochfence.mcp_proxy.transport.session import USER_INPUT_TIMEOUT_S
 
-_MAX_PAUSE_MS = USER_INPUT_TIMEOUT_S * 1000
+_INPUT_PAUSE_MS = USER_INPUT_TIMEOUT_S * 1000
 FINISH_TIMEOUT_S = 24 * 3600
 """How long the runtime waits for a call with `in_doubt = "finish"` before fencing it. A later result is still kept."""
 
 
 @dataclass(frozen=True, slots=True)
 class PausingTool(Tool):
-    """A tool whose timeout can be suspended for up to `pause_ms`, for example while the server waits for user input.
+    """A tool whose timeout can be suspended, for example while the server waits for user input.
 
-    `max_timeout_ms` includes the pause. Long pauses are rare, so it does not extend an aborted call's resource locks.
+    From the start of a call, where `work` is the config's `max_timeout_s`, or else its `timeout_s`:
+
+        work + pause_ms      = longest_ms  the latest possible deadline
+        work + settle_ms     = quiet_ms    an unanswered request can no longer take effect, barring pauses
+        quiet_ms + linger_ms               adds the time for which an undo waits for a late result
     """
 
-    pause_ms: int = _MAX_PAUSE_MS
+    pause_ms: int = _INPUT_PAUSE_MS
 
     @property
     def quiet_ms(self) -> int:
-        """How long after its start an aborted call without an undo keeps its resources."""
-        if self.finishes and self.undo is None:  # `finishes` means `in_doubt = "finish"`
-            # The proxy has already waited for such a call before aborting it.
+        """An aborted call without an undo keeps its locks this long, so the rarely used pause is left out."""
+        if self.finishes and self.undo is None:
+            # With `in_doubt = "finish"`, the proxy has already waited for the call before aborting it.
             return self.settle_ms
-        return self.longest_ms - self.pause_ms + self.settle_ms  # `longest_ms` is `max_timeout_ms`
+        return self.longest_ms - self.pause_ms + self.settle_ms
 
     @property
     def timeout_in_log_ms(self) -> int:
-        """The timeout for the processor's watchdog. It covers the pause and the wait for a late result."""
+        """When the log's processor times the call out by itself, in case the proxy has died."""
         return max(self.longest_ms, self.quiet_ms + self.linger_ms)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
-        """Return a call's timeout without and with the pause, even if the config has changed since it opened."""
+        """Return a logged call's timeout without and with the pause."""
         if timeout_in_log_ms == self.timeout_in_log_ms:
             return self.timeout_ms, self.longest_ms
-        pause_ms = FINISH_TIMEOUT_S * 1000 if timeout_in_log_ms > FINISH_TIMEOUT_S * 1000 else _MAX_PAUSE_MS
+        # The config has changed since the call opened. Guess from the total which pause it included.
+        pause_ms = FINISH_TIMEOUT_S * 1000 if timeout_in_log_ms > FINISH_TIMEOUT_S * 1000 else _INPUT_PAUSE_MS
         return max(timeout_in_log_ms - pause_ms, 1), timeout_in_log_ms
 
 
 def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
-    """Return the timing and `in_doubt` keyword arguments for a `PausingTool`."""
-    pause_ms = FINISH_TIMEOUT_S * 1000 if tool.in_doubt == "finish" else _MAX_PAUSE_MS
+    pause_ms = FINISH_TIMEOUT_S * 1000 if tool.in_doubt == "finish" else _INPUT_PAUSE_MS
     return {
         "timeout_ms": max(int(tool.timeout_s * 1000), 1),
         "max_timeout_ms": int((tool.max_timeout_s or tool.timeout_s) * 1000) + pause_ms,
         "settle_ms": int(get_settle_s(server, tool) * 1000),
-        "linger_ms": int(server.linger_s * 1000),  # how long an undo waits for a tool that is still running
+        "linger_ms": int(server.linger_s * 1000),
         "pause_ms": pause_ms,
         "in_doubt": tool.in_doubt,
     }
@@ -75,18 +77,15 @@ def strip_server_name(runtime_tool_name: str) -> str:
 
 
 def get_settle_s(server: ServerConfig, tool: ToolConfig) -> float:
-    """Return how long a call without a response may still take effect."""
     return server.settle_s if tool.settle_s is None else tool.settle_s
 
 
 def compute_undo_target(tool: ToolConfig, body: CallValues) -> bytes | None:
-    """Hash the undo request. Return None if there is no undo, or if it depends on the tool's result.
-
-    Calls with the same target must not run concurrently, because undoing one would remove the other's effect.
-    """
+    """Hash the undo request. Return None if there is no undo, or if it depends on the tool's result."""
     undo_tool, template = tool.calls.get("undo") or tool.calls.get("undo_new") or (None, {})
     if undo_tool is None or uses_root(template, "result"):
         return None
+    # Skip arguments that carry the old state (`$.before`): they say what to restore, not where.
     request_template = {name: value for name, value in template.items() if not uses_root(value, "before")}
     return hash_normalized([undo_tool, fill_template(request_template, body), body.get("account")])
 

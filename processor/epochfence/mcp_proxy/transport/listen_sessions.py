@@ -1,12 +1,16 @@
-"""Serves HTTP clients that use MCP sessions (protocol versions up to 2025-11-25).
+"""Serves HTTP clients that use MCP sessions (protocol versions up to 2025-11-25). Requires `epochfence[mcp-http]`.
 
-`listen` routes requests here. Each session pairs an SDK `StreamableHTTPServerTransport` with its own connection to the
-proxy daemon, and so has its own upstream server. The SDK responds to each request on an SSE *stream*, identified by the
-client's request id. Dropped and resumed streams are reported to the daemon, which needs to know whether a result
-reached the model. Requires `epochfence[mcp-http]`.
+Each session pairs an SDK `StreamableHTTPServerTransport` with its own connection to the proxy daemon, and so has its
+own upstream server. When a client POSTs request 7:
 
-For example, a client POSTs request 7, which goes upstream as `http-3`. If the connection drops, the call keeps running.
-Its response is buffered on stream "7" and replayed when the client sends a GET with `Last-Event-ID`.
+1. `listen` calls `HttpSessionManager.handle`, which finds the session.
+2. `_serve_request` passes the POST to the SDK, which opens the SSE *stream* "7" for the response.
+3. `_relay_to_server`, a background task, takes the request from the SDK and sends it on under a unique id, `http-3`.
+4. `_relay_to_client`, another task, hands the response to the SDK, which also stores it in `BoundedEventStore`.
+5. If the connection has dropped, the client sends a GET with `Last-Event-ID`, and `_resume_stream` replays it.
+
+A call keeps running when its stream drops. Dropped and resumed streams are reported to the daemon, which needs to know
+whether a result reached the model.
 
 In JSON-RPC, a request has a "method" and an "id", a notification has no "id", and a response has no "method".
 """
@@ -61,12 +65,9 @@ SESSION_HEADER: Final = "mcp-session-id"
 MAX_SESSIONS = 200
 IDLE_TIMEOUT_S = 1800.0
 DISCONNECTED_TIMEOUT_S = 60.0
-"""The shorter idle timeout once a client has closed its stream. Many clients leave without sending DELETE."""
 MAX_IDLE_SESSIONS = 16
-"""Counts only sessions that have been idle for longer than `DISCONNECTED_TIMEOUT_S`."""
 MAX_DISCONNECTED_SESSIONS = 4
 _RECONNECT_GRACE_S = 5.0
-"""Time for a client to resume a dropped stream before it counts towards `MAX_DISCONNECTED_SESSIONS`."""
 _SWEEP_INTERVAL_S = 1.0
 _INITIALIZE_TIMEOUT_S = 45.0
 """Includes the time to start the daemon."""
@@ -180,16 +181,15 @@ class _HttpSession:
         self._open_requests: OpenRequests[RemappedRequest] = OpenRequests()
         """By remapped id: some clients always use id 1, so a new request could get an earlier one's response."""
         self._completed_requests: deque[RemappedRequest] = deque(maxlen=_MAX_COMPLETED_REQUESTS)
-        """Kept so that a cancellation that crosses its response in flight can still be remapped for the fence."""
         self._request_count = 0
         self._http_connection_count = 0
         self._last_active_s = time.monotonic()
-        self._first_messages: dict[str, asyncio.Future[RpcMessage]] = {}
-        """For each request currently being served, a future for the server's first related message, by stream id."""
-        self._id_released = asyncio.Condition()  # notified when a stream id leaves `_first_messages`
+        self._active_posts: dict[str, asyncio.Future[RpcMessage]] = {}
+        """The stream ids whose POST is being served, each with a future for the server's first message about it."""
+        self._post_finished = asyncio.Condition()
         self._reader_counts: Counter[str] = Counter()
         """The number of HTTP connections reading each stream, by stream id."""
-        self._reported_disconnected = False
+        self._reported_away = False
 
     @property
     def idle_s(self) -> float:
@@ -204,11 +204,12 @@ class _HttpSession:
         async with self._token_lock:
             if user.authorization == self.user.authorization:
                 return True
-            # `is_named`: `.user` comes from a trusted JWT. A change between opaque tokens counts as a refresh.
-            can_compare_users = self.user.authorization is not None and (user.is_named or self.user.is_named)
+            is_signed_in = self.user.authorization is not None
+            # Only a trusted JWT names its user. A change between two opaque tokens has to count as a refresh.
+            can_compare_users = is_signed_in and (user.is_named or self.user.is_named)
             if self._connection is None or (can_compare_users and user.user != self.user.user):
                 return False
-            if self.user.authorization is not None:
+            if is_signed_in:
                 params = {"authorization": user.authorization}
                 await self._connection.send(rpc.build_notification(TOKEN_UPDATE_METHOD, params))
             elif not await self._reconnect_as(user):
@@ -266,10 +267,11 @@ class _HttpSession:
             await self._report_presence()
 
     async def _report_presence(self) -> None:
-        is_disconnected = not self._http_connection_count and (self.is_disconnected or bool(self._open_requests))
-        if is_disconnected != self._reported_disconnected and self._connection is not None:
-            self._reported_disconnected = is_disconnected
-            await self._connection.send(build_presence_notification(is_disconnected=is_disconnected))
+        """Tell the daemon when the client leaves or returns. Having no connection between two requests is normal."""
+        is_away = not self._http_connection_count and (self.is_disconnected or bool(self._open_requests))
+        if is_away != self._reported_away and self._connection is not None:
+            self._reported_away = is_away
+            await self._connection.send(build_presence_notification(is_disconnected=is_away))
 
     @asynccontextmanager
     async def _track_reader(self, stream_id: str) -> AsyncIterator[None]:
@@ -295,9 +297,9 @@ class _HttpSession:
         The SDK routes responses by request id, so requests with the same id are served one at a time. If
         `rewrite_challenge` (for `WWW-Authenticate`) is set, headers are delayed so that an upstream 401 can be relayed.
         """
-        async with self._id_released:
-            await self._id_released.wait_for(lambda: stream_id not in self._first_messages)
-            first_message = self._first_messages[stream_id] = asyncio.get_running_loop().create_future()
+        async with self._post_finished:
+            await self._post_finished.wait_for(lambda: stream_id not in self._active_posts)
+            first_message = self._active_posts[stream_id] = asyncio.get_running_loop().create_future()
         try:
             # Discard the events of any earlier request with the same id.
             self._event_store.evict(stream_id)
@@ -307,9 +309,9 @@ class _HttpSession:
             async with self._track_reader(stream_id):
                 await self.transport.handle_request(request.scope, request.receive, send)
         finally:
-            del self._first_messages[stream_id]
-            async with self._id_released:
-                self._id_released.notify_all()
+            del self._active_posts[stream_id]
+            async with self._post_finished:
+                self._post_finished.notify_all()
 
     async def _resume_stream(self, request: Request, send: Send) -> None:
         """Serve a GET with `Last-Event-ID`: replay the missed events, then continue streaming."""
@@ -321,8 +323,8 @@ class _HttpSession:
         # The old connection may be half-open, in which case it would keep consuming the stream's events.
         self.transport.close_sse_stream(stream.stream_id)
         with suppress(TimeoutError):
-            async with timeout(_DRAIN_TIMEOUT_S), self._id_released:
-                await self._id_released.wait_for(lambda: stream.stream_id not in self._first_messages)
+            async with timeout(_DRAIN_TIMEOUT_S), self._post_finished:
+                await self._post_finished.wait_for(lambda: stream.stream_id not in self._active_posts)
         # Strip the version header. With it, the SDK sends an empty event after the replay and loses any event that
         # arrives in between.
         headers = [header for header in request.scope["headers"] if header[0] != MCP_PROTOCOL_VERSION_HEADER.encode()]
@@ -359,13 +361,7 @@ class _HttpSession:
             if isinstance(received.message, JSONRPCRequest):
                 message = self._register_request(message)
             elif message.get("method") == "notifications/cancelled":
-                params = get_object(message, "params")
-                cancelled = self._pop_request(params.get("requestId"))
-                candidates = [cancelled] if cancelled else list(reversed(self._completed_requests))
-                for request in candidates:
-                    if request.client_request_id == params.get("requestId"):
-                        params["requestId"] = request.request_id
-                        break
+                cancelled = self._apply_cancellation(get_object(message, "params"))
             assert self._connection is not None, "the session runs"
             await self._connection.send(message)
             # Only a response closes a request's stream, so synthesize one.
@@ -390,6 +386,17 @@ class _HttpSession:
             self._initialize_request = remapped.remap_for_server(request)
         return remapped.remap_for_server(request)
 
+    def _apply_cancellation(self, params: dict[str, Any]) -> RemappedRequest | None:
+        """Put the request's upstream id into `params`. If the request was still open, remove and return it."""
+        cancelled = self._pop_request(params.get("requestId"))
+        # A cancellation may cross the response in flight. The daemon must then learn that the result was discarded.
+        candidates = [cancelled] if cancelled else list(reversed(self._completed_requests))
+        for request in candidates:
+            if request.client_request_id == params.get("requestId"):
+                params["requestId"] = request.request_id
+                break
+        return cancelled
+
     def _pop_request(self, client_request_id: object) -> RemappedRequest | None:
         for request in self._open_requests:
             if request.client_request_id == client_request_id:
@@ -409,7 +416,7 @@ class _HttpSession:
         with suppress(TimeoutError):
             async with timeout(_DRAIN_TIMEOUT_S):
                 # Repeat, because some requests may still be inside the SDK and not yet registered.
-                while self._first_messages:
+                while self._active_posts:
                     for request in self._open_requests.pop_all():
                         await _send_error(outgoing, request.client_request_id, TRANSPORT_ERROR, connection.close_reason)
                     await asyncio.sleep(_POLL_INTERVAL_S)
@@ -429,7 +436,7 @@ class _HttpSession:
                 self._completed_requests.append(request)
             message = request.remap_for_client(message)
             self._last_active_s = time.monotonic()
-            first_message = self._first_messages.get(str(request.client_request_id))
+            first_message = self._active_posts.get(str(request.client_request_id))
             if first_message is not None and not first_message.done():
                 first_message.set_result(message)
             await self._send_to_client(message, request.client_request_id, outgoing)
@@ -458,7 +465,7 @@ class _HttpSession:
         if has_request_reference(message):
             return self._open_requests.find_related(message)
         requests = list(self._open_requests)
-        connected = [request for request in requests if str(request.client_request_id) in self._first_messages]
+        connected = [request for request in requests if str(request.client_request_id) in self._active_posts]
         candidates = connected or requests
         is_request_or_log = "id" in message or message["method"] == "notifications/message"
         return candidates[-1] if candidates and (is_request_or_log or len(self._open_requests) == 1) else None
@@ -553,6 +560,12 @@ class HttpSessionManager:
         await session.handle(request, send, body, rewrite_challenge)
 
     def _find_sessions_to_terminate(self) -> set[_HttpSession]:
+        """Select the expired and surplus sessions. Each occupies a server, and many clients leave without a DELETE.
+
+        client        expires when idle for   at most this many          may be idle for longer than
+        disconnected  DISCONNECTED_TIMEOUT_S  MAX_DISCONNECTED_SESSIONS  _RECONNECT_GRACE_S
+        other         IDLE_TIMEOUT_S          MAX_IDLE_SESSIONS          DISCONNECTED_TIMEOUT_S
+        """
         ready = (session for session in self._sessions.values() if session.ready.is_set())
         disconnected, idle, expired = [], [], []
         # Most recently active first, so that the limits cut off the longest idle.
