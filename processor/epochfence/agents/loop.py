@@ -1,8 +1,13 @@
 """Adapter for a hand-written tool loop on a provider's SDK. The application keeps its own loop, client and messages.
 
-Create a `ToolLoop` per user message. Call `restore` before each model request, `call` for each tool call, and
-`end_turn` after the final reply. `restore` adds logged calls that the messages are missing, e.g. after a crash, and
-keeps a *bookmark* of how far they are up to date. See docs/frameworks/tool-loop.md for a complete loop.
+If the application crashes after a booking but before storing its result, the model would book again. The log still has
+the call, so it can be put back into the messages. Create a `ToolLoop` per user message, and call:
+
+1. `restore` before each model request, to add what the messages are missing;
+2. `call` for each tool call in the model's reply;
+3. `end_turn` after the final reply.
+
+See docs/frameworks/tool-loop.md for a complete loop.
 """
 
 import inspect
@@ -129,13 +134,18 @@ class ToolLoop:
         self._exclusive_run = create_exclusive_run(exclusive=exclusive)
         self._turn_ids = TurnIds.declared(turn, after, self._exclusive_run)
         self._validate = validate
+
+        # Set by `restore`.
+        self._has_restored = False
+        self._bookmark: str | None = None
+        """The position in the log up to which the messages are complete."""
+
+        # Filled by `call`, and cleared by the next `restore`.
         self._cached_reply: _ReplyContext | None = None
         self._open_calls: list[str] = []
-        """The tool_call_ids since the last `restore` for which `call` has not returned."""
-        self._bookmark: str | None = None
-        self._has_restored = False
+        """The tool_call_ids for which `call` has not returned."""
         self._returned_results: Counter[tuple[str, str]] = Counter()
-        """Results returned by `call` since the last `restore`, counted by (tool_call_id, tool name)."""
+        """Counted by (tool_call_id, tool name)."""
 
     # ---- before each request ----------------------------------------------------------------------------------------
 
@@ -153,19 +163,24 @@ class ToolLoop:
         return find_current_turn(messages, CONTENT_READER, self._turn_ids)
 
     def _build_history(self, *, for_rewind: bool = False) -> History:
-        """With `for_rewind`, ignore the bookmark, because the application may have truncated the messages."""
+        """Describe what the model has been told, so that `restoring` can compare it with the calls in the log.
+
+        With `for_rewind`, ignore the bookmark, because the application may have truncated the messages.
+        """
         messages = self._format.wrap_all(self._messages)
-        tool_by_id: dict[str, str] = {}  # by tool_call_id, which a result message has in `answers`
+        tool_by_id: dict[str, str] = {}
         # Fallback for tool names, in case the provider stores the calls server-side.
-        executed_tool_by_id = dict(self._returned_results.keys())  # the keys are (tool_call_id, tool name) pairs
+        executed_tool_by_id = dict(self._returned_results.keys())
         result_counts: Counter[tuple[str, str]] = Counter()
         for message in messages:
             tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
-            if message.answers is not None and not rules.is_placeholder_result(get_text(message.item)):
-                name = tool_by_id.get(message.answers) or executed_tool_by_id.get(message.answers, "")
-                result_counts[message.answers, name] += 1
+            answered_id = message.answers
+            if answered_id is not None and not rules.is_placeholder_result(get_text(message.item)):
+                name = tool_by_id.get(answered_id) or executed_tool_by_id.get(answered_id, "")
+                result_counts[answered_id, name] += 1
         if self._has_restored and not for_rewind:
-            # Count only results from `call`. The application may have inserted its own after a timeout.
+            # The bookmark covers older results. A new one counts only if `call` returned it: the application may have
+            # written "timed out" itself, and then the model still has to learn the real outcome.
             result_counts &= self._returned_results
         return History(
             self._conversation,
@@ -179,12 +194,14 @@ class ToolLoop:
             unanswered=ordering.find_unanswered_calls(messages),
             keeps_ids=False,  # restored calls get new tool_call_ids
             turn=self._find_turn(messages),
-            inserts_earlier_calls=True,  # calls of earlier turns are restored too
+            inserts_earlier_calls=True,
             has_answer=partial(self._has_result, messages),
             messages=messages,
+            begins_run=not self._has_restored,
+            # Results that this loop did not produce, such as a user's denial, may not show what really happened. These
+            # two let `restoring` check them: their contents, and the ids of those that the model has yet to read.
             answers_to=None if self._has_restored else partial(_list_results, messages),
-            begins_run=not self._has_restored,  # this is the loop's first model request
-            bypassed=ordering.find_unread_result_ids(messages) - executed_tool_by_id.keys(),  # e.g. a user's denial
+            bypassed=ordering.find_unread_result_ids(messages) - executed_tool_by_id.keys(),
         )
 
     def _has_result(self, messages: list[Message[Any]], call: MissedCall) -> bool:
@@ -204,6 +221,7 @@ class ToolLoop:
         return all(normalize(result) == restored for result in results)
 
     def _apply_additions(self, history: History, additions: Restored) -> None:
+        """Append what is missing, then let `arrange_messages` move it to where providers accept it."""
         self._bookmark = additions.bookmark
         self._has_restored = True
         self._returned_results.clear()
@@ -213,15 +231,18 @@ class ToolLoop:
             return
         message_format = self._format
         added = []
+        # 1. Results for calls that have none. Newest first: if an id repeats, a result goes to its latest open call.
         for model_call, call in reversed(additions.for_each(history.unanswered)):
             text = rules.get_placeholder_result() if call is None else self._render_restored_result(call, additions)
             added.append(message_format.build_result(model_call.tool_call_id, text))
-        # A filler assistant message, which some providers require between a tool result and a user message.
+        # 2. A filler assistant message, which some providers require between a tool result and a user message.
         bridge = build_text_item("assistant", rules.BRIDGE)
         if message_format.needs_bridge and ordering.needs_bridge([*history.messages, *message_format.wrap_all(added)]):
             added.append(bridge)
-        if additions.note:  # notices: text that tells the model what became of its calls
+        # 3. Notices, such as "book(seat=12) was undone".
+        if additions.note:
             added.append(build_text_item("user", additions.note))
+        # 4. Calls that the messages have lost entirely.
         for call in additions.calls:
             added.append(message_format.build_call(AskedCall(call.tool_call_id, call.name, call.arguments)))
             added.append(message_format.build_result(call.tool_call_id, self._render_restored_result(call, additions)))

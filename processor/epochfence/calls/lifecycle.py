@@ -1,18 +1,18 @@
-"""Drive one request from admission to its result (`Ended`). `Call.run` lists the steps.
+"""Take one request for a tool to its outcome, so that repeating the request does not repeat the effect.
 
-A call has one or more *runs*, each with its own call_id. A new run starts only if the earlier ones left no effect.
-Several requests, possibly in different replicas, can ask for the same run. The log grants one of them the *start
-right*; it runs the tool, and the others *join*, waiting for the outcome.
+Two replicas both request the booking `order-42`, and try to open the same call_id in the log. The log gives one of them
+the *start right*, and that one runs the tool. The other *joins*: it waits for the same outcome. Suppose the booking
+times out and is undone. A later request should book again, but the call_id is used up. So a call is a series of *runs*,
+each with its own call_id, and a new run starts only if the earlier ones left no effect.
 
-For example, a booking with the key `order-42` timed out in run 0. A second request with that key finds run 0 in the
-log, waits for its undo, then opens run 1 and books. `repetition_rules` makes these choices.
+`runtime.py` creates a `Call` per request and awaits `Call.run`, whose five steps are the sections of this file.
 
-A run is open (`Permit`) until it succeeds (`Committed`), fails without effect (`Failed`) or is aborted. An aborted run
-is being undone (`Compensating`), undone (`Compensated`) or left to an operator (`Escalated`). A *finishing* call
-(`in_doubt="finish"`) is instead completed by lookup or retry. `request.outer` is the parent of a nested call.
+The states of a run in the log:
 
-A run is *settled* once neither its tool nor its undo has work left. Its id comes from an `Identity`: either from a key
-(`is_key`; a *business key* unless it names a transaction), from the agent step that makes the call, or at random.
+    Permit (open) -> Committed (succeeded), Failed (had no effect), or aborted, e.g. by a timeout
+    aborted:         Compensating (being undone), Compensated (undone), Escalated (left to an operator),
+                     or Kept (its effect was accepted after all)
+    Cancelled:       stopped before it opened
 """
 
 import asyncio
@@ -81,9 +81,9 @@ class _OpenResponse(NamedTuple):
 
     state: CallState
     accepted_event: ToolCall | None = None
-    """This request's ToolCall, if the log accepted it."""
+    """The event that this request sent to open the run. None if it sent none, or the id has a different one."""
     free_resources: list[FreeResource] | None = None
-    """The resources to claim (possibly []) if this request has the start right. None if it does not."""
+    """The data to lock (possibly []) if this request has the start right. None if it does not."""
     is_delayed: bool = False
     """Whether the start right came so late that other replicas cannot infer the start time from the open time."""
 
@@ -97,44 +97,51 @@ class Call:
 
     def __init__(self, services: Services, request: Request, on_open: Callable[["Call"], None]) -> None:
         self.request = request
-        self.call_id: str | None = None
-        """The open call that this request is waiting on."""
-        self.is_waiting = False
-        """Whether the request is blocked on other calls. It has no open call then, so it is safe to cancel."""
-        self.conflict: KeyConflict | None = None
-        """Set if the current run has the same key as this request but different arguments."""
-        self.advice_inputs = AdviceInputs()
-        """Details for the message that explains an aborted call."""
-        self.is_cancelled = False
-        self.should_abort = False
         self._services = services
         self._call_log = services.call_log
         self._on_open = on_open
         self._admission = EarlierCallWait(services, request)
-        self._prerequisites = Prerequisites(services, request, self._admission)  # ledger work before the tool starts
-        self._history: CallHistory | None = None
-        """A subscription to the current run's decisions."""
-        self._followed_call_id: str | None = None
-        self._retry_loop: RetryLoop | None = None
-        """Set while the current run is a finishing call."""
-        self._identity = request.identity
-        self._run_number = 0
-        self._lineage: Lineage | None = None
-        """The earlier run whose nested calls the current run inherits."""
+        self._prerequisites = Prerequisites(services, request, self._admission)
+        """Lists the call under its conversation and parent before the tool starts, so that a rollback finds it."""
         self._wait_deadline_s = self._new_wait_deadline_s()
+
+        # Set by the runtime or through `stop_waiting`, at any await, when the caller stops waiting.
+        self.is_cancelled = False
+        self.should_abort = False
         self._should_stop_waiting = False
+
+        # Read from outside.
+        self.call_id: str | None = None
+        """The open run that this request is waiting on."""
+        self.is_waiting = False
+        """Whether the request is blocked on other calls. It has no open run then, so it is safe to cancel."""
+        self.conflict: KeyConflict | None = None
+        self.advice_inputs = AdviceInputs()
+        """Details for the message that explains an aborted call."""
+
+        # Which run is current. `_select_next_run` advances these.
+        self._identity = request.identity
+        """Supplies the call_ids: from a key like `order-42`, from the position in an agent's step, or at random."""
+        self._run_number = 0
+        self._inherits_from: Lineage | None = None
+
+        # Held until `_release_run`.
+        self._subscription: CallHistory | None = None
+        self._supervised_call_id: str | None = None
+        self._retry_loop: RetryLoop | None = None
+        """Drives a *finishing* call (`in_doubt="finish"`), which after a timeout is completed instead of undone."""
 
     def _new_wait_deadline_s(self) -> float:
         return asyncio.get_running_loop().time() + self._services.wait_timeout_ms / 1000
 
     async def run(self) -> Ended:
-        """Run or join the call and return its result.
+        """Run or join the call. In the result, `run` is None if the outcome is another request's work.
 
         Raises BusyError, OuterCallEndedError, KeyConflictError, errors from `request.before` and the planner, and
         ClusterError if the log does not respond.
         """
-        if self.request.outer is not None:
-            self.request.outer.has_nested_requests = True
+        if (parent := self.request.outer) is not None:  # the tool or transaction that makes this call
+            parent.has_nested_requests = True
         for _ in range(_MAX_RUNS):
             try:
                 # 1. Wait for blocking calls, then open the run or find it in the log.
@@ -145,7 +152,7 @@ class Call:
                 # 2. Start the tool if this request has the start right. Otherwise join the run.
                 runner = self._start_tool(response) if response.has_start_right else await self._join(response.state)
 
-                # 3. Wait until the run commits or is aborted. `recovery` and `undoing` handle an aborted run.
+                # 3. Wait until the run commits or is aborted. Any undo happens in the background.
                 call_result = await self._wait_for_outcome(response, runner)
             finally:
                 self._release_run()
@@ -157,7 +164,7 @@ class Call:
                 if action is not RunAction.RETURN_OUTCOME and not self.is_cancelled:
                     await self._select_next_run(action, completed)
                     continue
-                call_result = Ended(await self._resolve_outcome(completed), run=None)
+                call_result = Ended(await self._load_caller_outcome(completed), run=None)
                 self._record_permanent_failure(completed)
 
             # 5. Record what the caller receives, so that later changes can be reported to its conversation.
@@ -193,8 +200,15 @@ class Call:
     async def _open_run(self) -> _OpenResponse:
         """Find the current run in the log, or open it.
 
-        The first pass does not wait for blocking calls, since the run may already exist. The loop repeats after such a
-        wait, or if the chosen id turns out to belong to a different call.
+        Earlier calls on the same data may block this one, but reusing an existing run needs no wait. So each pass tries
+        without waiting:
+
+        | the id in the log is | not blocked | blocked | parent has ended |
+        |---|---|---|---|
+        | unused | open the run | wait, then repeat | raise |
+        | this call's | return it | return it | return it |
+
+        If the id is another call's, the next pass chooses a new one. Only run 0 chooses: later ids derive from it.
         """
         identity = self._identity
         is_first_run = self._run_number == 0
@@ -210,13 +224,12 @@ class Call:
                 has_parent_ended = self.request.outer is not None and self.request.outer.rejects_nested_calls
                 self._stop_watching()
                 if free_resources is None or has_parent_ended:
-                    # The request may not open a run, but it can still reuse an existing one.
                     response = await self._find_run(call_id)
                 else:
                     response = await self._send_tool_call(call_id, free_resources)
                 if response is not None and is_first_run:
                     if response.accepted_event is None and not await self._matches_request(response.state):
-                        continue  # the id belongs to a different call
+                        continue
                     identity.opened(self.request.tool.name, is_new=response.has_start_right)
                 if response is not None:
                     return response
@@ -235,40 +248,42 @@ class Call:
         if self._run_number and self._prerequisites.has_business_key:
             idempotency_key = await used_keys.fetch_inherited_key(self._call_log, call_id)
         driver = self._services.create_driver(self._watch(call_id))
-        # A request that rejects key conflicts defers its ledger entries until `_check_key_conflict` passes.
+        # If `_check_key_conflict` may yet reject the request, this could list someone else's call in its conversation.
         if not self._identity.refuses_conflicts:
             self._prerequisites.send_entries(call_id)
         build_event = partial(build_opening_event, self._call_log, self.request, self._identity, self._run_number)
-        event = build_event(self._lineage, idempotency_key)
-        response = await self._request_open(driver, event, free_resources)
+        event = build_event(self._inherits_from, idempotency_key)
+        response = await self._compete_to_start(driver, event, free_resources)
         if response.accepted_event is None and isinstance(response.state, Permit) and not self._identity.is_key:
-            # An identical request may have opened the call with a different random idempotency key and never used the
-            # start right. Resend with the stored key to compete for it.
+            # An identical request may have opened the run but never used the start right. Its event differs in the
+            # random idempotency key, and only a matching event can win the start right. So resend with that key.
             stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
             if (stored_event.tool, stored_event.arguments) == (event.tool, event.arguments):
-                event = build_event(self._lineage, stored_event.idempotency_key)
-                return await self._request_open(driver, event, free_resources)
+                event = build_event(self._inherits_from, stored_event.idempotency_key)
+                return await self._compete_to_start(driver, event, free_resources)
         return response
 
-    async def _request_open(self, driver: CallDriver, event: ToolCall, resources: list[FreeResource]) -> _OpenResponse:
+    async def _compete_to_start(
+        self, driver: CallDriver, event: ToolCall, resources: list[FreeResource]
+    ) -> _OpenResponse:
         loop = asyncio.get_running_loop()
         sent_s = loop.time()
         try:
             state = require_known(await driver.open(event, function=None, idempotent=False))
         except CallConflictError as error:
-            if error.standing is None:
+            if (existing_state := error.standing) is None:
                 raise
-            return _OpenResponse(require_known(error.standing))  # the state of the call that has this id
-        if not isinstance(state, Permit) or not driver.has_started:  # `has_started`: it won the start right
-            return _OpenResponse(state, event)
+            return _OpenResponse(require_known(existing_state))
+        if not isinstance(state, Permit) or not driver.has_started:
+            return _OpenResponse(state, event)  # the run has ended, or this request did not win the start right
         is_delayed = not state.opened_here or (loop.time() - sent_s) * 1000 > MAX_START_DELAY_MS
         return _OpenResponse(state, event, resources, is_delayed)
 
     async def _check_key_conflict(self, response: _OpenResponse) -> _OpenResponse:
-        """Compare this request's arguments with those of the existing call with the same key.
+        """Set `conflict` if the key's existing run has other arguments: `order-42` booked seat 12, and this wants 14.
 
-        If they differ and the identity rejects conflicts, wait for that call to settle. Raise KeyConflictError unless
-        it leaves no effect, which frees the key.
+        With `refuses_conflicts`, the request must not get that run's outcome. It waits for the run and any undo to end,
+        and raises KeyConflictError unless no effect is left, which frees the key.
         """
         if response.accepted_event is None:
             self.conflict = await find_conflict(self._call_log, self._identity, response.state)
@@ -293,7 +308,6 @@ class Call:
         return _OpenResponse(state)
 
     async def _matches_request(self, state: CallState) -> bool:
-        """Return whether the existing call with the chosen id is the one requested."""
         if not isinstance(state, Cancelled) and not self._identity.is_key:
             call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
             if (call.tool, call.arguments) == (self.request.tool.name, self.request.arguments):
@@ -303,7 +317,8 @@ class Call:
     async def _wait_for_admission(self, call_id: str) -> list[FreeResource] | None:
         """Wait for blocking calls and return the free resources, or None if admission must be checked again.
 
-        A request that will reuse a duplicate call's result starts no tool, so it does not wait.
+        A model may repeat a finishing call under a new id. Such a duplicate will get the original's result and start no
+        tool, so it does not wait.
         """
         await self._prerequisites.check_for_duplicate(call_id)
         if self._prerequisites.duplicate_id is not None:
@@ -344,21 +359,21 @@ class Call:
         event = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
         if not isinstance(state, Permit) and not is_finishing(event.labels):
             return None
-        self._watch(state.call_id, is_followed=is_finishing(event.labels))
+        self._watch(state.call_id, supervise=is_finishing(event.labels))
         return self._create_runner(state, event)
 
     def _create_runner(self, state: OpenedState, event: ToolCall) -> SingleAttempt | RetryLoop:
-        assert self._history is not None, "the run is watched"
+        assert self._subscription is not None, "the run is watched"
         request = self.request
         run = Run(request.tool, state.call_id, request.outer, self._services.record_heartbeat)
-        run.mark_opened(state.incarnation, self._lineage)
+        run.mark_opened(state.incarnation, self._inherits_from)
         run.resources = frozenset(request.resources)
         run.is_later_run = run.lineage.call_id != self._identity.first_id
         if is_finishing(event.labels):
-            self._retry_loop = RetryLoop(self._services, request, self._prerequisites, event, run, self._history)
+            self._retry_loop = RetryLoop(self._services, request, self._prerequisites, event, run, self._subscription)
             return self._retry_loop
         assert isinstance(state, Permit), "only a finishing call is joined after it was fenced"
-        return SingleAttempt(self._services, request, self._prerequisites, event, run, self._history, state)
+        return SingleAttempt(self._services, request, self._prerequisites, event, run, self._subscription, state)
 
     # ---- 3. wait for the outcome -------------------------------------------------------------------------------------
 
@@ -383,7 +398,7 @@ class Call:
             self._wait_deadline_s = self._new_wait_deadline_s()
         if self.request.outer is not None and (not is_finishing_call or repetition_rules.is_final(state)):
             await self._services.rollback.record_nested_outcome(self.request.outer, self.request.tool.name, state)
-        if self._prerequisites.error is not None:
+        if self._prerequisites.error is not None:  # it kept the tool from starting, in the runner's task
             raise self._prerequisites.error
         has_own_attempt = response.has_start_right or (isinstance(runner, SingleAttempt) and runner.has_run_tool)
         return Ended(state, runner.run if runner is not None and has_own_attempt else None)
@@ -416,24 +431,23 @@ class Call:
         if self._retry_loop is not None and self.request.conversation is not None:
             self._services.duplicate_calls.record_success(self.request.conversation, outcome)
 
-    def _watch(self, call_id: str, *, is_followed: bool = True) -> CallHistory:
-        """Subscribe to a run's decisions. With `is_followed`, local recovery leaves the run to this request."""
-        if is_followed:
+    def _watch(self, call_id: str, *, supervise: bool = True) -> CallHistory:
+        """Subscribe to a run's changes. With `supervise`, this process's crash recovery leaves it to this request."""
+        if supervise:
             self._services.open_calls.follow(call_id)
-            self._followed_call_id = call_id
-        self._history = CallHistory(self._call_log.connection, call_id)
-        return self._history
+            self._supervised_call_id = call_id
+        self._subscription = CallHistory(self._call_log.connection, call_id)
+        return self._subscription
 
     def _stop_watching(self) -> None:
-        if self._history is not None:
-            self._history.close()
-        if self._followed_call_id is not None:
-            self._services.open_calls.unfollow(self._followed_call_id)
-        self._history = None
-        self._followed_call_id = None
+        if self._subscription is not None:
+            self._subscription.close()
+        if self._supervised_call_id is not None:
+            self._services.open_calls.unfollow(self._supervised_call_id)
+        self._subscription = None
+        self._supervised_call_id = None
 
     def _release_run(self) -> None:
-        """Release everything held for the current run. Idempotent."""
         self._admission.release()
         self._stop_watching()
         self._retry_loop = None
@@ -444,8 +458,9 @@ class Call:
     async def _claim_own_outcome(self, response: _OpenResponse, call_result: Ended) -> bool:
         """Return whether this request produced the outcome and can return it unchanged.
 
-        A request that started a keyed call's tool late may not be the one that opened it, so it must first acquire a
-        hold (a reference that keeps another caller's rollback from undoing the shared call).
+        All requests with a key share its success, so one caller's rollback must not undo what another relies on. Each
+        request but the one that opened the run therefore acquires a *hold*, as in reference counting. One that started
+        the tool late may not be the opener, so it needs a hold too.
         """
         outcome, run = call_result
         has_started = run is not None and run.phase is not RunPhase.NOT_STARTED
@@ -490,10 +505,9 @@ class Call:
         return CompletedRun(outcome, may_rerun=can_rerun(finish_options(self.request.tool), attempt_outcome))
 
     async def _hold_or_wait_for_undo_call(self, success: Committed) -> None:
-        """Acquire a hold on a keyed call, so that it is not rolled back while this caller depends on it.
+        """Acquire a hold on a keyed success. That fails if a rollback has started: then wait for its undo call to open.
 
-        A rejected hold means that a rollback has started. In that case wait for the undo call to open, and raise
-        TakenBackInPartError if it does not.
+        Raise TakenBackInPartError if none opens, because the result can then be neither reused nor produced again.
         """
         if await self._services.rollback.acquire_hold(success, self.request.conversation, self.request.outer):
             return
@@ -506,7 +520,6 @@ class Call:
             raise TakenBackInPartError(success.call_id, has_undo=True)
 
     async def _wait_for_undo(self, completed: CompletedRun) -> CompletedRun:
-        """Wait until the undo settles or is escalated, and return `completed` with the new state."""
         state = await self._wait_for_state(completed.effective_state.call_id, _is_settled_or_escalated)
         # A finishing call can still succeed through a late result.
         if isinstance(state, Committed):
@@ -532,15 +545,17 @@ class Call:
         return state
 
     async def _has_step_advanced(self, outcome: RunOutcome) -> bool:
-        """Return whether the agent step went on to cause another effect instead of rerunning this call."""
+        """Return whether the agent's step reacted to this failure with another effect, instead of another run.
+
+        If hotel A failed and the step booked hotel B, a replay of the step must not book A too.
+        """
         if isinstance(outcome, Cancelled):
             return False
         if not await has_later_effect(self._call_log, outcome, self._identity, self.request.conversation):
             return False
         return await self._call_log.fetch_state(self._identity.run_id(self._run_number + 1)) is None
 
-    async def _resolve_outcome(self, completed: CompletedRun) -> RunOutcome:
-        """Return the outcome for the caller, after checking whether the undo of a late effect was refused."""
+    async def _load_caller_outcome(self, completed: CompletedRun) -> RunOutcome:
         state = completed.effective_state
         is_undo_refused = False
         if isinstance(state, Compensated) and state.unsettled:  # a result arrived after the undo
@@ -548,31 +563,36 @@ class Call:
         return repetition_rules.to_caller_outcome(completed, is_undo_refused=is_undo_refused)
 
     async def _select_next_run(self, action: RunAction, completed: CompletedRun) -> None:
-        """Set the identity, run number and lineage for the next iteration of `run`."""
         outcome = completed.outcome
         reason = parse_no_effect_reason(outcome.payload) if isinstance(outcome, Failed) else None
         if action is RunAction.FOLLOW_DUPLICATE and reason is not None:
-            # `reason.text` is the call_id of the earlier call that this run duplicates.
-            self._identity = Identity(reason.text, is_same=lambda _: True)
+            original_call_id = reason.text
+            self._identity = Identity(original_call_id, is_same=lambda _: True)
             self._run_number = 0
         elif action is RunAction.NEXT_RUN:
             await self._forward_idempotency_key(outcome)
             self._run_number += 1
+        # An expired run looks unused, so a key's newest run number is stored separately. Skip ahead to it.
         self._run_number = max(self._run_number, self._prerequisites.newest_run)
         if self._identity.is_key and self._run_number:
             self._run_number = await advance_newest_run(self._call_log, self._identity.first_id, self._run_number)
 
-        # A run that stopped to ask for input passes its nested calls on, until a later run really executes the tool.
-        if reason is not None and reason.kind is NoEffectKind.INPUT_REQUIRED and isinstance(outcome, Failed):
-            self._lineage = self._lineage or Lineage(outcome.call_id, outcome.incarnation)
-        elif action is not RunAction.REOPEN_RUN and (reason is None or reason.kind is not NoEffectKind.NOT_STARTED):
-            self._lineage = None
+        # A tool may make nested calls and then stop to ask for input. The next run that starts the tool inherits those
+        # calls, so that they are not made twice.
+        failure_kind = None if reason is None else reason.kind
+        if failure_kind is NoEffectKind.INPUT_REQUIRED and isinstance(outcome, Failed):
+            self._inherits_from = self._inherits_from or Lineage(outcome.call_id, outcome.incarnation)
+        elif action is not RunAction.REOPEN_RUN and failure_kind is not NoEffectKind.NOT_STARTED:
+            self._inherits_from = None
 
         is_undone = reason is None and has_no_effect(completed.effective_state)
         self._prerequisites.reset_for_run(self._identity, self._run_number, outcome.call_id if is_undone else None)
 
     async def _forward_idempotency_key(self, outcome: RunOutcome) -> None:
-        """Pass on a failed run's idempotency key (see `used_keys`). An older run was undone, or has already done so."""
+        """Let the next run reuse a failed run's idempotency key, if an expired call may have an effect under it.
+
+        The backend can then still deduplicate. Only the newest run does this: older ones were undone or have done it.
+        """
         if not isinstance(outcome, Failed) or not self._prerequisites.has_business_key:
             return
         if await fetch_newest_run(self._call_log, self._identity.first_id) <= self._run_number:
@@ -584,8 +604,9 @@ class Call:
     async def _record_delivery(self, call_result: Ended) -> None:
         """Record in the conversation what the caller receives, so that the model gets each outcome exactly once.
 
-        An interim outcome appends `CallUnreported`, so that the final one is reported later. A final outcome that could
-        look unreported (of a repeated or kept call) appends `CallReported`.
+        - After an interim outcome, such as "being undone", `CallUnreported` says that the final one is still owed.
+        - `CallReported` cancels that. It is needed if the run was joined or kept, since an earlier request may have
+          left with an interim outcome. That happens only to aborted and finishing calls.
         """
         outcome = call_result.outcome
         if isinstance(outcome, Cancelled) or parse_call_kind(outcome.call_id) == TRANSACTION:
@@ -617,7 +638,7 @@ class Call:
     async def _append_to_conversation(self, entry: CallUnreported | CallReported) -> None:
         if self.request.conversation is not None:
             conversation = self._call_log.ledger(ledgers.conversation(self.request.conversation))
-            await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)  # while a request can still land
+            await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)
 
 
 def _is_opened(state: CallState | None) -> bool:
@@ -625,4 +646,5 @@ def _is_opened(state: CallState | None) -> bool:
 
 
 def _is_settled_or_escalated(state: CallState | None) -> bool:
+    """Settled means that neither the tool nor its undo has work left."""
     return is_settled(state) or isinstance(state, Escalated | Kept)

@@ -1,11 +1,13 @@
-"""Send alerts for escalated calls to the application log and to the user's `on_attention` callback.
+"""Alert the application when a call is *escalated*: left to an operator, for example because its undo keeps failing.
 
-The compensator feeds every decision to `AlertNotifier`. The callback receives a `Story`, the summary of a call.
-Delivery is at least once, even across crashes:
+The alert goes to the application log and to the user's `on_attention` callback, which receives the call's summary
+(`Story`). It must arrive at least once, even across a crash. The compensator, which consumes the processor's decisions,
+drives `AlertNotifier`:
 
-1. The decision that escalates a call stays queued until the callback has returned.
-2. Until then, the saved read position stays at that decision, so a restart reads it again.
-3. Nothing is delivered before the reader has caught up, because a later decision may have closed the call.
+1. `resume_from` at startup.
+2. `apply` for each decision. One that escalates a call stays queued until the callback has returned.
+3. `start_delivery` whenever it has caught up. Until then, an unread decision may have closed the call.
+4. `hold_back_positions` before it saves its offsets, so that a restart reads the queued decisions again.
 
 An *all-clear* reports that an escalated call has closed (was undone or kept), with the same guarantee. It is opt-in
 (`with_all_clear`), because a callback written for an earlier release would mistake it for an alert.
@@ -85,6 +87,7 @@ class AlertNotifier:
     """Tracks escalated calls of the tools that match `handles_tool`, and delivers their alerts.
 
     `callback` is the user's `on_attention`. `on_delivered` signals that the saved read positions may advance.
+    `policy` wraps each delivery, so that replicas can agree on which of them sends it.
     """
 
     def __init__(
@@ -100,17 +103,18 @@ class AlertNotifier:
         self._callback = callback
         self._handles_tool = handles_tool
         self._on_delivered = on_delivered
-        self._sends_all_clear = isinstance(callback, _WithAllClear)
-        self._is_resumed = False
-        self._has_caught_up = False
         self._escalated: dict[str, CallView] = {}
         """Open calls that are or were escalated, by call_id."""
-        self._alerted: set[str] = set()
-        """Calls whose alert may have been delivered, and whose all-clear has not."""
+        self._unlogged_tool_by_call_id: dict[str, str] = {}
+
+        # Only for deciding which calls get an all-clear.
+        self._sends_all_clear = isinstance(callback, _WithAllClear)
+        self._is_restart = False
+        self._has_caught_up = False
+        self._owed_all_clear: set[str] = set()
         self._aborted_since_start: set[str] = set()
-        """Open calls whose abort this process has read. No previous process can have sent their alerts."""
-        self._unlogged: dict[str, str] = {}
-        """call_id -> tool, for alerts not yet written to the application log."""
+
+        # The delivery queue.
         self._pending: dict[str, CommittedDecision] = {}
         """call_id -> the escalating or closing decision that awaits delivery."""
         self._unattempted: set[str] = set()
@@ -121,12 +125,12 @@ class AlertNotifier:
 
     def resume_from(self, positions: Mapping[int, int]) -> None:
         """Detect a restart from the saved positions. The previous process may have sent alerts."""
-        self._is_resumed = bool(positions)
+        self._is_restart = bool(positions)
 
     @property
     def needs_finished_calls(self) -> bool:
         """Whether closed calls must be read too, to clear alerts sent before a restart."""
-        return self._sends_all_clear and self._is_resumed
+        return self._sends_all_clear and self._is_restart
 
     def apply(self, committed: CommittedDecision) -> None:
         decision = committed.decision
@@ -137,48 +141,51 @@ class AlertNotifier:
             self._on_state_change(view, committed)
 
     def _apply_untracked(self, committed: CommittedDecision) -> None:
-        """Start tracking a call if this decision escalates it.
-
-        After a restart, an untracked call that closes may have had an alert from the previous process. It is queued for
-        an all-clear, unless this process has read its history from the abort onward.
-        """
         decision = committed.decision
         state = state_after(decision)  # None if the decision changes nothing
         if state is State.NEEDS_A_PERSON and self._handles_tool(decision.tool or ""):
             view = self._escalated[decision.call_id] = CallView.of(decision.call_id, [decision])
             self._on_state_change(view, committed)
         elif state is not None and self.needs_finished_calls and self._handles_tool(decision.tool or ""):
-            if _dispatches_first_undo(decision):
-                self._aborted_since_start.add(decision.call_id)
-            elif decision.event is EventType.COMPENSATION and not state.is_open:
-                if decision.call_id not in self._aborted_since_start:
-                    # `_deliver` checks whether the call was ever escalated.
-                    self._enqueue(committed)
-                self._aborted_since_start.discard(decision.call_id)
+            self._clear_alert_from_before_restart(committed, state)
+
+    def _clear_alert_from_before_restart(self, committed: CommittedDecision, state: State) -> None:
+        """Queue a possible all-clear when a call closes that this process never saw escalated.
+
+        The previous process may have sent an alert, so `_deliver` will read the call's history. That is unnecessary if
+        this process saw the call's first undo begin, because it would then have seen any escalation too.
+        """
+        decision = committed.decision
+        if _dispatches_first_undo(decision):
+            self._aborted_since_start.add(decision.call_id)
+        elif decision.event is EventType.COMPENSATION and not state.is_open:
+            if decision.call_id not in self._aborted_since_start:
+                self._enqueue(committed)
+            self._aborted_since_start.discard(decision.call_id)
 
     def _on_state_change(self, view: CallView, committed: CommittedDecision) -> None:
         """Queue an alert on escalation. Otherwise drop any pending alert, and queue the all-clear on close."""
         call_id = view.call_id
         if view.state is State.NEEDS_A_PERSON:
-            self._unlogged[call_id] = view.tool
-            if self._is_resumed and not self._has_caught_up:
+            self._unlogged_tool_by_call_id[call_id] = view.tool
+            if self._is_restart and not self._has_caught_up:
                 # The previous process may have delivered this alert already.
-                self._mark_alerted(call_id)
+                self._owe_all_clear(call_id)
             self._enqueue(committed)
             return
-        self._unlogged.pop(call_id, None)
+        self._unlogged_tool_by_call_id.pop(call_id, None)
         self._pending.pop(call_id, None)
         self._unattempted.discard(call_id)
         if view.state.is_open:
             return
         del self._escalated[call_id]
         self._aborted_since_start.discard(call_id)
-        if call_id in self._alerted:
+        if call_id in self._owed_all_clear:
             self._enqueue(committed)
 
-    def _mark_alerted(self, call_id: str) -> None:
+    def _owe_all_clear(self, call_id: str) -> None:
         if self._sends_all_clear:
-            self._alerted.add(call_id)
+            self._owed_all_clear.add(call_id)
 
     def _enqueue(self, committed: CommittedDecision) -> None:
         if self._callback is not None:
@@ -188,10 +195,10 @@ class AlertNotifier:
     def start_delivery(self) -> None:
         """Log new alerts and start delivering them. Call this only once the reader has caught up."""
         self._has_caught_up = True
-        for call_id, tool in self._unlogged.items():
+        for call_id, tool in self._unlogged_tool_by_call_id.items():
             audit_command = format_command("audit timeline", call_id, log_options(self._connection))
             log.error("a call needs a person", tool=tool, call_id=call_id, see=audit_command)
-        self._unlogged.clear()
+        self._unlogged_tool_by_call_id.clear()
         if self._unattempted:
             self._wake.set()
             if self._delivery_task is None or self._delivery_task.done():
@@ -242,7 +249,7 @@ class AlertNotifier:
         except Exception as error:  # noqa: BLE001 - the function is the user's
             log.error("on_attention raised, and is called again later", call_id=call_id, error=type(error).__name__)
             is_delivered = False
-        if self._pending.get(call_id) is committed:
+        if self._pending.get(call_id) is committed:  # no newer decision has replaced it meanwhile
             self._unattempted.discard(call_id)
             del self._pending[call_id]
             if is_delivered:
@@ -259,15 +266,15 @@ class AlertNotifier:
             return True  # a newer decision has come since the batch was chosen
         all_clear = None
         if call_id in self._escalated:
-            self._mark_alerted(call_id)
+            self._owe_all_clear(call_id)
         else:
             # The call has closed. It gets an all-clear only if it was escalated.
             all_clear = await fetch_summary(self._connection, committed)
-            if all_clear.state.is_open or not (call_id in self._alerted or all_clear.has_needed_a_person):
+            if all_clear.state.is_open or not (call_id in self._owed_all_clear or all_clear.has_needed_a_person):
                 return True
         is_delivered = await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, all_clear))
         if is_delivered and all_clear is not None and call_id not in self._escalated:
-            self._alerted.discard(call_id)
+            self._owed_all_clear.discard(call_id)
         return is_delivered
 
     async def _invoke_callback(self, committed: CommittedDecision, summary: Story | None) -> None:

@@ -1,22 +1,24 @@
-"""Framework-independent rules for adding tool results and notices to a chat history.
+"""A framework-independent view of chat messages, and the fixed texts that epochfence adds to a history.
 
-Adapters wrap their framework's messages in `Message` and pass them to `ordering`. A *restored* call is one that the
-history had lost and that is added back from the log. A *notice* (`note`) is text added for the model, such as
-"book(seat=12) was done". In public names, "answer" means a tool result.
+After a crash, a history may lack tool calls that really happened. Each framework's adapter wraps its messages in
+`Message`, adds the lost calls from the log, and lets `ordering` arrange them. A repaired history, by `MessageKind`:
 
-1. A tool result directly follows the message with its call. A missing result is filled in there.
-2. Messages that the model has already replied to are never moved or changed. Other additions go in the *tail*, the part
-   after the model's last message.
-3. Strings from a tool's result or arguments are untrusted. They appear only in the tool role, after passing the
-   framework's output hooks. A notice identifies a call by tool, position, id and numeric arguments only.
-4. A notice is appended to the last user or tool message. As a separate message it could displace the user's request, or
-   be streamed as model output.
-5. Ids and order must be valid for OpenAI, Anthropic, Gemini and Mistral: generated ids have nine alphanumeric
-   characters, and a filler assistant message, the *bridge*, separates a tool result from a following user message.
-6. A restored call from the current turn goes after the user message. One from an earlier turn goes before it, between
-   OPENING and CLOSING, so that it is not mistaken for the response to that message.
-7. Applications may write their own result for a call, such as "Stopped" or a user's denial. So denials and results from
-   unfinished turns are trusted only if they contain the call's real outcome.
+    USER      "Book seat 12 and a meal"
+    MODEL     book(seat=12)
+    ANSWER    "booked"            providers require a result directly after its call
+    BRIDGE    assistant filler    some reject a user message directly after a result
+    OPENING   fixed text
+    EARLIER   order_meal(), "ok"  lost in an earlier turn; further down it would look like the reply to "Add a bag"
+    CLOSING   fixed text
+    USER      "Add a bag"
+    RESTORED  add_bag(), "ok"     lost in this turn
+
+A *notice* (NOTE) tells the model something in words, such as "book(seat=12) was undone". It is appended to the last
+user or tool message, because as a separate message it could displace the user's request or be streamed as model output.
+Strings from a tool's arguments or result are untrusted, and may appear only in the tool role, after the framework's
+output hooks. So a notice identifies a call only by its tool, position, id and numeric arguments.
+
+docs/guides/adapters.md, "The rules of a history", lists all that an adapter must guarantee.
 """
 
 from collections.abc import Callable, Mapping, Sequence

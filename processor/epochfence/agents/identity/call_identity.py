@@ -1,13 +1,14 @@
-"""Derive the identity that deduplicates a call of a fenced function.
+"""Decide which invocations of a fenced function are the same call, so that a retry does not run the tool again.
 
-Invocations with the same identity run the tool once and share its result. The first source that applies is used:
+An agent calls `charge(order=42)`, crashes, and calls it again. The card is charged once if both invocations get the
+same call_id. Before each one, `fenced_call` asks `resolve_identity`, which uses the first source that applies:
 
-1. the tool's business key, as in `@fenced(key="order")`
-2. the id of the model's tool call
-3. the call's position in the enclosing step (a block such as `fence.step`), which `site` holds
+1. `_identify_by_key`: the tool's business key, as in `@fenced(key="order")`.
+2. `_identify_by_model_call`: the id of the model's tool call.
+3. `_identify_by_step`: the call's position in the enclosing *step*, a block such as `fence.step` that is retried whole.
 
-An identity also lists the ids that the call had under older versions of the tool or of epochfence, so that a retry
-after a deploy still finds it. `tool.was` has the tool's former names.
+A deploy between the crash and the retry may rename the tool (`tool.was`), change its parameters or upgrade epochfence.
+So an identity also lists the ids that the call may have had before, and a `CallMatcher` recognizes its old arguments.
 """
 
 import sys
@@ -39,7 +40,7 @@ class NoKeyError(UsageError):
 def resolve_identity(
     fence: FenceInterface, arguments: CallArguments, site: CallSite | None, model_call: ModelCall | None
 ) -> Identity:
-    """Return the call's identity, or raise UsageError. Pass `model_call` only if the model requested this very call."""
+    """Raises UsageError. `site` is the enclosing block or tool. `model_call` is set only for a model's direct call."""
     tool = arguments.tool
     if tool.key is not None:
         return _identify_by_key(fence, arguments, tool.key, site, model_call)
@@ -66,19 +67,19 @@ def resolve_identity(
 
 
 def get_call_fingerprint(arguments: CallArguments) -> str:
-    """Return a string that identical calls share within one attempt of a step."""
     return f"{arguments.tool.name} {arguments.fingerprint}"
 
 
 def _identify_by_model_call(
-    arguments: CallArguments, site: CallSite, call: ModelCall, matcher: CallMatcher
+    arguments: CallArguments, site: CallSite, model_call: ModelCall, matcher: CallMatcher
 ) -> Identity:
-    call_id = site.apply_salt(call.identity()).call_id  # a parent that reruns after its undo gets new nested ids
+    # If an enclosing tool was undone and runs again, its calls must run again too. A salt then gives them new ids.
+    call_id = site.apply_salt(model_call.identity()).call_id
     legacy_ids = []
-    if call.earlier is not None and not site.salt:
-        legacy_ids = [identity.call_id for identity in call.earlier()]
+    if model_call.earlier is not None and not site.salt:
+        legacy_ids = [identity.call_id for identity in model_call.earlier()]
     changed_id = None  # the fallback if `call_id` exists with other arguments; without one, that is an error
-    if not call.refuse_changes:
+    if not model_call.refuse_changes:
         changed_id = call_ids.for_business_key("changed", call_id, arguments.name_in_log, arguments.digest)
     return Identity(
         call_id,
@@ -92,32 +93,32 @@ def _identify_by_model_call(
 def _identify_by_step(
     fence: FenceInterface, arguments: CallArguments, step: call_sites.StepState, matcher: CallMatcher
 ) -> Identity:
-    slots = step.get_slots(fence)  # the step's numbered call ids
+    numbered_ids = step.get_slots(fence)
     fingerprint = get_call_fingerprint(arguments)
     if step.deduplicate and arguments.instance is not UNSET:  # a method call; `instance` is its `self`
-        _require_same_instance(arguments, step.owners.setdefault(fingerprint, arguments.instance))
+        first_instance = step.owners.setdefault(fingerprint, arguments.instance)
+        _require_same_instance(arguments, first_instance)
     if fingerprint in step.returned:
         warnings.warn(
             f"{arguments.tool.name} was called a second time with equal arguments in one step. It gets the first "
             'answer, and does not run. Write fence.step(…, repeats="new") if each call is meant to run',
             RepeatedCallWarning,
-            stacklevel=_find_stacklevel(),
+            stacklevel=_find_user_stacklevel(),
         )
-    return StepIdentity(slots, fingerprint, matcher.is_same, matcher.get_ambiguity_error)
+    return StepIdentity(numbered_ids, fingerprint, matcher.is_same, matcher.get_ambiguity_error)
 
 
 def _require_same_instance(arguments: CallArguments, first: object) -> None:
-    """Raise UsageError if an identical method call in this step may have been made on a different instance."""
+    """Raise UsageError if `bob.charge(5)` may be mistaken for a repeat of `alice.charge(5)`, and so never run."""
     if first is arguments.instance:
         return
-    has_digest_tag = is_digest_tag(arguments.stored.digests.get(INSTANCE_KEY))
-    may_differ = has_digest_tag or get_identifying_attributes(first) != get_identifying_attributes(arguments.instance)
+    has_no_id = is_digest_tag(arguments.stored.digests.get(INSTANCE_KEY))
+    may_differ = has_no_id or get_identifying_attributes(first) != get_identifying_attributes(arguments.instance)
     if may_differ and (first == arguments.instance) is not True:
         raise UsageError("another object has made an equal call in this step. Give each its own attribute `id`")
 
 
-def _find_stacklevel() -> int:
-    """Return the `stacklevel` of the first frame outside this package."""
+def _find_user_stacklevel() -> int:
     frame = sys._getframe(1)
     level = 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("epochfence."):
@@ -131,12 +132,12 @@ def _identify_by_key(
     arguments: CallArguments,
     key_function: ArgumentsCallback,
     site: CallSite | None,
-    call: ModelCall | None,
+    model_call: ModelCall | None,
 ) -> Key:
     former_names = [fence.in_log(name) for name in arguments.tool.was]
-    ids, legacy_ids = _derive_key_ids(arguments, key_function, former_names, call)
+    ids, legacy_ids = _derive_key_ids(arguments, key_function, former_names, model_call)
     step = ""
-    if site is not None and call is None:
+    if site is not None and model_call is None:
         with suppress(UsageError):
             slots = site.step.get_slots(fence)
             slots.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
@@ -148,7 +149,7 @@ def _identify_by_key(
         legacy=legacy_ids,
         is_legacy=is_older_than_0_4_0,
         differences=CallMatcher(arguments, former_names, fence.lacks_tool).find_differing_parameters,
-        refuses_conflicts=call is not None,  # a model never gets the outcome of a call with other arguments
+        refuses_conflicts=model_call is not None,  # a model never gets the outcome of a call with other arguments
     )
 
 
@@ -156,34 +157,33 @@ def warn_key_conflict(tool: str, conflict: KeyConflict) -> None:
     """Warn that the caller gets the outcome of an earlier call with the same key but different arguments."""
     conflict.log_warning(tool)
     text = f"{tool}: {conflict} The earlier call is {conflict.call_id}"
-    warnings.warn(text, KeyConflictWarning, stacklevel=_find_stacklevel())
+    warnings.warn(text, KeyConflictWarning, stacklevel=_find_user_stacklevel())
 
 
 def list_key_call_ids(
     arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], call: ModelCall | None
 ) -> list[str]:
-    """Return a keyed call's call_id, followed by its ids under older versions of the tool or of epochfence.
-
-    Raises UsageError if the arguments yield no key.
-    """
+    """Return a keyed call's call_id, followed by the ids it may have had before a deploy. Raises NoKeyError."""
     ids, legacy_ids = _derive_key_ids(arguments, key_function, former_names, call)
     return ids + legacy_ids
 
 
 def _derive_key_ids(
-    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], call: ModelCall | None
+    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], model_call: ModelCall | None
 ) -> tuple[list[str], list[str]]:
-    """Return (ids in the current format, ids used only before 0.4.0)."""
+    """Return (the current id followed by other candidates, ids that count only for calls made before 0.4.0)."""
     secrets = arguments.hidden_texts
-    keys = _compute_keys(arguments, key_function, call)
+    keys = _compute_keys(arguments, key_function, model_call)
     ids = []
     legacy_ids = []
     for name in (arguments.name_in_log, *former_names):
         text = format_key(keys[0], name, secrets)
+        # A field that has its default value may be new, so also try the key without it.
         texts = [text, *list_former_key_texts(keys[0], name, secrets, _list_defaulted_parameters(arguments, keys[0]))]
-        if call is not None and call.was_unconverted:  # an older release derived the key from the raw arguments
-            with suppress(Exception):  # the key's function may need the converted values
-                raw_values = CallbackArguments({**arguments.values, **(call.arguments or {})}, arguments.instance)
+        # An older release derived the key from the model's raw arguments.
+        if model_call is not None and model_call.was_unconverted:
+            with suppress(Exception):  # the key function may need the converted values
+                raw_values = CallbackArguments({**arguments.values, **(model_call.arguments or {})}, arguments.instance)
                 texts.append(format_key(key_function(raw_values), name, secrets))
         ids += [call_ids.for_business_key(name, variant) for variant in texts]
         legacy_texts = list_legacy_key_texts(arguments, keys, name, text)
@@ -191,19 +191,11 @@ def _derive_key_ids(
     return list(dict.fromkeys(ids)), list(dict.fromkeys(legacy_ids))
 
 
-def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, call: ModelCall | None) -> list[Any]:
-    """Return the current key, then the keys for the argument layouts that older releases passed to `key_function`.
-
-    Raises NoKeyError if none yields a key.
-    """
-    layouts: list[dict[str, Any]] = [arguments.values]
-    if arguments.tool.parameters.kwargs_name is not None:
-        layouts.append(CallbackArguments(arguments.tool.with_defaults(arguments.passed), arguments.instance))
-    if call is not None and call.arguments is not None:
-        layouts.append(dict(call.arguments))
+def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelCall | None) -> list[Any]:
+    """Return the current key, then those for the arguments as older releases passed them. Raises NoKeyError."""
     keys = []
     cause = None
-    for values in layouts:
+    for values in (arguments.values, *_legacy_argument_layouts(arguments, model_call)):
         try:
             key = key_function(values)
         except Exception as error:  # noqa: BLE001 - a model's arguments may break the user's function
@@ -218,7 +210,15 @@ def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, cal
 
 
 def _list_defaulted_parameters(arguments: CallArguments, key: Any) -> list[str]:
-    """Return the parameters that have their default value, if the key is the entire argument dict."""
     if key is not arguments.values:
         return []
     return [name for name, default in arguments.tool.defaults.items() if (arguments.values[name] == default) is True]
+
+
+def _legacy_argument_layouts(arguments: CallArguments, model_call: ModelCall | None) -> list[dict[str, Any]]:
+    layouts: list[dict[str, Any]] = []
+    if arguments.tool.parameters.kwargs_name is not None:
+        layouts.append(CallbackArguments(arguments.tool.with_defaults(arguments.passed), arguments.instance))
+    if model_call is not None and model_call.arguments is not None:
+        layouts.append(dict(model_call.arguments))
+    return layouts

@@ -1,18 +1,17 @@
-"""Serialize a tool's `no_effect` exception, so that a retry of the call can raise it again.
+"""Store a tool's exception in the log as JSON, so that a repeat of the call can raise it again.
 
-`no_effect` declares the exceptions that prove a call did nothing. The restored exception has the same class, attributes
-and HTTP status. Since exceptions can echo secrets, what is logged depends on the call's unlogged arguments:
+A tool declares `no_effect=CardError`, meaning that this exception proves it did nothing. When it raises one,
+`serialize_error` stores it. If the agent replays the call, perhaps in another process, `deserialize_error` rebuilds the
+exception with its class, attributes and HTTP status, so that the same `except` clause handles it.
+
+Some arguments, such as a card number or an API client, are kept out of the log (*unlogged*). An exception may quote
+them, so they limit what is stored:
 
 | unlogged arguments | exception from the tool's author | exception from a backend library |
 |---|---|---|
 | none | everything | everything but credentials |
 | a client object | everything but credentials and the client's strings | numbers and error codes |
 | a data value | the class | the class and the status |
-
-Values are *packed* as (form, shape): their JSON, and the types of any non-JSON parts. `needs_annotation(shape)` means
-that a custom class is required to restore one. A `Mask` removes secrets.
-
-Older releases read `args` and `fields`, and ignore `bases`, `objects` and `response`.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -50,21 +49,23 @@ def serialize_error(
     """Convert an exception to JSON.
 
     `declared` is the tool's `no_effect` option. `logs_messages` is the `error_messages` setting, which applies to
-    library messages. `clients` are the unlogged arguments.
+    library messages. `clients` are the unlogged arguments. If there are any, the caller has already marked `error`:
+    `is_withheld` is then true, and for a data value so is `may_leak_unlogged_value`.
     """
     base = next((cls for cls in declared if isinstance(cls, type) and isinstance(error, cls)), type(error))
     stored = {"error": base.__name__, **_serialize_class(error), "message": "", "args": []}
     is_backend_error = _is_backend_error(error)
-    if may_leak_unlogged_value(error) or (is_backend_error and not logs_messages):  # the table's last row
+    if may_leak_unlogged_value(error) or (is_backend_error and not logs_messages):
         return stored | _serialize_status_only(error)
 
     response = extract_http_response(error)
     mask = Mask(headers=None if response is None else response.headers)
-    if is_withheld(error):  # the call has an unlogged client object
+    has_unlogged_client = is_withheld(error)
+    if has_unlogged_client:
         mask = replace(mask, fragments=collect_secret_fragments(clients), text_policy=_choose_text_policy(error))
     else:
         stored["message"] = format_error_for_model(error)
-    stored |= _serialize_simple_fields(error, mask if is_backend_error or is_withheld(error) else None)
+    stored |= _serialize_simple_fields(error, mask if is_backend_error or has_unlogged_client else None)
     return stored | _serialize_object_fields(error, mask, logs_messages=logs_messages)
 
 
@@ -75,6 +76,7 @@ def format_error_for_model(error: BaseException) -> str:
         return message
     if error.__cause__ is None or not is_raised_by_user(error):
         return format_refusal_reason(error)
+    # The author wrote `raise LibraryError("…") from cause`, so the message is their own.
     if classify(error).is_last_request_refused:
         return f"{mask_credentials(message)} ({format_refusal_reason(error.__cause__)})"
     return mask_credentials(message)
@@ -127,19 +129,21 @@ def _serialize_status_only(error: BaseException) -> dict[str, Any]:
         return {}
     status = response["status"]
     names = [name for name, value in _get_fields(error).items() if isinstance(value, int) and value == status]
-    return {"response": response, "fields": dict.fromkeys(names, (status, None))}  # (form, shape)
+    return {"response": response, "fields": dict.fromkeys(names, (status, None))}  # as `_try_pack` would return it
 
 
 def _serialize_simple_fields(error: BaseException, mask: Mask | None) -> dict[str, Any]:
-    """Serialize `args` and the attributes that can be restored without a custom class."""
     args, shape = _try_pack(list(error.args), mask) or _try_pack([format_error_for_model(error)], mask) or ([], None)
     parts = {name: _try_pack(value, mask, name) for name, value in _get_fields(error).items()}
-    fields = {name: part for name, part in parts.items() if part is not None and not needs_annotation(part[1])}
+    fields = {name: part for name, part in parts.items() if part is not None and not _lacks_class(part)}
     return {"args": args, "shape": shape, "fields": fields}
 
 
 def _serialize_object_fields(error: BaseException, mask: Mask, *, logs_messages: bool) -> dict[str, Any]:
-    """Serialize the response, and attributes that hold an enum, a model, a Stripe object or another exception."""
+    """Serialize the response, and attributes that hold an enum, a model, a Stripe object or another exception.
+
+    These get their own keys, which older releases ignore.
+    """
     objects: dict[str, Any] = {}
     for name, value in _get_fields(error).items():
         if isinstance(value, BaseException):
@@ -150,26 +154,35 @@ def _serialize_object_fields(error: BaseException, mask: Mask, *, logs_messages:
         elif "stripe.StripeObject" in get_mro_names(value):
             if record := _try_pack(value.to_dict(), mask):
                 objects[name] = {"record": record[0]}
-        elif (packed_value := _try_pack(value, mask=None)) and needs_annotation(packed_value[1]):
-            exact = _try_pack(value, mask, name, exact=True)  # the shape then names the class
-            if exact is not None and not needs_annotation(exact[1]):
+        elif (packed_value := _try_pack(value, mask=None)) and _lacks_class(packed_value):
+            exact = _try_pack(value, mask, name, exact=True)
+            if exact is not None and not _lacks_class(exact):
                 objects[name] = {"value": exact}
     parts = {"objects": objects, "response": serialize_response(error, mask if logs_messages else None)}
     return {name: part for name, part in parts.items() if part}
 
 
 def _try_pack(value: Any, mask: Mask | None, name: str = "", *, exact: bool = False) -> tuple[Any, Shape] | None:
+    """Return (the masked value as JSON, its shape), or None if it cannot be stored.
+
+    The shape records the types that JSON loses, such as tuple or bytes. With `exact`, it also names custom classes.
+    """
     # Do not consume a stream that the caller may still read, such as the body of a urllib error.
     if isinstance(value, Iterator):
         return None
     with suppress(NoBodyError, RecursionError):
-        form, shape = pack_value(value if mask is None else mask.apply(value, name), exact=exact)
+        json_value, shape = pack_value(value if mask is None else mask.apply(value, name), exact=exact)
         if mask is not None and (exact or needs_annotation(shape)):
             # Strings inside custom objects can be masked only after packing.
-            form = mask.apply(form, name)
-        if len(as_bytes([form, shape])) <= _MAX_FIELD_BYTES:
-            return form, shape
+            json_value = mask.apply(json_value, name)
+        if len(as_bytes([json_value, shape])) <= _MAX_FIELD_BYTES:
+            return json_value, shape
     return None
+
+
+def _lacks_class(packed: tuple[Any, Shape]) -> bool:
+    """Whether restoring the value needs a custom class that its shape does not name."""
+    return needs_annotation(packed[1])
 
 
 # ---- deserialization -------------------------------------------------------------------------------------------------
@@ -189,7 +202,10 @@ def deserialize_error(stored: dict[str, Any], declared: tuple[ErrorMatcher, ...]
 def _iter_candidate_classes(
     stored: dict[str, Any], declared: tuple[ErrorMatcher, ...]
 ) -> Iterator[type[BaseException]]:
-    """Yield the classes to try, best match first. Names from the log are never imported."""
+    """Yield the exact class, then a moved one, then base classes. Names from the log are never imported.
+
+    Only declared classes and their subclasses qualify, unless `no_effect` has a predicate, which could match any class.
+    """
     bases = [matcher for matcher in declared if isinstance(matcher, type) and matcher.__name__ == stored.get("error")]
     subclasses = dict.fromkeys(cls for base in bases for cls in _iter_subclasses(base))
     same_name = [cls for cls in subclasses if cls.__qualname__ == stored.get("class")]
@@ -253,10 +269,10 @@ def _instantiate(cls: type[BaseException], stored: dict[str, Any]) -> BaseExcept
     args = unpack_value(stored["args"], stored.get("shape"))
     error = cls.__new__(cls, *args)
     object.__setattr__(error, "args", tuple(args))  # also for a frozen dataclass
-    for name, (form, shape) in stored.get("fields", {}).items():
-        if form is not None or name not in _OS_ERROR_FIELDS:
+    for name, (json_value, shape) in stored.get("fields", {}).items():
+        if json_value is not None or name not in _OS_ERROR_FIELDS:
             with suppress(AttributeError):
-                object.__setattr__(error, name, unpack_value(form, shape))
+                object.__setattr__(error, name, unpack_value(json_value, shape))
     for name, part in stored.get("objects", {}).items():
         with suppress(Exception):  # the field's class no longer exists
             object.__setattr__(error, name, _deserialize_object(part))

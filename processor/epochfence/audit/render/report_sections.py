@@ -1,7 +1,14 @@
-"""Turns an incident `Report` into the headlines, figures and tables that the terminal and HTML output share.
+"""Turn an incident `Report` into the headline, figures and tables that the terminal and HTML output share.
 
-`Report.may_stand` lists the calls whose side effect may still exist. The *flagged* ones among them must be undone by
-hand, so no command is suggested for them. `log_options` are CLI options to append to suggested commands.
+After an outage, an operator first needs to know which aborted calls may have left a side effect, such as a booking that
+went through after its timeout. So `build_report_sections` leads with those (`Report.may_stand`):
+
+- `unsettled`: a possible late effect is not undone yet.
+- `escalated`: automatic recovery has given up. `escalated_before` has those from before the report's time range.
+- `reported`: the tool answered after its undo had reported an OK that was meant to be final.
+- `flagged`: the same, but under version 1 of the processor's rules, which cannot undo a call again.
+
+It suggests CLI commands, with `log_options` appended, for all but the last kind. Statistics and call lists follow.
 """
 
 from collections import Counter
@@ -82,7 +89,7 @@ def suggest_report_commands(report: Report, log_options: str = "") -> list[Sugge
 
 
 def describe_report_range(report: Report) -> str:
-    missing_suffix = f" In part: {'; '.join(report.lacks)}." if report.lacks else ""  # data missing from the log
+    missing_suffix = f" In part: {'; '.join(report.lacks)}." if report.lacks else ""
     range_suffix = format_range_suffix(report.asked)
     if report.first_ms is None or report.last_ms is None:
         return f"Nothing was decided in this range{range_suffix}.{missing_suffix}"
@@ -125,6 +132,7 @@ def _build_figures(report: Report) -> Iterator[Figure]:
         meaning += f"; {late.unmeasured:,} not measured, because their epoch ended before the range"
     yield Figure("late results", late.count, meaning, tile="late results, all rejected")  # its label atop the HTML page
 
+    # A simulation: the late successes that an agent without fencing would have applied after the undo.
     ghosts = report.ghost_writes
     meaning = f"of a planner without epochs; {ghosts.rejected:,} rejected here, {ghosts.accepted:,} accepted"
     yield Figure("ghost writes", ghosts.count, meaning, tile="ghost writes of a planner without epochs")

@@ -1,12 +1,15 @@
-"""Runs one attempt of an `in_doubt="finish"` call under its lease, and reports the outcome.
+"""Run one attempt of a tool with `in_doubt="finish"`, which is completed instead of undone if its outcome is unknown.
 
-`RetryLoop` starts each attempt in its own task, which keeps running after the caller leaves or the call is fenced
-(timed out in the log). A result is sent as a Result event. An error is recorded only in the call's attempt ledger,
-because a Result would fence the call while a retry or the tool's `lookup` could still complete it.
+A payment raises a connection error, so it may or may not have gone through. Sending that to the processor would abort
+the call, although a retry or the tool's `lookup` (a search of the backend) could still complete it. So errors go to the
+call's *ledger*, a record of its attempts that all replicas share.
 
-A *refusal* is an error that shows the backend rejected the request. A tool declares one by raising `NoEffect`. If it
-does not (`AttemptVerdict.REFUSED`), it may have done part of its work. `FailureAction.DROP` stops trying to complete
-the call, which is then undone or escalated. `settle` is how long after its deadline a request may still take effect.
+`RetryLoop` starts `FinishingAttempt.run` in its own task, which outlives a timeout or a caller that leaves. A lease
+tells other replicas that the attempt is alive. `run` calls `_run_tool`, and then one of:
+
+- `_report_result`, if the tool returned or the lookup found its result;
+- `_report_no_effect`, if the tool raised `NoEffect` to declare that it did nothing;
+- `_report_error` otherwise.
 """
 
 import asyncio
@@ -76,21 +79,20 @@ class FinishingAttempt:
         self._call = call
         self._running = running
         self._is_retry = is_retry
-        self._may_have_prior_effect = is_retry
-        """Like `_is_retry`, but also covers earlier executions within this attempt."""
-        self._settled_ms = 0
-        """The time of the first error plus `settle`. Until then, a 404 may come from a lagging read."""
         self._lease = AttemptLease(call.call_log, call.ledger, running.run)
         self._before_state = before
-        earlier_requests = 0 if previous is None else previous._request_count
-        self._request_count: int = max(running.attempt, earlier_requests + 1)
-        """Tool executions so far, including repeats after a rate limit, which the ledger does not count."""
+
+        # Updated by `_run_tool`, which may execute the tool several times within this attempt.
+        self._may_have_prior_effect = is_retry
+        earlier_executions = 0 if previous is None else previous._execution_count
+        self._execution_count: int = max(running.attempt, earlier_executions + 1)  # over all attempts
         self._is_found_by_lookup = False
-        self._retry_after_ms = 0  # the time at which the backend's `Retry-After` ends, or 0
+        self._read_lag_ends_ms = 0
+        self._retry_after_ends_ms = 0
+
+        # Read by `RetryLoop` afterwards.
         self.retry_at_ms = 0
-        """When the caller should retry, or 0 if it cannot wait that long."""
         self.error_reason = ""
-        """The reason code for a Result event. Set if the attempt raised or a retry was refused."""
 
     async def run(self, caller: WaitingCaller) -> FailureAction:
         """Run the tool, record the outcome in the log, and return what the caller should do next."""
@@ -112,13 +114,18 @@ class FinishingAttempt:
         return action
 
     async def _run_tool(self, caller: WaitingCaller) -> _ToolOutcome:
-        """Run the tool. After a rate limit or a lagging read, wait and repeat it under the same lease."""
+        """Execute the tool until it returns, or `choose_failure_action` says anything but REPEAT.
+
+        - REPEAT: wait out a rate limit, or a 404 from a read that may lag behind the tool's own write.
+        - DROP (undo or escalate the call) and STOP_WAITING (return "unknown") give up, so try the lookup first.
+        - Any other action is passed on.
+        """
         has_lookup = self._call.options.has_lookup
         while True:
             result, error = await run_and_capture(self._request.execute, self._running)
             if error is None:
                 return _ToolOutcome(result)
-            failure = self._record_failure(error, caller)
+            failure = self._schedule_retry_and_classify(error, caller)
             action = choose_failure_action(failure, has_lookup=has_lookup)
             if action in (FailureAction.DROP, FailureAction.STOP_WAITING) and has_lookup:
                 result = await self._look_up(error, failure.verdict)
@@ -127,16 +134,17 @@ class FinishingAttempt:
                     return _ToolOutcome(result)
             if action is not FailureAction.REPEAT:
                 return _ToolOutcome(error=error, action=action)
+            # REFUSED: the backend rejected one request, but the tool's earlier requests may have worked.
             self._may_have_prior_effect |= failure.verdict is AttemptVerdict.REFUSED
             if not await self._wait_to_repeat(caller):
                 action = choose_failure_action(failure._replace(is_last=True), has_lookup=False)
                 return _ToolOutcome(error=error, action=action)
 
     async def _look_up(self, error: BaseException, verdict: AttemptVerdict) -> bytes | None:
-        """Check the backend for the effect: once, or repeatedly if a refusal is about to trigger the undo."""
+        """Check the backend for the effect: once, or repeatedly if a rejection is about to trigger the undo."""
         tool = self._call.tool
         should_poll = verdict is AttemptVerdict.REFUSED and not self._is_retry
-        # NoEffect can be ignored here, because the compensation repeats the lookup.
+        # NoEffect can be ignored here, because the lookup runs again before any undo.
         with suppress(NoEffect):
             return await poll_lookup(
                 tool,
@@ -147,17 +155,22 @@ class FinishingAttempt:
             )
         return None
 
-    def _record_failure(self, error: BaseException, caller: WaitingCaller) -> FailedAttempt:
-        """Schedule the next attempt and classify the error for `choose_failure_action`."""
+    def _schedule_retry_and_classify(self, error: BaseException, caller: WaitingCaller) -> FailedAttempt:
+        """Describe the error for `choose_failure_action`, and set three times on the log's clock:
+
+        _retry_after_ends_ms   now + the backend's `Retry-After`, or 0 without one
+        retry_at_ms            now + the retry delay, or 0 if `Retry-After` is too long for the caller
+        _read_lag_ends_ms      the first error + `settle_ms`, the time that an effect may need to appear
+        """
         now_ms = self._call.call_log.now_ms()
         classified = classify(error)
         requested_delay_ms = classified.retry_after_ms(now_ms)
-        delay_ms = retry_delay_ms(self._call, self._request_count, requested_delay_ms)
+        delay_ms = retry_delay_ms(self._call, self._execution_count, requested_delay_ms)
         can_wait = requested_delay_ms is not None and caller.can_wait_ms(delay_ms)
-        self._retry_after_ms = 0 if requested_delay_ms is None else now_ms + requested_delay_ms
+        self._retry_after_ends_ms = 0 if requested_delay_ms is None else now_ms + requested_delay_ms
         self.retry_at_ms = now_ms + delay_ms if requested_delay_ms is None or can_wait else 0
-        self._settled_ms = self._settled_ms or now_ms + self._call.tool.settle_ms
-        can_repeat = self._call.tool.idempotent and now_ms < self._settled_ms and caller.can_wait_ms(delay_ms)
+        self._read_lag_ends_ms = self._read_lag_ends_ms or now_ms + self._call.tool.settle_ms
+        can_repeat = self._call.tool.idempotent and now_ms < self._read_lag_ends_ms and caller.can_wait_ms(delay_ms)
         return FailedAttempt(
             classify_attempt(
                 error,
@@ -166,7 +179,7 @@ class FinishingAttempt:
                 trusts_own_status=self._call.tool.trusts_own_status,
             ),
             is_retry=self._is_retry,
-            is_last=not self._call.tool.has_attempt_after(self._request_count),
+            is_last=not self._call.tool.has_attempt_after(self._execution_count),
             can_wait_out_rate_limit=can_wait and classified.is_rate_limit,
             can_wait_out_lag=can_repeat and may_be_lagging_read(error),
             is_permanent=isinstance(error, NoBodyError) or is_caused_by(error, self._running.run.failed_nested_ids),
@@ -177,7 +190,7 @@ class FinishingAttempt:
         await asyncio.sleep((self.retry_at_ms - self._call.call_log.now_ms()) / 1000)
         if not await caller.wait_for_slot():
             return False
-        self._request_count += 1
+        self._execution_count += 1
         try:
             return await caller.can_retry_now() and await self._lease.extend_for_request(self._running.attempt)
         except ClusterError:
@@ -189,13 +202,13 @@ class FinishingAttempt:
         return function_runner.append_error_detail(reason, error, include_messages=include_messages)
 
     async def _report_result(self, result: bytes) -> None:
-        """Send the result. If the call was in doubt, tag it with how it was recovered."""
         run = self._running.run
         run.apply(RunEvent.RETURNED)
         if self._is_found_by_lookup:
             await self._call.send_success(result, FinishedBy.LOOKUP)
         elif self._running.attempt > 1:
-            await self._call.send_success(result, FinishedBy.ANOTHER_TRY, is_resent=not self._is_retry)
+            follows_empty_lookup = not self._is_retry
+            await self._call.send_success(result, FinishedBy.ANOTHER_TRY, is_resent=follows_empty_lookup)
         elif run.is_late:
             with tracing.span("late answer", run.tool.name, call_id=run.call_id):
                 await self._call.send_success(result, FinishedBy.LATE_ANSWER)
@@ -203,10 +216,11 @@ class FinishingAttempt:
             await self._call.send_success(result, finished_by=None)
 
     async def _report_no_effect(self, refusal: NoEffect) -> None:
+        """Fail the call, unless an earlier execution may have had an effect: NoEffect speaks only for the latest."""
         await self._lease.stop_renewing()
         if self._may_have_prior_effect:
             self.error_reason = f"{ERROR_PREFIX}{type(refusal.__cause__ or refusal).__name__}"
-            await self._record_attempt_end(lands_until_ms=0)  # this attempt cannot take effect later
+            await self._record_attempt_end(effect_possible_until_ms=0)
         else:
             await report_refusal(self._services, self._call, self._running, refusal)
 
@@ -216,27 +230,30 @@ class FinishingAttempt:
         await self._lease.stop_renewing()
         until_deadline_s = max(self._running.run.deadline_s - asyncio.get_running_loop().time(), 0)
         deadline_ms = self._call.call_log.now_ms() + round(until_deadline_s * 1000)
-        attempts = await self._record_attempt_end(lands_until_ms=deadline_ms + self._call.tool.settle_ms, drop=drop)
+        attempts = await self._record_attempt_end(deadline_ms + self._call.tool.settle_ms, drop=drop)
         if attempts.outcome not in (None, AttemptOutcome.KEPT):  # retrying has ended, and no result was kept
             # The undo may already have run. This triggers it again, so that it covers this attempt.
             await self._call.send_unknown(reason)
 
-    async def _record_attempt_end(self, lands_until_ms: int, *, drop: bool = False) -> Attempts:
+    async def _record_attempt_end(self, effect_possible_until_ms: int, *, drop: bool = False) -> Attempts:
+        """Release the lease, and store until when other replicas must leave the call open.
+
+        That is while this attempt can still take effect, and while its caller waits to retry.
+        """
         attempt_number = self._running.attempt
-        until_ms = max(lands_until_ms, rules.reserved_until_ms(self._call.options, self.retry_at_ms))
+        until_ms = max(effect_possible_until_ms, rules.reserved_until_ms(self._call.options, self.retry_at_ms))
         if self.retry_at_ms:
-            # Keep other replicas from closing the call while its caller waits to retry.
-            until_ms = max(until_ms, self._retry_after_ms)
+            until_ms = max(until_ms, self._retry_after_ends_ms)
 
         def transition(attempts: Attempts) -> Attempts:
-            updated = rules.end_attempt(attempts, attempt_number, until_ms, self._retry_after_ms)
+            updated = rules.end_attempt(attempts, attempt_number, until_ms, self._retry_after_ends_ms)
             return rules.mark_dropped(updated, attempt_number) if drop else updated
 
         return await retry(partial(self._call.ledger.update, transition))
 
 
 async def report_refusal(services: Services, call: OpenedCall, running: RunningCall, refusal: NoEffect) -> None:
-    """Fail a call whose current attempt was refused and whose earlier attempts had no effect.
+    """Fail a call whose current attempt raised NoEffect and whose earlier attempts had no effect.
 
     Update the ledger first, because another caller may have just started a new attempt.
     """
@@ -246,7 +263,7 @@ async def report_refusal(services: Services, call: OpenedCall, running: RunningC
         return
     try:
         await retry(partial(roll_back_nested_calls, services, running.run, refusal))
-    except InnerCallsStandError as error:
+    except InnerCallsStandError as error:  # a nested call's effect remains
         await call.send_unknown(warn_unknown_outcome("a tool", running.tool, running.call_id, error))
         return
     running.run.apply(RunEvent.REFUSED)

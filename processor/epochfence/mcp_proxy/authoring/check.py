@@ -1,8 +1,12 @@
-"""`epochfence mcp check`: compares a server's tools with the config, and drafts the missing `[tools.NAME]` tables.
+"""`epochfence mcp check`: compare a server's tools with the TOML config, and draft the missing `[tools.NAME]` tables.
 
-`assess_tools` lists the tools without calling any. It validates existing tables, and guesses undos and resources (lock
-keys) from names and schemas. `apply_draft` writes the results. A guessed undo is written only as a comment until `mcp
-probe` has proven it.
+If a server has `create_issue` and `delete_issue`, the second probably undoes the first. But a wrong undo destroys data,
+so the guess is written only as a comment, until the user has proven it with real calls (`mcp probe`).
+
+1. `assess_tools` starts the server and lists its tools, without calling any.
+2. `_assess_tool` validates each tool's table, and guesses an undo from names and schemas.
+3. `_add_resources` suggests lock keys (`resource`), so that calls on the same issue run one at a time.
+4. With `--apply`, the CLI passes the assessments to `apply_draft`, which edits the file.
 """
 
 import asyncio
@@ -106,6 +110,7 @@ class ToolAssessment(NamedTuple):
         for table in (self.config, ToolConfig(**self.new_keys)):
             if table is not None and table.has_undo:
                 return _describe_undo(self.tool.name, table)
+        # Without an undo, a call that times out is either left to complete (as in a drafted table) or escalated.
         finishes_in_doubt = self.config is None or self.config.in_doubt == "finish"
         fallback = "a call is finished" if finishes_in_doubt else "a person is asked"
         if self.guess is None:
@@ -158,7 +163,7 @@ def _add_resources(assessments: list[ToolAssessment]) -> list[ToolAssessment]:
     }
     all_undo_resources = [name for resources in undo_resources.values() for name in resources]
     tables = [assessment.config for assessment in assessments if assessment.config is not None]
-    # A resource with a kind (`{ file = ... }`) never conflicts with one without, so follow the config's existing style.
+    # `resource` is a list, or a table by kind (`{ file = ... }`). The two never lock each other out, so keep to one.
     uses_kinds = not any(table.resource and isinstance(table.resource, list) for table in tables)
 
     def add_resource(assessment: ToolAssessment) -> ToolAssessment:
@@ -181,7 +186,11 @@ def _add_resources(assessments: list[ToolAssessment]) -> list[ToolAssessment]:
 def _assess_tool(
     path: Path, config_text: str, config: Config, tool: ListedTool, tools: Mapping[str, ListedTool]
 ) -> ToolAssessment:
-    """Validate a tool's table, and guess an undo if it has none."""
+    """Validate a tool's table, and guess an undo if it has none.
+
+    A proven guess becomes `new_keys`, except for keys that the user has set. An unproven one becomes a comment. An
+    existing table gets that only while it still has a generated comment: users opt out by deleting it.
+    """
     table = config.tools.get(tool.name)
     guess = None
     proven_keys = None
@@ -191,7 +200,7 @@ def _assess_tool(
     if guess is not None:
         proven_keys = proofs.load_proven_keys(path, config.server, tool.name, guess)
     if proven_keys is None and table is not None and not drafts.has_generated_comment(config_text, tool.name):
-        guess = None  # a user has removed the suggestion
+        guess = None
     comment = [] if proven_keys else drafts.format_guess_comment(path, tool, guess)
     if table is None:
         return ToolAssessment(tool, None, guess, warnings=[], new_keys=proven_keys or {}, comment_lines=comment)

@@ -1,9 +1,15 @@
-"""Builds the request that undoes a call, or raises `NeedsPersonError` to escalate it to an operator.
+"""Build the MCP request that undoes a tool call, from the tool's table in the user's config (`ToolConfig`).
 
-For `write_file`, the config's `before` tool might be `read_file`, which captures the old state. If its response matches
-`before_absent`, the file is new and `undo_new` deletes it. Otherwise `undo` writes `$.before.text` back.
+For `write_file`, the table might name `read_file` as its `before` tool. If that tool's response matches the pattern
+`before_absent`, the file is new, and the `undo_new` tool deletes it. Otherwise `undo` writes `$.before.text` back. A
+wrong undo destroys data, so every doubtful case raises `NeedsPersonError`, which escalates to an operator.
 
-The daemon and `mcp probe` share this module, so a probe tests exactly the undo that the daemon would send.
+The proxy calls these in order. `mcp probe` shares them, so that it tests exactly the undo that the proxy would send.
+
+1. Before the call, `build_request_values` and `fetch_old_state` collect what an undo will need.
+2. `build_undo_request` chooses the undo tool and fills in its arguments.
+3. `get_undo_error` interprets the undo's response.
+4. `build_verification_request` and `is_restored` check the state afterwards.
 """
 
 import json
@@ -39,8 +45,7 @@ class NeedsPersonError(Exception):
 def build_request_values(tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> CallValues:
     """Select the request data to log. `_meta` may hold secrets, so only keys that the config uses are kept."""
     values: CallValues = {"arguments": arguments}
-    # `tool.calls` maps "before", "undo", "undo_new" and "lookup" to (tool name, argument template).
-    paths = iter_paths([template for key, (_, template) in tool.calls.items() if key != "before"])
+    paths = iter_paths([template for role, (_, template) in tool.calls.items() if role != "before"])
     meta_paths = [segments for segments in map(parse_path, paths) if segments[0] == "meta"]
     if ("meta",) in meta_paths:  # a bare `$.meta` selects every key
         values["meta"] = dict(meta)
@@ -67,7 +72,6 @@ async def fetch_pre_call_values(session: Session, tool: ToolConfig, arguments: d
 
 
 def parse_before_response(response: ServerResponse) -> CallValues:
-    """Return `{"before": ...}`, `{"before_error": ...}`, or `{}` if the tool produced neither."""
     error = get_error_text(response)
     if never_ran(response) or response.is_lost or response.result.get("resultType") == "input_required":
         return {}
@@ -84,9 +88,9 @@ def was_absent(tool: ToolConfig, values: CallValues) -> bool:
 def build_undo_request(tool: ToolConfig, values: CallValues) -> ToolRequest | None:
     """Return the undo request, or None if the result shows that nothing was created. Raises NeedsPersonError."""
     undo_tool, template = select_undo(tool, values)
-    # `needs_answer` is a pattern that the result must match. `needs_result`: the undo depends on the result at all.
-    has_required_result = "result" in values and matches(tool.needs_answer, get_result_text(values["result"]))
-    if tool.needs_answer is not None and not has_required_result:
+    success_pattern = tool.needs_answer
+    has_required_result = "result" in values and matches(success_pattern, get_result_text(values["result"]))
+    if success_pattern is not None and not has_required_result:
         raise NeedsPersonError(f"{undo_tool} may run only after a successful answer, and there is none")
     is_from_arguments_alone = tool.before is None and not tool.needs_result
     if is_from_arguments_alone and matches(_REFUSAL, get_result_text(values.get("result", {}))):
@@ -111,26 +115,31 @@ def select_undo(tool: ToolConfig, values: CallValues) -> tuple[str, dict[str, An
         if tool.undo_new:
             raise NeedsPersonError(f"{tool.undo_new} could remove what was there before the call")
         raise NeedsPersonError("no tool undoes it: a person must look")
+    # `undo_covers` lists the arguments that the undo can reverse. Another one, such as `overwrite`, may do more.
     passed_names = [name for name, value in arguments.items() if value is not None and value is not False]
     if tool.undo_covers is not None and (uncovered := [name for name in passed_names if name not in tool.undo_covers]):
         raise NeedsPersonError(f"{tool.undo} is not known to undo a call with {uncovered[0]!r}")
     if uses_root(tool.undo_arguments, "before"):
         if is_new:
             raise NeedsPersonError("there was nothing to write back, and the config has no `undo_new`")
-        old_text = get_result_text(values.get("before", {}))
-        if tool.before_absent is None and "before" in values and looks_like_not_found(old_text):
-            raise NeedsPersonError(f"{tool.before} seems to have found nothing, and the config has no `before_absent`")
-        # U+FFFD indicates lossy decoding, so writing the text back would corrupt the data.
-        if "\ufffd" in old_text or (len(old_text) <= MAX_STATUS_MESSAGE_CHARS and matches(_FAILURE_PREFIX, old_text)):
-            raise NeedsPersonError(f"{tool.before} could not read the old content")
+        _require_real_old_content(tool, values)
     return tool.undo, tool.undo_arguments
+
+
+def _require_real_old_content(tool: ToolConfig, values: CallValues) -> None:
+    """Never write back an error message as if it were data, nor text that was decoded lossily (U+FFFD)."""
+    old_text = get_result_text(values.get("before", {}))
+    if tool.before_absent is None and "before" in values and looks_like_not_found(old_text):
+        raise NeedsPersonError(f"{tool.before} seems to have found nothing, and the config has no `before_absent`")
+    if "\ufffd" in old_text or (len(old_text) <= MAX_STATUS_MESSAGE_CHARS and matches(_FAILURE_PREFIX, old_text)):
+        raise NeedsPersonError(f"{tool.before} could not read the old content")
 
 
 def _validate_undo_only_if(tool: ToolConfig, arguments: dict[str, Any]) -> None:
     for key, expected in tool.undo_only_if.items():
         name = key.removesuffix("?")
         actual = arguments.get(name)
-        is_optional = key != name
+        is_optional = key.endswith("?")
         if actual != expected and not (actual is None and is_optional):
             raise NeedsPersonError(f"its undo is only known for calls with {name} = {json.dumps(expected)}")
 
@@ -146,7 +155,8 @@ def get_undo_error(tool: ToolConfig, response: ServerResponse) -> str | None:
     # `if_slow`: a pattern that hits the CPU limit counts as a match.
     if error is None and matches(tool.undo_failed or _FAILURE_PREFIX, get_result_text(response.result), if_slow=True):
         error = get_result_text(response.result)[:MAX_EXCERPT_CHARS]
-    return None if error is None or matches(tool.absent, error) else error  # `absent`: errors for "nothing to undo"
+    is_effect_gone = error is None or matches(tool.absent, error)
+    return None if is_effect_gone else error
 
 
 def build_verification_request(tool: ToolConfig, values: CallValues) -> ToolRequest | None:

@@ -1,7 +1,14 @@
 """Labels and call_id formats that link a call to its conversation, its parent and its undo.
 
-A call made by a model has the id `step/<scope>/<step>/<tool_call_id>/<ordinal>`, where the scope is its conversation,
-or its parent's id for a nested call. Rolling back a successful call is itself a call, with the id `undo/<call_id>`.
+The processor treats calls as unrelated. But a rollback or an audit must know that `book_hotel` was called by
+`book_trip`, in the conversation `trip-7`. Clients record that in *labels*, string pairs on the event that opens a call.
+Where a label is missing, the functions here fall back on the call_id:
+
+    step/<conversation>/<step>/<tool_call_id>/<ordinal>   requested by a model
+    step/<parent's id>/<step>/inside/<ordinal>            made inside another call
+    key/again/<first id>/<run number>                     a rerun of a call that left no effect
+    undo/<call_id>                                        rolls back that successful call
+    <kind>-sha256/<digest>                                replaces an id that would be too long
 """
 
 import re
@@ -20,13 +27,13 @@ CLAIMS_LABEL = "~claims"
 KEY_LABEL, KEY_RUN_LABEL = "~key", "~key run"
 """For a call with a deduplication key: the id of the key's first run, and this run's number."""
 LINEAGE_LABEL = "~lineage"
-"""Names the ledger of nested calls to reuse."""
+"""On a rerun after user input: the earlier run whose nested calls it inherits."""
 ORDER_LABEL = "~order"
 """On undo calls: a serialized `Order`, which `audit verify` checks."""
 FINISH_LABEL = "~finish"
 """Marks a call that is completed rather than undone if its outcome is unknown. Holds a `FinishLabel`."""
 SUCCESS_LABEL = "~success"
-"""On undo calls: the `seq` of a decision showing the original success, in case that call expires."""
+"""On undo calls: the sequence number of a decision showing the original success, in case that call expires."""
 TRACE_ID, SPAN_ID = "trace_id", "span_id"
 _INTERNAL_LABELS = (CLAIMS_LABEL, KEY_LABEL, KEY_RUN_LABEL, LINEAGE_LABEL, ORDER_LABEL, FINISH_LABEL, SUCCESS_LABEL)
 RESERVED_LABELS = frozenset({CONVERSATION_LABEL, PARENT_LABEL, UNDOES_LABEL, TRACE_ID, SPAN_ID, *_INTERNAL_LABELS})
@@ -37,7 +44,6 @@ _NESTED_TOOL_CALL_ID = "inside"
 
 
 def to_undo_id(call_id: str) -> str:
-    """Return the id of the call that rolls back `call_id`, hashed if it would be too long."""
     encoded = (UNDO_PREFIX + call_id).encode()
     return encoded.decode() if len(encoded) <= MAX_CALL_ID_BYTES else LONG_UNDO_PREFIX + sha256(encoded).hexdigest()
 
@@ -53,7 +59,6 @@ def get_block_kind(call_id: str, tool: str) -> str | None:
 
 
 def get_undo_target(call_id: str, labels: Mapping[str, str]) -> str | None:
-    """Return the id of the call that this call undoes, or None."""
     if call_id.startswith(UNDO_PREFIX):
         return call_id.removeprefix(UNDO_PREFIX)
     return labels.get(UNDOES_LABEL) if is_undo(call_id) else None
@@ -66,7 +71,6 @@ def parse_success_seq(labels: Mapping[str, str]) -> int | None:
 
 
 def get_conversation(call_id: str, labels: Mapping[str, str]) -> str | None:
-    """Return the conversation label, falling back to the scope in the id of the outermost call."""
     if CONVERSATION_LABEL in labels:
         return labels[CONVERSATION_LABEL]
     call_id = call_id.removeprefix(UNDO_PREFIX)
@@ -86,16 +90,13 @@ def get_parent_id(call_id: str, labels: Mapping[str, str]) -> str | None:
 
 
 class _StepId(NamedTuple):
-    """The parts of an id built by `call_ids.for_step`."""
-
-    scope: str
+    scope: str  # the conversation, or the parent's id
     step: str
     tool_call_id: str
     ordinal: str
 
 
 def _parse_step_id(call_id: str) -> _StepId | None:
-    """Parse a step id, or return None for other ids. A rerun (`key/again/<first id>/...`) parses as its first run."""
     kind, *parts = map(unquote, call_id.split("/"))
     if kind == "key" and len(parts) == 3 and parts[0] == "again":
         return _parse_step_id(parts[1])
@@ -106,9 +107,9 @@ class Order(NamedTuple):
     """Which call an undo call rolls back, and its position in the rollback."""
 
     incarnation: int
-    """The incarnation (opening offset) of the call being rolled back."""
+    """The offset of the event that opened the call being rolled back."""
     entry: int
-    """That call's entry number in the ledger of its conversation or parent. Higher numbers are undone first."""
+    """That call's position among the calls of its conversation or parent. Higher numbers are undone first."""
     group: str
     """Identifies the rollback or the parent call. Empty for a standalone undo."""
 

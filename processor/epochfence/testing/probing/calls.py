@@ -1,8 +1,14 @@
-"""Simulates one fenced call for the probe, without a log or a processor.
+"""Simulate one fenced call, without a log or a processor, for `probe`, which tests a user's tool against its backend.
 
-Scenarios run a `ProbedCall`'s attempts, undo and lookup (the user's search for the call's effect) in any order.
-Arguments and results pass through the fence's real serialization, so the undo and the lookup see only what they would
-get from the log. A refusal is a failure that the tool declares to have had no effect.
+A typical scenario books a seat, pretends that the result was lost, and checks that the undo still frees the seat.
+Values pass through the real serialization, so the undo sees only what it would get from the log. `session.py` calls:
+
+1. `invoke_and_intercept` without a call, to learn how the agent framework converts the arguments.
+2. `ProbedCall.prepare`, on a call built from those arguments.
+3. In any order: `invoke_and_intercept` for each attempt, `undo`, and `look_up` (the user's search for the effect).
+
+A `@fenced` function hands each invocation to the current fence's `call_function`, or `call_plain_function` if it is
+sync. Two classes pose as that fence: `_Interceptor` for the tool itself, and `ProbedCall` for the tools that it calls.
 """
 
 import asyncio
@@ -36,7 +42,7 @@ from epochfence.testing.probing.workers import call_detached
 
 
 class ProbedCall(PassThroughFence):
-    """A call and its serialized values. It also acts as the fence for nested calls that its function makes.
+    """A call and its serialized values.
 
     `keyed_calls` is shared by all calls of a scenario. It holds the nested calls that have a deduplication key and have
     not been undone, by call id.
@@ -44,14 +50,6 @@ class ProbedCall(PassThroughFence):
 
     def __init__(self, arguments: CallArguments, keyed_calls: "dict[str, ProbedCall]") -> None:
         self.tool = arguments.tool
-        self.stored_result: bytes | None = None
-        """The serialized result of the latest successful attempt."""
-        self.return_value: Any = None
-        self.error: Exception | None = None
-        self.is_refused = False
-        """Whether the tool declares that the latest attempt had no effect."""
-        self.traffic: Traffic | None = None
-        """Records the next attempt's network exchanges. None for nested calls, which are recovered separately."""
         self._arguments = arguments
         self._keyed_calls = keyed_calls
         self._keyed_call_id = ""
@@ -60,12 +58,25 @@ class ProbedCall(PassThroughFence):
         self._running_call = replace(DirectCall.new(self.tool), arguments=arguments.body, attempt=0)
         self._runtime_tool = to_runtime_tool(_with_detached_callbacks(self.tool), agent_prefix="")
         self._loop = asyncio.get_running_loop()
+        self._epoch = 1
+        self.traffic: Traffic | None = None
+        """Set by the session before an attempt, to record its network exchanges. None for nested calls."""
+
+        # Set by `prepare`.
         self._before_state: bytes | None = None
         self._labels: dict[str, str] = {}
-        self._epoch = 1
+
+        # Updated by each attempt.
+        self.stored_result: bytes | None = None
+        """The serialized result of the latest successful attempt."""
+        self.return_value: Any = None
+        self.error: Exception | None = None
+        self.is_refused = False
+        """Whether the tool declares that the latest attempt had no effect."""
         self._was_awaitable = False
         self._nested_calls: list[ProbedCall] = []
-        self._replayable_calls: list[ProbedCall] = []
+        self._unreplayed_successes: list[ProbedCall] = []
+        """Nested calls of earlier attempts. As in production, each answers one identical call of this attempt."""
 
     @property
     def has_succeeded(self) -> bool:
@@ -86,8 +97,8 @@ class ProbedCall(PassThroughFence):
             trusts_own_status=self._runtime_tool.trusts_own_status,
         )
         is_in_doubt = verdict is AttemptVerdict.IN_DOUBT
-        # `finishes` means in_doubt="finish".
-        return is_in_doubt and self._runtime_tool.finishes and self._runtime_tool.has_attempt_after(attempts)
+        retries_in_doubt = self._runtime_tool.finishes
+        return is_in_doubt and retries_in_doubt and self._runtime_tool.has_attempt_after(attempts)
 
     async def prepare(self) -> None:
         """Run the tool's `resource`, `labels` and `before` callbacks, as the fence does before the first attempt."""
@@ -126,13 +137,14 @@ class ProbedCall(PassThroughFence):
         """Set up an attempt and record its outcome. The block sets `return_value`; exceptions go to `error`."""
         deadline_s = self._loop.time() + self.tool.timeout_ms / 1000
         self._running_call = replace(self._running_call, attempt=self._running_call.attempt + 1, deadline_s=deadline_s)
-        self._replayable_calls = [nested for nested in self._nested_calls if nested.has_succeeded]
+        self._unreplayed_successes = [nested for nested in self._nested_calls if nested.has_succeeded]
         self.error = None
         try:
             with self.intercept_calls(self._running_call), attribute_sends_to(self.traffic):
                 yield
                 is_lazy = inspect.isgenerator(self.return_value) or isinstance(self.return_value, map)
-                if is_lazy and not self.tool.forms["return"].is_annotated:  # `forms` holds the codecs
+                # A generator has done no work yet, so run it while its calls are still intercepted.
+                if is_lazy and not self.tool.forms["return"].is_annotated:
                     self.return_value = list(self.return_value)
             require_has_run(self.tool.function, self.return_value)
             self.is_refused = self.tool.refused is not None and bool(self.tool.refused(self.return_value))
@@ -216,9 +228,9 @@ class ProbedCall(PassThroughFence):
 
     async def _open_nested_call(self, arguments: CallArguments) -> "ProbedCall":
         """Create a nested call, or reuse a successful one from a previous attempt or with the same key."""
-        for earlier in self._replayable_calls:
+        for earlier in self._unreplayed_successes:
             if earlier.tool is arguments.tool and earlier._arguments.fingerprint == arguments.fingerprint:
-                self._replayable_calls.remove(earlier)
+                self._unreplayed_successes.remove(earlier)
                 return earlier
         nested = ProbedCall(arguments, self._keyed_calls)
         same_key_call = self._keyed_calls.get(nested._keyed_call_id)
