@@ -1,9 +1,14 @@
 """Adapter for LangChain and LangGraph agents.
 
-`FenceMiddleware` runs each tool call through `Fence.around`. Before each model request it also *restores* logged calls
-that are missing from the history, e.g. after a crash. To do so it returns a *replay message* instead of calling the
-model: the tool node then passes the recorded results through the other middleware, without running the tools. A
-*bookmark* in the state records how far the history is up to date. A *turn* is a user message and the work on it.
+`FenceMiddleware` runs each tool call through `Fence.around`, which records it in a durable log. Suppose that `book`
+succeeds, and the process dies before LangGraph saves the result. The model would book again, so the next run *restores*
+the call to the message history. Other middleware (for redaction, say) must see its result, which takes a detour:
+
+1. `awrap_model_call` finds the call in the log. Instead of calling the model, it returns a message that requests it.
+2. The graph routes that to `awrap_tool_call`, which *replays* the recorded result without running the tool.
+3. `awrap_model_call` runs again, finds nothing left to replay, and calls the model.
+4. After the final reply to a user message, `_end_turn_if_final` logs which calls the model has seen. They would
+   otherwise be restored again in an application that saves only the text of its chats.
 
 See docs/frameworks/langchain.md for custom graphs and for returning to an earlier checkpoint.
 
@@ -97,6 +102,7 @@ class SupersededError(exclusive_runs.SupersededError, GraphBubbleUp):
 
 
 class _BookmarkState(AgentState[Any]):
+    # The position in the conversation's list of logged calls up to which the message history is complete.
     epochfence_bookmark: NotRequired[Annotated[str | None, PrivateStateAttr]]
 
 
@@ -106,7 +112,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     Before each model request, it adds calls missing from the history and reports rollbacks. `restore="notes"` adds the
     calls as text, and `restore="nothing"` leaves the history unchanged.
 
-    To identify a run's turn, set both `turn` and `after`, and optionally `exclusive`, in `config["configurable"]`.
+    A turn is a user message and the work on it. To identify it, set both `turn` and `after` (the id of the last stored
+    turn) in `config["configurable"]`. With `exclusive` too, older runs of the thread can start no more calls.
     """
 
     state_schema = _BookmarkState
@@ -126,6 +133,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             with _ResultReplay(self._fence, request) as replay:
                 if replay.call is not None:
                     return await handler(replay.build_request())
+            # Either another process began the replay and has the result, or `_ResultReplay` suppressed an error.
             return replay.build_placeholder()
 
         async def execute() -> Any:
@@ -222,6 +230,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         try:
             response = await handler(request.override(messages=node_run.build_model_input(request.messages)))
         except Exception as error:
+            # Providers that sign their tool calls reject restored ones. If there are any, resend them as plain text.
             if not (_is_bad_request(error) and node_run.fall_back_to_notice()):
                 raise
             response = await handler(request.override(messages=node_run.build_model_input(request.messages)))
@@ -303,7 +312,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     def _create_node_run(
         self, state: Any, config: RunnableConfig, tools: Collection[str] | None
     ) -> ModelNodeRun | None:
-        """Return None if there is no history to restore and no turn to record."""
+        """Return the history editor for one execution of the model node, or None if there is no work for it."""
         if langgraph_runs.get_thread_id(config) is None:
             return None
         if self._restore != "nothing":
@@ -324,8 +333,12 @@ class _TurnOnlyRun(ModelNodeRun):
 
 
 class _ModelNode(RunnableLambda[Any, dict[str, Any]]):
-    """A RunnableLambda gives its function a copy of the task's config, and `hide_from_updates` needs the original."""
+    """Keeps a rewritten history from being streamed again, like `_extend_response`.
 
+    That needs the task's original config, and a RunnableLambda gives its function only a copy.
+    """
+
+    # Runnable's defaults make streaming go through `invoke` and `ainvoke` too.
     transform = Runnable.transform
     atransform = Runnable.atransform
     stream = Runnable.stream
@@ -438,10 +451,11 @@ def _track_retries(request: ToolCallRequest) -> Iterator[None]:
 
 
 def _should_end_turn(request: ToolCallRequest) -> bool:
-    if not getattr(request.tool, "return_direct", False):  # otherwise the model's final reply ends the turn
+    """No model reply follows a `return_direct` tool, so the tool call itself must log the end of the turn."""
+    if not getattr(request.tool, "return_direct", False):
         return False
     turn = langchain_history.find_turn(request.state, request.runtime.config)
-    return turn is not None and turn.texts() is not None  # digests of the turn's user messages
+    return turn is not None and turn.texts() is not None  # None if the history has no user message
 
 
 def _build_tool_request(tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolCallRequest:
@@ -469,7 +483,8 @@ def _has_artifact(tool: object) -> bool:
 def _classify_output(output: ToolOutput, request: ToolCallRequest) -> ToolOutput | ErrorAnswer:
     """Tag output that involved no fenced call, and wrap an error message so that `Fence.around` sees the failure."""
     site = call_sites.get_current_site()
-    if site is not None and not site.model_calls[-1].request_count:  # e.g. the user denied it inside the tool
+    made_no_fenced_call = site is not None and not site.model_calls[-1].request_count
+    if made_no_fenced_call:  # e.g. the tool asked for approval first, and the user denied it
         for message in _list_tool_messages(output, request):
             message.response_metadata[NO_FENCED_CALL] = True
     if isinstance(output, ToolMessage) and output.status == "error":
@@ -625,14 +640,15 @@ def _find_bound_tools(model: object) -> dict[str, Any] | None:
 
 
 def _is_bad_request(error: Exception) -> bool:
-    """Detect HTTP 400, with which providers that sign their tool calls reject restored ones."""
     sources = (error, error.__cause__, getattr(error, "response", None))
     return any(getattr(source, name, None) == 400 for source in sources for name in ("status_code", "code"))
 
 
 def _extend_response(response: ModelResponse[Any], node_run: ModelNodeRun, state: Any) -> ExtendedModelResponse[Any]:
+    """Save the restored history and its bookmark together with the model's reply."""
     bookmark = node_run.additions.bookmark
-    update = node_run.finish()
-    hide_from_updates(update, get_messages(state), get_config())
-    result = [*update, *(with_bookmark(message, bookmark) for message in response.result)]
+    history_edits = node_run.finish()
+    # Inserting a message rewrites the whole history, which `stream_mode="updates"` would send to the client again.
+    hide_from_updates(history_edits, get_messages(state), get_config())
+    result = [*history_edits, *(with_bookmark(message, bookmark) for message in response.result)]
     return ExtendedModelResponse(replace(response, result=result), Command(update={BOOKMARK: bookmark}))

@@ -1,10 +1,11 @@
-"""Tracks the calls that currently need an operator, for `watch`, `resolve` and the console.
+"""Tracks the calls that currently need an operator, such as a booking whose undo keeps failing.
 
-The initial set comes from the latest snapshot of unfinished calls or, failing that, from the epoch table (the compacted
-topic with each call's state). Tailing the decisions then keeps it current.
+`watch`, `resolve` and the console show a summary (`Story`) of each. To avoid reading the whole log, `EscalatedCalls`:
 
-A `Story` is the summary of one call. A successful call is rolled back by a separate *undo call*. The two share one
-summary, which is keyed here by the undo call's id, because that is the call that an operator resolves.
+1. Starts from the latest snapshot of unfinished calls or, failing that, from the epoch table, the compacted topic with
+   each call's state (`_load_partition`).
+2. On each `refresh`, applies the new decisions to the summaries that it has (`_update_or_drop_summary`).
+3. Then reads the history of the escalated calls that still need a summary (`_calls_to_load`).
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -58,7 +59,7 @@ class EscalatedCalls:
     def __init__(self, log: Archive) -> None:
         self._log = log
         self._summaries: dict[str, Story] = {}
-        self._calls_to_reload: dict[str, int] = {}
+        self._calls_to_load: dict[str, int] = {}
         """call_id -> the timestamp of one of its decisions, which limits how far back the log is searched."""
         self._tailer = DecisionTailer(log, {partition: self._load_partition(partition) for partition in log.partitions})
 
@@ -71,21 +72,21 @@ class EscalatedCalls:
         snapshot = read_snapshot_escalations(self._log, partition) if isinstance(self._log, ClusterSource) else None
         if snapshot is None:
             return self._load_from_table(partition)
-        self._summaries |= {summary.undo_call_id or summary.call_id: summary for summary in snapshot.summaries}
-        self._calls_to_reload |= snapshot.calls_to_reload
+        self._summaries |= {_get_id_to_resolve(summary): summary for summary in snapshot.summaries}
+        self._calls_to_load |= snapshot.calls_to_reload
         return snapshot.next_offset
 
     def _load_from_table(self, partition: int) -> int:
-        """Queue the table's escalated calls for loading. Returns the first decision offset that it may not reflect."""
+        """Queue the table's escalated calls. The table lags, so return an offset from before its last write."""
         log = self._log
         checkpoint_ms = 0
         for record, call in read_unfinished_calls(log, partition):
             if record.key == CHECKPOINT_KEY:
                 checkpoint_ms = 0 if record.value is None else record.timestamp_ms
             elif call is not None and state_of_record(call) is State.NEEDS_A_PERSON:
-                self._calls_to_reload[call.call_id] = call.opened_at_ms
+                self._calls_to_load[call.call_id] = call.opened_at_ms
             else:
-                self._calls_to_reload.pop((record.key or b"").decode(errors="replace"), None)
+                self._calls_to_load.pop((record.key or b"").decode(errors="replace"), None)
         history = log.partition(partition)
         topic = log.facts.decisions_topic
         since_ms = max(0, checkpoint_ms - _MAX_TABLE_LAG_MS)
@@ -96,44 +97,46 @@ class EscalatedCalls:
         for decision in self._tailer.read():
             if decision.outcome is Outcome.OK:
                 on_ok(decision.call_id)
-            if not self._update_summary(decision) and state_after(decision) is State.NEEDS_A_PERSON:
-                self._calls_to_reload.setdefault(decision.call_id, decision.input.timestamp_ms)
-        if not self._calls_to_reload:
+            self._update_or_drop_summary(decision)
+            if decision.call_id not in self._summaries and state_after(decision) is State.NEEDS_A_PERSON:
+                self._calls_to_load.setdefault(decision.call_id, decision.input.timestamp_ms)
+        if not self._calls_to_load:
             return
-        for summary in self.read_summaries(self._calls_to_reload, min(self._calls_to_reload.values())):
-            self._summaries.pop(summary.undo_call_id or summary.call_id, None)
+        for summary in self.read_summaries(self._calls_to_load, min(self._calls_to_load.values())):
+            self._summaries.pop(_get_id_to_resolve(summary), None)
             if summary.state is State.NEEDS_A_PERSON:
-                self._summaries[summary.undo_call_id or summary.call_id] = summary
-        self._calls_to_reload.clear()
+                self._summaries[_get_id_to_resolve(summary)] = summary
+        self._calls_to_load.clear()
 
     def read_summaries(self, call_ids: Collection[str], since_ms: int) -> list[Story]:
         """Read current summaries of these calls, escalated or not, if they have a decision since `since_ms`."""
         return read_summaries(self._log, call_ids, max(0, since_ms - MAX_CLOCK_SKEW_MS))
 
-    def _update_summary(self, decision: Decision) -> bool:
-        """Apply a decision to a cached summary. Returns whether the call is cached and still escalated.
-
-        A failing undo is retried for days, so rereading the call's history on every attempt would be too slow.
-        """
+    def _update_or_drop_summary(self, decision: Decision) -> None:
+        """A failing undo is retried for days, so rereading the call's history on every attempt would be too slow."""
         summary = self._summaries.get(decision.call_id)
         if summary is None:
-            return False
+            return
         if summary.undo_call_id is not None:
             # A summary merged from two calls cannot apply decisions, so only its failure details are updated.
             is_escalated = state_after(decision) in (None, State.NEEDS_A_PERSON)  # None: unchanged
             self._summaries[decision.call_id] = _with_latest_undo_failure(summary, decision)
         elif decision.seq <= summary.seq:
-            return True  # the summary already includes this decision
-        elif summary.is_about(decision):  # and not about a later call that reuses the id
+            return  # the summary was read after this decision was logged
+        elif summary.is_about(decision):
             # Copy before mutating: another thread may be rendering it.
             summary = self._summaries[decision.call_id] = replace(summary)
             summary.take(decision)
             is_escalated = summary.state is State.NEEDS_A_PERSON
         else:
-            is_escalated = False
+            is_escalated = False  # a later call has reused the id
         if not is_escalated:
             del self._summaries[decision.call_id]
-        return is_escalated
+
+
+def _get_id_to_resolve(summary: Story) -> str:
+    """A success is rolled back by a second call. Both share one summary, and the operator resolves the second."""
+    return summary.undo_call_id or summary.call_id
 
 
 def _with_latest_undo_failure(summary: Story, decision: Decision) -> Story:

@@ -1,8 +1,13 @@
-"""`Tool`, the runtime's configuration of a fenced tool, and `Effect`, the input to its undo and lookup.
+"""`Tool`, the runtime's configuration of a tool, and `Effect`, the input to its undo and lookup.
 
-Arguments and results ("answers" in the public names) are bytes at this layer. A call is *in doubt* if it has no result
-but may have an effect. Each timeout starts a new *epoch* of the call, and a call that runs out of epochs is escalated
-to an operator.
+A `book` call that times out is *in doubt*: it has no result, but its request may still take effect (*land*). So its
+undo is not final until that is ruled out. From the start of the call:
+
+    timeout_ms   the first deadline
+    longest_ms   the latest deadline, after heartbeats or retries
+    quiet_ms     `settle_ms` after the last request has timed out; nothing can land any more
+
+Arguments and results ("answers" in the public names) are bytes at this layer.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -23,7 +28,7 @@ InDoubt = Literal["undo", "finish"]
 SETTLE_MS = 10_000
 _MAX_EPOCHS = 8
 _SHORT_SETTLE_MS = 25_000
-"""How long an undo can stay open before the watchdog, at its default grace period, consumes an epoch."""
+"""A wait that fits into the 30 s which the processor, by default, adds to `Tool.timeout_in_log_ms`."""
 
 
 class PersonNeeded(NotCompensated):
@@ -74,23 +79,27 @@ class Effect:
 class Tool:
     """A tool whose calls are fenced. `name` identifies it in the log.
 
-    - `undo`: removes an effect, and returns once it is gone. If None, an aborted call is escalated instead.
-    - `settle_ms`: how long after the deadline an unanswered backend request can still take effect.
+    - `settle_ms`: how long after the deadline an unanswered request can still land.
     - `max_timeout_ms`: how far from the start heartbeats can extend the deadline.
-    - `lookup`: returns a call's lost result from the backend, or None. Raises NoEffect if the backend refused the call.
-    - `idempotent`: a repeated request may restart the tool of an open call whose lease has expired.
     - `linger_ms`: how long the first undo waits for a tool that is still running.
-    - `target`: maps arguments to a comparison key. A call waits for aborted calls with the same target, or for none if
-      this returns None.
-    - `target_scope`: tools with the same scope share targets. Defaults to the tool's name.
-    - `can_undo`: takes the effect and the call_id of its compensation. While it returns False, this process leaves the
-      undo to others and polls every second. That counts as a failure only if it raises NotCompensated.
-    - `in_doubt`: with "finish", a late result is kept, and a lost one is looked up or retried. The caller then waits up
-      to `max_timeout_ms`, by default twice `timeout_ms + settle_ms`.
-    - `answer_if_too_large`: stored in place of a result that exceeds the log's limit. Without it, the call is undone.
-    - `max_attempts`: the maximum number of attempts per call. If None, only time limits them.
     - `settles_after_answer`: the effect may land after a late result, so the final undo still waits for `settle_ms`.
+
+    Undoing:
+
+    - `undo`: removes an effect, and returns once it is gone. If None, an aborted call goes to an operator.
+    - `can_undo`: takes the effect and the call_id of its undo. While it returns False, this process leaves the undo to
+      others and polls every second. That counts as a failure only if it raises NotCompensated.
+    - `target`: maps arguments to a key, or None. A call waits for aborted calls with the same key, whose undo could
+      remove its effect too. Tools with the same `target_scope` (by default, the name) share keys.
+
+    Getting a result:
+
+    - `in_doubt`: with "finish", a late result is kept, and a lost one is looked up or retried for up to `longest_ms`.
+    - `lookup`: returns a call's lost result from the backend, or None. Raises NoEffect if the backend refused the call.
+    - `idempotent`: a repeated request may restart the tool of an open call whose process seems to have died.
+    - `max_attempts`: per call. If None, only time limits them.
     - `trusts_own_status`: the tool declares `is_refusal`, so a status code on its own exceptions can stop retries.
+    - `answer_if_too_large`: stored in place of a result that exceeds the log's limit. Without it, the call is undone.
     """
 
     name: str
@@ -146,10 +155,10 @@ class Tool:
 
     @cached_property
     def timeout_in_log_ms(self) -> int:
-        """The per-epoch timeout given to the processor's watchdog. Clients enforce the real deadline.
+        """The timeout that the log's processor applies in case this process dies. Clients enforce the real deadline.
 
-        An undo stays open through the settle time, so this must be long enough that the watchdog does not use up the
-        call's epochs meanwhile.
+        It applies to the undo too, which stays open until no request can land. Each expiry uses up one of `max_epochs`,
+        so too short a value would send a healthy call to an operator.
         """
         if self.settle_ms + self.linger_ms <= _SHORT_SETTLE_MS and not self.finishes:
             return self.longest_ms
@@ -166,7 +175,8 @@ class Tool:
 
     @cached_property
     def max_epochs(self) -> int:
-        """The epoch limit per call. Even without an undo, a finishing call needs spare epochs for a late result."""
+        """Each timeout starts a new *epoch* of a call. One that runs out of epochs goes to an operator."""
+        # Without an undo there is nothing to wait for, unless a late result can still finish the call.
         return EPOCHS_WITHOUT_UNDO if self.undo is None and not self.finishes else _MAX_EPOCHS
 
 

@@ -1,16 +1,15 @@
-"""The tool gateway: runs tools for remote planners, at most once per fence token.
+"""A worker that runs tools for remote callers, without running one twice after a crash.
 
-The processor requests an execution with a CALL *dispatch* (a command inside a decision). It names a *runner*, the group
-of gateways responsible. `DispatchLoop` reads and schedules the dispatches. A durable *journal* preserves the guarantees
-of docs/protocol.md across crashes:
+The gateway reads commands such as "run `reserve`" (*dispatches*) from the processor's log of decisions. If it crashes
+after reserving, it reads that command again. So it keeps a durable *journal*, keyed by the call's id and the dispatch's
+fencing token. The base class reads the log, and calls:
 
-1. A *start* record is journaled before the tool runs. The journal rejects a second start with the same token.
-2. The result is journaled before it is sent, and resent with the same ids until its decision has been read. The start
-   is then *settled*.
-3. A start that a previous process left without a result is reported as UNKNOWN, because the tool may have run. An
-   idempotent tool is rerun instead, if its token is still live.
-
-The inherited `_dispatches.get` returns None once a token is no longer live, as after a timeout has *fenced* it.
+1. `_handle_dispatch`, which journals the start (`_claim_start`) and only then runs the tool. `_report_outcome` journals
+   the result and only then sends it.
+2. `_on_decision`, which sees the processor's decision on that result. Nothing is left to do: the start is *settled*.
+3. `_save`, periodically, which journals that fact.
+4. After a restart, `_open_journal` and `_recover`, for the unsettled starts. A result is resent with the same ids.
+   Without one the tool may have run, so it is reported as UNKNOWN, or rerun if it is idempotent and still wanted.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -51,8 +50,8 @@ class ToolGateway(DispatchLoop):
 
     - `tools`: tool name -> function.
     - `journal`: must be durable, and shared by all gateways of the runner.
-    - `name`: defaults to `runner`. Two processes with the same name fence each other. Keep it stable across restarts,
-      so that the gateway finds its interrupted executions.
+    - `name`: defaults to `runner`. A new process locks out an older one with the same name. Keep it stable across
+      restarts, so that the gateway finds its interrupted executions.
     - `idempotent`: tools that may run twice under one token.
     - `concurrency`, `concurrency_per_tool`: limits on running functions, overall and per tool. By default, tools share
       64 slots, and each is guaranteed 8 even when those are full.
@@ -123,11 +122,15 @@ class ToolGateway(DispatchLoop):
         self._undecided_results: dict[str, tuple[Start, RecordedAnswer]] = {}
         """event_id -> result whose decision has not been read yet."""
         self._settled: list[Start] = []
-        """Starts to mark as settled at the next save."""
+        """Starts whose results have been decided since the last save."""
         self._pruned_at_ms = 0
 
     def _is_for_this_runner(self, dispatch: Dispatch) -> bool:
         return dispatch.action is Action.CALL and dispatch.runner == self.runner
+
+    def _is_dispatch_open(self, call_id: str, token: FenceToken) -> bool:
+        """False once a later decision, such as a timeout, has ended the dispatch."""
+        return self._dispatches.get(call_id, token) is not None
 
     # ---- lifecycle and journal ---------------------------------------------------------------------------------------
 
@@ -145,7 +148,7 @@ class ToolGateway(DispatchLoop):
         return await run_in_thread(self._start_journal.positions)
 
     def _needs_finished_calls(self) -> bool:
-        """Skipping the decision on a previous process's result would cause a needless resend."""
+        """Read old decisions at startup after all, if they may show that a journaled result needs no resend."""
         return bool(self._undecided_results)
 
     async def _recover(self) -> None:
@@ -163,9 +166,8 @@ class ToolGateway(DispatchLoop):
         log.warning("a tool was started and never answered, so its outcome is unknown", call_id=start.call_id)
         self._start_background_task(self._report_outcome(start, Outcome.UNKNOWN, None, _INTERRUPTED_REASON))
 
-    def _report_fenced_reruns(self) -> None:
-        """Report UNKNOWN for interrupted starts that were fenced before their rerun."""
-        for key in [key for key in self._pending_reruns if self._dispatches.get(*key) is None]:
+    def _abandon_overdue_reruns(self) -> None:
+        for key in [key for key in self._pending_reruns if not self._is_dispatch_open(*key)]:
             self._report_unknown(self._pending_reruns.pop(key))
 
     async def _close(self) -> None:
@@ -173,14 +175,14 @@ class ToolGateway(DispatchLoop):
         await self._result_writer.close()
 
     async def _save(self, positions: Mapping[int, int]) -> None:
-        """Journal the settled starts, then the read positions. Periodically prune old starts."""
+        """Mark starts as settled before saving the read positions, since a restart will not reread their decisions."""
         if not self._stopping.is_set():
-            self._report_fenced_reruns()
+            self._abandon_overdue_reruns()
         settled = list(self._settled)  # the reader may append more while these are written
         now_ms = self._connection.now_ms()
         await run_in_thread(self._start_journal.settle, settled, now_ms)
         if settled and isinstance(self._start_journal, SupportsErase):
-            await run_in_thread(self._start_journal.erase, settled)
+            await run_in_thread(self._start_journal.erase, settled)  # only the results, which may be personal data
         del self._settled[: len(settled)]
         await run_in_thread(self._start_journal.move, positions)
         if now_ms - self._pruned_at_ms > _PRUNE_INTERVAL_MS:
@@ -198,7 +200,7 @@ class ToolGateway(DispatchLoop):
         start = Start(open_dispatch.call_id, open_dispatch.token, new_id(), open_dispatch.decided_at_ms)
         if not await self._claim_start(start, open_dispatch):
             return
-        if self._dispatches.get(open_dispatch.call_id, open_dispatch.token) is None:
+        if not self._is_dispatch_open(open_dispatch.call_id, open_dispatch.token):
             await self._report_not_run(start)
             return
         run = ToolRun(
@@ -225,24 +227,20 @@ class ToolGateway(DispatchLoop):
             log.warning("this gateway does not have the tool, and ignores its calls", tool=tool, runner=self.runner)
 
     async def _claim_start(self, start: Start, open_dispatch: OpenDispatch) -> bool:
-        """Journal the start, and return whether the tool may run.
-
-        It may if this is the token's first start, or the rerun of an idempotent tool. If another gateway has claimed
-        the token, that gateway reports the result, after a restart if necessary.
-        """
+        """Journal the start. Return whether the tool may run: for the first time, or again if it is idempotent."""
         key = open_dispatch.call_id, open_dispatch.token
         if self._pending_reruns.pop(key, None) is not None:
             await retry(lambda: run_in_thread(self._start_journal.begin_again, start))
             return True
         if key in self._interrupted:
-            return False
+            return False  # already reported as UNKNOWN
         existing = await self._start_writer.submit(start)
         if existing is None:
             return True
         if existing.start.execution_id != start.execution_id:
-            return False
-        # Getting our own start back means that it was recorded, but a database failover may have lost an earlier start
-        # of this token. Treat it as interrupted.
+            return False  # the gateway that started it reports the result, after a restart if necessary
+        # The journal has recorded our start, but returns it as a warning: a failover of its database may have lost an
+        # earlier start with this token. So the tool may have run, just as after a crash.
         self._interrupted[key] = start
         if open_dispatch.tool not in self._idempotent:
             self._report_unknown(start)
@@ -250,7 +248,7 @@ class ToolGateway(DispatchLoop):
         return True
 
     async def _report_not_run(self, start: Start) -> None:
-        """Report a call fenced just after its start was journaled. Only a previous process can have run its tool."""
+        """Report a dispatch that ended while its start was being journaled. FAILURE promises that nothing ran."""
         if (start.call_id, start.token) in self._interrupted:
             await self._report_outcome(start, Outcome.UNKNOWN, payload=None, reason=_INTERRUPTED_REASON)
         else:

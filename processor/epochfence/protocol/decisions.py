@@ -1,8 +1,13 @@
-"""The processor's output records: decisions, with their optional dispatches and checkpoints.
+"""The processor's output records: one `Decision` per input event, with the verdict and the call's new state.
 
-The processor writes one `Decision` per input event. It gives the verdict and the call's resulting state. The classes
-mirror schemas/decision.avsc and checkpoint.avsc, which document every field. Constructors are written by hand so that
-mypyc compiles them.
+Each timeout raises the call's *epoch*, a counter that exposes late results. For a booking that is too slow:
+
+    ToolCall           opens the call, with a `Dispatch` that runs the tool in epoch 1
+    Timeout, epoch 1   starts epoch 2, with a `Dispatch` that runs the undo (the *compensation*)
+    Result, epoch 1    is rejected as stale
+
+The last decision of a Kafka transaction carries a `Checkpoint`. The classes mirror schemas/decision.avsc and
+checkpoint.avsc, which document every field. Constructors are written by hand so that mypyc compiles them.
 """
 
 from dataclasses import dataclass
@@ -29,16 +34,16 @@ from epochfence.protocol.vocabulary import (
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Dispatch:
-    """An instruction to run a tool or its compensation. Act on it only after its decision is committed.
+    """An instruction to run a tool or its compensation. Act on it only after its transaction has committed.
 
     `(incarnation, epoch)` is the fencing token, which the response must repeat. `evidence` is the payload of a rejected
-    or UNKNOWN result, which helps the compensator to find the effect.
+    or UNKNOWN result, such as a booking id, which helps to find the effect to undo.
     """
 
     action: Action
     tool: str
     arguments: bytes | None
-    epoch: int  # a per-call counter; a result from an earlier epoch is stale
+    epoch: int
     incarnation: int  # the offset of the ToolCall, which tells apart reuses of a call_id
     runner: str | None
     idempotency_key: str
@@ -98,7 +103,7 @@ _RULES_VERSION_SEPARATOR: Final = " under rules "
 def versioned_topic_id(topic_id: str, rules_version: int) -> str:
     """Return the id of the `decisions` topic as stored in a checkpoint, with the rules version appended.
 
-    This locks out 0.1.0 processors. They ignore `rules_version`, but refuse a partition whose topic id has changed.
+    A 0.1.0 processor must not continue a log with newer rules. It ignores `rules_version`, but refuses a changed id.
     """
     return topic_id if rules_version == 1 else f"{topic_id}{_RULES_VERSION_SEPARATOR}{rules_version}"
 
@@ -128,9 +133,9 @@ class Checkpoint:
 class Decision:
     """The processor's verdict on one input record, and the state of the call afterwards.
 
-    `seq` numbers the partition's decisions and `call_seq` the call's. `orphaned_effect` means that the event reported
-    an effect that no commit accounts for, and `unsettled` that such an effect still awaits compensation. Only
-    `decided_at_ms` and `checkpoint` are set after construction.
+    `seq` numbers the partition's decisions and `call_seq` the call's. A call is *committed* once its result or its undo
+    is accepted. `orphaned_effect` means that this event is a rejected result that may have had an effect, and
+    `unsettled` that such an effect awaits its undo. Only `decided_at_ms` and `checkpoint` are set after construction.
     """
 
     seq: int
@@ -221,7 +226,10 @@ class Decision:
 
     @property
     def is_question(self) -> bool:
-        """Whether the event was a state query: a no-op operator Timeout for a nonexistent incarnation."""
+        """Whether the event only queried the call's state.
+
+        Even a rejection reports the state, so clients send a Timeout for epoch 1 of an incarnation that cannot exist.
+        """
         return (
             self.event is EventType.TIMEOUT
             and self.cause is Cause.OPERATOR
@@ -231,9 +239,10 @@ class Decision:
 
     @property
     def reports_effect(self) -> bool:
-        """Whether this flags a late success on a committed call that only reports orphans (`orphans = REPORT`).
+        """Whether a late result for this committed call is left to an operator. Always false under rules version 1.
 
-        The earlier compensation may or may not have removed that effect. Always false under rules version 1.
+        Its effect may have survived the earlier undo. A call opened with `orphans = COMPENSATE` would be `unsettled`
+        and undone again, so this one has `orphans = REPORT`.
         """
         return (
             self.orphaned_effect

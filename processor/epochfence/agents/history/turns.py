@@ -1,13 +1,12 @@
-"""Identify the current chat turn: a user message and everything up to the model's final reply.
+"""Identify the current chat *turn*: a user message and everything up to the model's final reply.
 
-Calls are tagged with their turn, so that a retry can be told from a new request. There are three cases:
+"Book seat 12" makes a booking, and a crash loses it from the chat history. If the next request is a retry, that booking
+answers it, but it must not pass for the answer to a new request. So adapters call `TurnIds.of_run` and
+`find_current_turn`, and each call is logged with its turn (`Turn.to_fields`). A retry is recognized by:
 
-- The application *declares* two ids: `turn`, and `after`, the last turn it has stored. No text is compared.
-- Only the framework's message id is available. It names the turn for rollbacks, but cannot detect retries: a resent
-  message gets a new id, and an edited one may keep the old one. Digests of the text (`TextTurn`) do that.
-- There is no id, and only the digests are used.
-
-A *run* is one invocation of the agent. An *exclusive* one stops older runs of its conversation from starting calls.
+- Two ids, if the application *declares* them: `turn`, and `after`, the last turn it has stored.
+- Otherwise, digests of the text (`TextTurn`). The framework's message id, if any, only names the turn for rollbacks,
+  because a resent message gets a new id, and an edited one may keep the old one.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -60,7 +59,10 @@ def is_exclusive(options: Mapping[str, Any] | None) -> bool:
 
 @dataclass(frozen=True)
 class TurnIds:
-    """The ids of a turn. `after` is meaningful only if `is_declared`."""
+    """The ids of a turn. `after` is meaningful only if `is_declared`.
+
+    `run` is set by the `exclusive` option, with which an agent run stops the chat's older runs from starting calls.
+    """
 
     turn: str
     after: str | None = None
@@ -95,7 +97,7 @@ class TurnIds:
         return cls(own_id) if own_id else None
 
     def mark(self, conversation: str, agent: str) -> TurnMark:
-        """Build the ledger entry that records the start of this turn."""
+        """Build the entry that marks the start of this turn in the conversation's list of calls."""
         after = self.after and hash_turn_id(conversation, self.after)
         return TurnMark(hash_turn_id(conversation, self.turn), agent, after, self.is_declared)
 
@@ -106,11 +108,11 @@ class Turn:
 
     ids: TurnIds | None
     is_unanswered: bool = False
-    """Whether the model has yet to reply to the user message. Only then may calls be inserted before it."""
+    """Whether the model has yet to reply to the user message. Only then may lost calls be put before it."""
     texts: Callable[[], TextTurn | None] = lambda: None
     """Computes the text digests. Lazy, because it reads the entire history."""
     has_restored_calls: bool = False
-    """Whether lost calls have already been restored after the user message."""
+    """Whether lost calls have already been put back into the history after the user message."""
 
     @property
     def is_declared(self) -> bool:
@@ -123,11 +125,11 @@ class Turn:
         return None if self.ids is None else self.ids.run
 
     def to_fields(self, conversation: str) -> dict[str, Any]:
-        """Return the fields that tag a call's ledger entry with this turn."""
+        """Return what to log with each call: the turn's id and, unless declared, digests of the user message."""
         turn_id = None if self.ids is None else hash_turn_id(conversation, self.ids.turn)
         fields = build_turn_metadata(turn_id, is_declared=self.is_declared)
         if not self.is_declared and (text_turn := self.texts()):
-            fields |= text_turn.trim_to_base().with_salt(conversation).to_fields()  # without the older exchanges
+            fields |= text_turn.trim_to_base().with_salt(conversation).to_fields()
         return fields
 
 
@@ -149,7 +151,7 @@ def turn_of(
 def find_current_turn(
     messages: Sequence[Message[Item]], content: ContentReader[Item], ids: TurnIds | None = None
 ) -> Turn | None:
-    """Like `turn_of`, for wrapped messages. There may be no user message if the provider stores the history."""
+    """Like `turn_of`, for wrapped messages."""
     later_kinds = set[MessageKind]()
     for message in reversed(messages):
         if message.kind is MessageKind.USER:
@@ -157,4 +159,5 @@ def find_current_turn(
             is_unanswered = MessageKind.MODEL not in later_kinds
             return Turn(ids, is_unanswered, get_text_turn, has_restored_calls=MessageKind.RESTORED in later_kinds)
         later_kinds.add(message.kind)
+    # There may be no user message if the provider stores the history. Only declared ids work without its text.
     return Turn(ids) if ids is not None and ids.is_declared else None

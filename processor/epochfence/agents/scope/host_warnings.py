@@ -1,10 +1,10 @@
-"""Guard against hosting setups in which an undo would be missed or delayed.
+"""Warn when an undo would be missed or delayed.
 
-There are two risks: a call escapes its transaction through a thread or a generator, or a server (Celery, Uvicorn) exits
-without running `atexit`, so the fence is never closed. Servers are detected without importing them.
+If a `with fence.transaction(…)` block fails, the tool calls inside it are undone. A context variable tracks what is
+inside, and can be wrong. So each tool call runs `warn_if_scope_ambiguous`, in case:
 
-A generator's *consumer* ("reader" in messages) is the code that iterates over it. `covers_reader` declares whether its
-calls belong to the generator's transaction. `site` describes a call's enclosing steps, transactions and tools, if any.
+- The block runs `pool.submit(book)`. The thread inherits no context, so the booking would not be undone.
+- A generator yields inside the block. The code that iterates over it (*consumer* or *reader*) shares its context.
 """
 
 import signal
@@ -21,7 +21,7 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 
 _DEFAULT_THREAD_PREFIXES = ("ThreadPoolExecutor", "asyncio_", "Thread-")
-"""Names of threads that inherit no context: those of pools, `run_in_executor` and `threading.Thread`."""
+"""Names of threads that inherit no context."""
 _CARRY_HINT = (
     "give a thread its function as epochfence.agents.carry(function), or open a fence.step around a call of its own"
 )
@@ -31,9 +31,9 @@ COVERS_READER_HINT = (
 
 
 class UndeclaredScope:
-    """A transaction opened in a generator without `covers_reader`. The consumer's calls count as outside it.
+    """A transaction in a generator that did not say whether the consumer's calls belong to it, so they do not.
 
-    Create it in the context that opens the transaction, which the consumer shares.
+    The transaction creates it on entry, in the context that the consumer shares, and clears `is_open` on exit.
     """
 
     def __init__(self, call_id: str) -> None:
@@ -48,19 +48,24 @@ _UNDECLARED_SCOPES: ContextVar[tuple[UndeclaredScope, ...]] = ContextVar("epochf
 
 
 def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, site: CallSite | None) -> None:
-    """Warn once if a call may be attributed to the wrong transaction or parent tool."""
-    _warn_if_called_by_consumer(tool, site)
-    if site is not None:
-        block = site.blocks[-1].block if site.blocks else None
-        if block is not None and not block.is_declared and block.is_suspended_at_yield():
-            tool.warn_once(
-                "this tool is called while a generator waits within a step or a transaction. The call joins that block",
-                what_to_do="if the call is the reader's, open a fence.step in the reader, before it starts a task",
-            )
+    """`site` has the `with` blocks and tool calls around this call, if any."""
+    _warn_if_consumer_is_left_out(tool, site)
+    if site is None:
+        if not IS_IN_UNDO.get():
+            _warn_if_context_was_lost(bridge, tool)
         return
-    if IS_IN_UNDO.get():
-        return
-    open_transactions = list(bridge.unscoped_calls.values())  # one counter of escaped calls for each
+    # The call is in a block whose generator is paused. It may be the consumer's, and not belong there.
+    block = site.blocks[-1].block if site.blocks else None
+    if block is not None and not block.is_declared and block.is_suspended_at_yield():
+        tool.warn_once(
+            "this tool is called while a generator waits within a step or a transaction. The call joins that block",
+            what_to_do="if the call is the reader's, open a fence.step in the reader, before it starts a task",
+        )
+
+
+def _warn_if_context_was_lost(bridge: RuntimeBridge, tool: FencedTool) -> None:
+    # A transaction that fails lists these counts in its error.
+    open_transactions = list(bridge.unscoped_calls.values())
     for calls_outside in open_transactions:
         calls_outside[tool.name] += 1
     if open_transactions:
@@ -74,7 +79,8 @@ def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, site: CallS
         )
 
 
-def _warn_if_called_by_consumer(tool: FencedTool, site: CallSite | None) -> None:
+def _warn_if_consumer_is_left_out(tool: FencedTool, site: CallSite | None) -> None:
+    """The generator's own calls have its transaction as an ancestor. Others in this context are the consumer's."""
     for scope in _UNDECLARED_SCOPES.get():
         parent_runs = () if site is None or site.parent_run is None else site.parent_run.chain
         if scope.is_open and all(run.call_id != scope.call_id for run in parent_runs):
@@ -95,7 +101,7 @@ def _may_be_tool_thread(bridge: RuntimeBridge, tool: FencedTool) -> bool:
 
 @contextmanager
 def close_on_celery_shutdown(close: Callable[[], None]) -> Iterator[None]:
-    """Call `close` if Celery shuts down this pool process, which skips `atexit` handlers."""
+    """`close` finishes pending undos, normally from `atexit`. Celery's pool processes skip that."""
     if "celery.signals" not in sys.modules:
         yield
         return

@@ -1,27 +1,31 @@
 """Implements `epochfence audit verify`: replays a log in one pass and reports every inconsistency.
 
-The processor writes one decision per input event, computed by a pure function (the *fold*). Each transaction ends with
-a checkpoint, which holds the input offsets and a hash chain over all decisions and inputs. A *run* of consecutive
-decisions is *sealed* if a valid checkpoint ends it. Otherwise it is *void*, and is listed but not checked.
+The processor writes one decision per input event, computed by a pure function (the *fold*). So if a bug or an edit
+made the log accept a late result, running that function over the same inputs exposes it. Each transaction ends with a
+checkpoint, which holds the input offsets and a hash chain over all decisions and inputs. A torn transaction has no
+valid checkpoint. All readers ignore its decisions as *void*, and they are only listed here.
 
-`prove` is the entry point, and `Proof` is its report. For each decision, it checks that:
+Start reading at `prove`, which runs a `_PartitionVerifier` per partition. Its `_check_decision` checks that:
 
-1. Its `seq` is the partition's next one. (`call_seq` counts per call, from 1. It is 0 if no call is affected.)
+1. The decision's `seq` is the partition's next one. (`call_seq` counts per call, from 1, and is 0 without a call.)
 2. It refers to the next record of its input topic (`InputVerifier`).
-3. It satisfies the per-call invariants (`CallInvariantChecker`).
-4. Replaying the input through the fold gives the same decision (`_ReplayChecker`).
+3. Replaying that input gives the same decision (`_ReplayChecker`).
+4. It satisfies the per-call invariants (`CallInvariantChecker`).
 
-At each checkpoint, it checks that:
+At each checkpoint, `_check_transaction` checks that:
 
 5. The recomputed hash chain (`_ChainChecker`) and input offsets (`CheckpointChecker`) match.
 6. The epoch table (the stored state of each call) equals the replayed state, if it was written at this checkpoint.
 
-Finally it checks the order of undo calls across partitions. After a mismatch it adopts the logged state, so that each
-fault is reported once.
+Finally `_check_undos` checks the order of undos across partitions. After a mismatch, a checker adopts the logged value
+or stops comparing that call, so that each fault is reported once.
 
-Incomplete logs are verified as far as possible. With deleted inputs, checks 1, 3 and 5 still run. With erased payloads,
-checks 1 to 3 do. If the oldest decisions are missing, verification starts after the first checkpoint, and older calls
-and ledgers (append-only lists in the log) are not replayed.
+An incomplete log is verified as far as possible. The report (`Proof`) lists the gaps in `unverified`, and the affected
+checks in `partly`:
+
+    inputs were deleted                                  check 1 and parts of 4 and 5 still run
+    payloads were *erased* (`archive --without-bodies`)  checks 1, 2 and 4 still run
+    the oldest decisions were deleted                    starts after a checkpoint, and replays only newer calls
 
 Memory holds one transaction, the encoded epoch table, the unexpired calls, and a small entry per undo call. `on_disk`
 moves the table and the closed calls to temporary files.
@@ -133,7 +137,7 @@ class InputVerifier:
         self.deleted_count = 0
 
     def find(self, logged: LoggedDecision, decision: Decision) -> tuple[FoldInput | None, bool]:
-        """Return the decision's input (or None), and whether the input is lost rather than already consumed."""
+        """Return (input, is_lost). An input that the cursor has already passed is None, but does not count as lost."""
         ref = decision.input
         topic_index = self._matcher.find_topic_index(decision.input)
         expected_offset = 0 if topic_index is None else self._matcher.inputs.next_offsets[topic_index]
@@ -237,7 +241,7 @@ class CheckpointChecker:
 
 
 class RepairChecker:
-    """Checks REPAIRED decisions, which skip inputs deleted before their decision. The gap is listed as unverified."""
+    """Checks the REPAIRED decisions with which `epochfence repair` skips inputs that were deleted while undecided."""
 
     def __init__(
         self, partition: int, matcher: InputMatcher, verifier: InputVerifier, reporter: FindingReporter, proof: Proof
@@ -302,22 +306,26 @@ class _ChainChecker:
         decision.checkpoint = None
         return hashed_bytes
 
-    def detect_erasure(self, run: list[LoggedDecision], checkpoint: Checkpoint) -> None:
-        """Set `is_erased`. Require both the marker and a hash mismatch, because a client could forge the marker."""
+    def detect_erasure(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> None:
+        """Set `is_erased`. Erasure marks the event ids, but a client could forge that, so the hash must differ too."""
         self.is_erased = False
-        if not any(logged.decision is not None and is_marked_erased(logged.decision) for logged in run):
+        if not any(logged.decision is not None and is_marked_erased(logged.decision) for logged in transaction):
             return
-        parts = [self._decoder.extract_chain_bytes(logged.value, logged.decision) for logged in run if logged.decision]
+        parts = [
+            self._decoder.extract_chain_bytes(logged.value, logged.decision)
+            for logged in transaction
+            if logged.decision
+        ]
         if self._compute_digest(parts) != checkpoint.chain.decisions:
             self.is_erased = True
-            self.erased_count += len(run)
+            self.erased_count += len(transaction)
 
-    def check_void_run(self, run: list[LoggedDecision], checkpoint: Checkpoint) -> None:
+    def check_void_batch(self, batch: list[LoggedDecision], checkpoint: Checkpoint) -> None:
         """Report void decisions that hash correctly: their checkpoint's link to its predecessor must be corrupt."""
-        parts = [self.strip_unhashed_fields(logged, logged.decision) for logged in run if logged.decision is not None]
+        parts = [self.strip_unhashed_fields(logged, logged.decision) for logged in batch if logged.decision is not None]
         if self._compute_digest(parts) == checkpoint.chain.decisions:
             detail = "it names another chain value as its predecessor than the one that it was made from"
-            self._report(FindingKind.CHECKPOINT, run[-1].offset, run[-1].decision, detail)
+            self._report(FindingKind.CHECKPOINT, batch[-1].offset, batch[-1].decision, detail)
 
     def _compute_digest(self, parts: list[bytes]) -> bytes:
         return sha256(self.running.head.decisions + b"".join(parts)).digest()
@@ -340,7 +348,11 @@ class _ChainChecker:
 
 
 class _ReplayChecker:
-    """Decides each input again and compares the decisions, skipping calls and ledgers whose history is incomplete."""
+    """Decides each input again, and compares the result with the logged decision.
+
+    The state consists of calls and *ledgers* (named lists that clients append to). If one lacks an earlier input, its
+    replayed state is wrong and valid decisions would be reported. So it is skipped as *unreplayable* until it expires.
+    """
 
     def __init__(
         self, log: Archive, chain: _ChainChecker, reporter: FindingReporter, proof: Proof, on_disk: bool
@@ -363,7 +375,7 @@ class _ReplayChecker:
         self._table_base_seq = 0
         """The table's records up to this seq are not compared."""
         self._first_incarnation = self._first_ledger_incarnation = 0
-        """Calls and ledgers with a lower incarnation (the offset of their ToolCall) are not replayed."""
+        """Offsets in `tool-calls`. Calls and ledgers created at a lower one (their `incarnation`) are unreplayable."""
         self._may_have_ledgers = False
 
     def start_after(self, checkpoint: Checkpoint, next_offsets: list[int]) -> None:
@@ -383,7 +395,7 @@ class _ReplayChecker:
         self._may_have_ledgers = False
 
     def is_opened_before_range(self, decision: Decision) -> bool:
-        # 1 is a call's first decision.
+        """Whether the decision continues a call whose first decision precedes the verified part of the log."""
         if not self.base_seq or decision.call_seq < 2 or decision.call_id in self._calls:
             return False
         return decision.incarnation is None or decision.incarnation < self._first_incarnation
@@ -391,7 +403,7 @@ class _ReplayChecker:
     def check(
         self, logged: LoggedDecision, decision: Decision, fold_input: FoldInput | None, is_lost: bool
     ) -> Event | None:
-        """Hash and replay the decision's input if possible. Returns its event, if available."""
+        """Add the input to the hash chain and replay it, as far as it is intact. Return its event, if available."""
         if is_lost or self._chain.is_erased:
             self._mark_unreplayable(decision)
         if fold_input is None:
@@ -401,6 +413,7 @@ class _ReplayChecker:
         record = fold_input.record
         topic = self._topic_bytes[fold_input.topic_index]
         self._chain.running.add_input(topic, record.offset, record.key, record.value)
+        # The processor could decode this input and we cannot. That is no fault of the log if the schema is gone.
         unreadable = fold_input.event is None and decision.reason is not Reason.UNDECODABLE
         if unreadable and (schema := describe_unknown_schema(record.value, self._schemas)) is not None:
             self.unknown_schemas[schema] += 1
@@ -471,7 +484,7 @@ class ReplayEnd(NamedTuple):
     seq: int
     chain: Chain
     base_seq: int  # the seq after which verification started; 0 for a complete log
-    has_void_tail: bool
+    has_void_tail: bool  # the log ends with a torn transaction
     is_consistent: bool  # no contradiction was found in this partition
     log_start: int  # the first offset of `decisions` that still exists
 
@@ -495,7 +508,12 @@ def check_export_head(end: ReplayEnd, extent: Extent, report: Callable[..., None
 def check_table_position(
     end: ReplayEnd, table: TableChecker, topic: str, proof: Proof, reporter: FindingReporter
 ) -> None:
-    """Report an epoch table that is ahead of or behind the decisions, or that could not be compared."""
+    """Report an epoch table that is ahead of or behind the decisions, or that could not be compared.
+
+    The table is written with or after its decisions. So it may lag a little, but can be ahead only if the last
+    transaction was torn. It is compared when the replay reaches its seq. If that never happened, the table is at fault,
+    unless its seq precedes the verified part or another finding may explain it.
+    """
     position = f"{topic}[{end.partition}] ends at seq {table.checkpoint_seq}"
     table_seq = table.checkpoint_seq
     if table_seq is None:
@@ -685,6 +703,7 @@ class _PartitionVerifier:
         bounds = self._bounds
         total_offsets = bounds.high_watermark - bounds.earliest
         start = self._log.partitions[self._partition].begins_after  # a checkpoint, if the source omits the log's start
+        # If old records were deleted without leaving such a checkpoint, the first remaining one has to be trusted.
         may_start_mid_log = start is None and bounds.earliest > 0
         head = None
         if start is not None:
@@ -694,23 +713,24 @@ class _PartitionVerifier:
         has_void_tail = False
         missing_seq = None
         reader = create_decision_reader(self._log, self._partition)
-        for run in reader.read_runs(bounds, head, self._cursors.refresh_end_offsets):
-            first = run.decisions[0]
-            last = run.decisions[-1]
-            if (count + len(run.decisions)) // _PROGRESS_INTERVAL_DECISIONS > count // _PROGRESS_INTERVAL_DECISIONS:
+        # Each batch is a complete (sealed) transaction, a stretch of void decisions, or a single undecodable record.
+        for batch in reader.read_runs(bounds, head, self._cursors.refresh_end_offsets):
+            first = batch.decisions[0]
+            last = batch.decisions[-1]
+            if (count + len(batch.decisions)) // _PROGRESS_INTERVAL_DECISIONS > count // _PROGRESS_INTERVAL_DECISIONS:
                 progress(self._partition, last.offset - bounds.earliest, total_offsets)
-            count += len(run.decisions)
-            has_void_tail = not run.is_sealed
-            missing_seq = run.cut_off_seq
+            count += len(batch.decisions)
+            has_void_tail = not batch.is_sealed
+            missing_seq = batch.cut_off_seq
             if last.decision is None:
                 self._report(FindingKind.NOT_A_DECISION, last.offset, None, last.error or "")
-            elif not run.is_sealed:
-                self._record_void_run(run.decisions)
+            elif not batch.is_sealed:
+                self._record_void_batch(batch.decisions)
             elif may_start_mid_log and first.decision is not None and first.decision.seq > 1:
                 self._start_at_first_checkpoint(last, last.decision)
                 may_start_mid_log = False
             elif last.decision.checkpoint is not None:
-                self._check_transaction(run.decisions, last.decision.checkpoint)
+                self._check_transaction(batch.decisions, last.decision.checkpoint)
                 may_start_mid_log = False
         if missing_seq is not None:
             detail = f"seq {missing_seq} is missing, so that nothing after it counts"
@@ -735,14 +755,14 @@ class _PartitionVerifier:
         self._chain.running = RunningChain(checkpoint.chain)
         self._cursors.seek(self._checkpoint_offsets)
 
-    def _record_void_run(self, run: list[LoggedDecision]) -> None:
-        first = run[0].decision
-        last = run[-1].decision
+    def _record_void_batch(self, batch: list[LoggedDecision]) -> None:
+        first = batch[0].decision
+        last = batch[-1].decision
         assert first is not None
         assert last is not None
         if last.checkpoint is not None and first.seq == self._replay.state.seq + 1:
-            self._chain.check_void_run(run, last.checkpoint)
-        void = VoidDecisions(self._partition, run[0].offset, run[-1].offset, first.seq, last.seq, len(run))
+            self._chain.check_void_batch(batch, last.checkpoint)
+        void = VoidDecisions(self._partition, batch[0].offset, batch[-1].offset, first.seq, last.seq, len(batch))
         self._proof.note_void(void)
 
     def _check_transaction(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> None:
@@ -812,6 +832,7 @@ class _PartitionVerifier:
             state.seq = decision.seq - 1
         self._chain.running.add_decision(self._chain.strip_unhashed_fields(logged, decision))
 
+        # An unreplayable call is still followed until it expires, since a new call may then reuse its id.
         unreplayable = self._replay.unreplayable_calls
         opened_before = self._replay.is_opened_before_range(decision)
         if opened_before:
@@ -861,7 +882,10 @@ class _PartitionVerifier:
 
 
 def _is_configuration_change(transaction: list[LoggedDecision], old: Parameters, new: Parameters) -> bool:
-    """Whether parameters changed, other than by `epochfence archive` shortening or restoring a log file's retention."""
+    """Whether an operator changed the parameters.
+
+    That excludes `epochfence archive`, which expires old calls by briefly lowering a log file's unlimited retention.
+    """
     if new == old:
         return False
     if new.max_body_bytes != old.max_body_bytes or RETAIN_UNTIL_ARCHIVED_MS not in (new.retention_ms, old.retention_ms):

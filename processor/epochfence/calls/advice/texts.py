@@ -1,4 +1,7 @@
-"""Formats the cause, effect and advice that a model reads about an aborted call.
+"""Formats what a model reads in place of an aborted call's result.
+
+    describe_failure  book was not done: it did not answer in time. Any partial or late effect has been undone.
+    describe_advice   You may retry it, correct it, or try something else.
 
 When changing a message, follow these rules and then run `bench/agent_tasks`:
 
@@ -33,7 +36,7 @@ ADVICE = {
     ),
     Advice.CHECK_FIRST: (
         "Do not repeat this request blindly, because that could duplicate it. A repeat is safe if the service itself "
-        "rejects duplicates, or if a check shows that the effect is missing"
+        "rejects duplicates, or if a check shows that the effect is missing"  # `describe_advice` adds when to check
     ),
     Advice.DO_NOT_REPEAT: (
         "Do not repeat this request or do it another way, because that could duplicate it. Other work can go on."
@@ -65,20 +68,20 @@ _LONG_WAIT_MS = 15_000
 
 
 def describe_failure(tool: str, state: AbortedState, inputs: AdviceInputs, cause: str | None = None) -> str:
-    """Describe what happened and what is known about the effect. `cause` overrides the logged cause."""
     if state.reason == TAKEN_BACK:
         return describe_rollback(tool, state)
     cause = cause or _describe_cause(state, inputs)
     effect = classify_effect(state, inputs)
-    if effect in NOT_DONE:  # absent or being undone
+    if effect in NOT_DONE:
+        # Do not claim that the effect "has been undone" if none was found, or if the tool has no undo.
         was_checked = effect is ReportedEffect.ABSENT and (inputs.lookup_found_nothing or not inputs.can_undo)
         return f"{tool} was not done: {cause}. {_CHECKED_NO_EFFECT if was_checked else _EFFECT_MESSAGES[effect]}"
     if effect is ReportedEffect.KEPT:
         return f"{tool} was given up: {cause}. {_EFFECT_MESSAGES[effect]}"
+    if effect is ReportedEffect.UNDER_WAY and not inputs.has_used_all_attempts:
+        return f"{tool} is still under way: so far {cause}. {_EFFECT_MESSAGES[effect]}"
     if inputs.has_used_all_attempts:
         cause += ", and no attempt is left"
-    elif effect is ReportedEffect.UNDER_WAY:
-        return f"{tool} is still under way: so far {cause}. {_EFFECT_MESSAGES[effect]}"
     return f"It is not known whether {tool} was done: {cause}. {_EFFECT_MESSAGES[effect]}"
 
 
@@ -86,7 +89,7 @@ def describe_advice(state: AbortedState, inputs: AdviceInputs) -> str:
     advice = choose_advice(state, inputs)
     effect = classify_effect(state, inputs)
     if advice is Advice.CHECK_FIRST:
-        delay = _format_duration(inputs.lands_within_ms)  # how long the request may still take effect
+        delay = _format_duration(inputs.lands_within_ms)  # an earlier check could miss the effect
         return f"{ADVICE[advice]} {delay} or more after this failure. Other work can go on."
     if effect is ReportedEffect.UNDER_WAY:
         return f"{ADVICE[advice]} {NO_FOLLOW_UP}"
@@ -96,7 +99,6 @@ def describe_advice(state: AbortedState, inputs: AdviceInputs) -> str:
 
 
 def describe_rollback(call_name: str, undo_state: object) -> str:
-    """Describe a call that succeeded and was then rolled back."""
     if isinstance(undo_state, Kept):
         return f"{call_name} was done and was to be taken back, but an operator has decided that its effect stays."
     if isinstance(undo_state, Escalated):
@@ -113,7 +115,7 @@ def truncate_after_cause(message: str) -> str:
 
 
 def _describe_cause(state: AbortedState, inputs: AdviceInputs) -> str:
-    kind = state.reason.partition(": ")[0]
+    kind = state.reason.partition(": ")[0]  # as in "deadline" or "error: KeyError"
     # If lookups or retries ran out of time after an error, the logged reason is "deadline". Still report the error.
     if inputs.error is not None and kind in ("error", "deadline", "unknown"):
         return f"it failed ({': '.join(filter(None, inputs.error))})"
@@ -125,11 +127,13 @@ def _describe_cause(state: AbortedState, inputs: AdviceInputs) -> str:
 
 
 def _describe_wait(state: AbortedState, inputs: AdviceInputs) -> str:
+    """A retry waits for the undo, which waits until the first request can no longer land. Say so if it matters."""
     duration = _format_duration(inputs.lands_within_ms)
     if not state.reason.startswith(ERROR_PREFIX):
         duration += ", or longer if the first request still runs"
     wait = f"A retry with the same arguments waits for the undo, which can take {duration}."
-    if inputs.lands_within_ms > inputs.wait_timeout_ms:
+    retry_may_time_out = inputs.lands_within_ms > inputs.wait_timeout_ms
+    if retry_may_time_out:
         return f"{wait} If it is turned away before then, it has no effect and can be sent again."
     return wait if inputs.lands_within_ms >= _LONG_WAIT_MS else ""
 

@@ -1,16 +1,18 @@
-"""Drives an `in_doubt="finish"` call towards a result while a caller is waiting for it.
+"""Gets a result for a failed or overdue call instead of undoing it (`in_doubt="finish"`), while its caller waits.
 
-The caller that opened the call runs the first attempt. If that fails or is overdue, the loop follows `rules.next_step`:
-it waits, searches the backend with the tool's `lookup`, or starts another attempt. A caller that repeats the call runs
-the same loop, even after the call is fenced. A caller that runs out of time fences the call (times it out in the log),
-and `Reconciler` takes over.
+An idempotent `charge_card` raises ConnectionError, so the card may or may not be charged. The tool's `lookup` finds no
+charge. After a backoff, attempt 2 resends the request with the same key, and the caller never sees the error.
 
-Example: an idempotent `charge_card` raises ConnectionError, and its `lookup` finds no charge. After a backoff, attempt
-2 resends the request with the same idempotency key. Its result commits the call, and the caller never sees the error.
+1. `calls/lifecycle.py` calls `start_first_attempt` and `wait`, or `join` if another request has opened the call.
+2. Once an attempt has failed or is overdue, `_run_loop` asks `rules.next_step` what is safe: `_wait_for_change`,
+   `_run_lookup` or `_start_attempt`. A result goes to the log, and the log's decision on it ends the loop.
+3. If time or options run out, `_fence_if_open` *fences* the call: it times it out in the log, so that its state is no
+   longer `Permit` (open). `Reconciler` then keeps, undoes or escalates it. Until it has, a new caller may still retry.
 
-`Permit` is the state of a call that is not yet fenced. An attempt needs a *slot* (a thread for the tool) and the
-*lease* (the right to run it, recorded in the call's attempt ledger, which all processes share). `_ms` timestamps use
-the log's clock, and `_s` timestamps use the event loop's.
+Several processes may run this loop for one call. They share a record of its attempts, the *ledger*, which they update
+by compare-and-set. Each attempt holds an expiring *lease* there, which tells the others that it is running.
+
+`_ms` timestamps use the log's clock, and `_s` timestamps use the event loop's.
 """
 
 import asyncio
@@ -48,6 +50,7 @@ from epochfence.system.asyncio_compat import TimeLimit, timeout_at
 from epochfence.system.bulkhead import ThreadSlot
 
 _OUTCOME_BY_ACTION = {FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT, FinishingAction.UNDO: AttemptOutcome.DROPPED}
+_FIRST_EPOCH = 1  # shared by all attempts, and ended by fencing
 _NEVER_MS = 2**62
 
 
@@ -78,25 +81,27 @@ class RetryLoop:
         self._loop = asyncio.get_running_loop()
         self._base_deadline_s = self._loop.time() + call.tool.longest_ms / 1000
         self._lookups = LookupRunner(call.call_log, call.tool)
+
+        # What is known of the call, from any process.
         self._snapshot = AttemptSnapshot(call.ledger.initial, entry_count=0)
-        self._can_retry = True
-        self._has_started = not call.has_resources  # with resources, the tool starts only after a logged start entry
+        self._may_have_started = not call.has_resources  # a call that needs locks (resources) logs its start first
         self._before_state: bytes | None = None  # the old state, as read by the tool's `before` callback
+        self._has_result = False
+        self._is_cancelled = False
+
+        # This caller's attempts.
+        self._can_retry = True
         self._latest_attempt: FinishingAttempt | None = None
         self._retry_at_ms = 0
         self._overlaps_other_attempt = False
         """This caller started an attempt while another process held a lease. That process may still succeed."""
-        self._has_result = False
-        self._is_cancelled = False
-        self._next_slot: ThreadSlot | None = None  # for a retry that is due
+        self._next_slot: ThreadSlot | None = None  # a thread for the retry that is due
         self._wait_timeout: TimeLimit | None = None
         """The timeout of the current wait. `_wake` expires it early."""
 
-    # ---- caller interface --------------------------------------------------------------------------------------------
-
     def start_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
-        """Start the tool of a call that this caller opened. Only a delayed first attempt has to record its lease."""
-        self._has_started = True
+        """Start the tool of a call that this caller opened. Opening implies a lease, unless the start `is_delayed`."""
+        self._may_have_started = True
         slot = self._prerequisites.admission.hand_over_slot()
         self._spawn_attempt(self._run_first_attempt(free_resources, is_delayed=is_delayed), slot)
 
@@ -124,6 +129,8 @@ class RetryLoop:
         self._base_deadline_s = -math.inf
         self._wake()
 
+    # ---- for a running `FinishingAttempt` that wants to resend its request -------------------------------------------
+
     def can_wait_ms(self, delay_ms: int) -> bool:
         """Whether this caller would still start an attempt after this delay."""
         return self._can_retry and (delay_ms <= 0 or self._loop.time() + delay_ms / 1000 < self._deadline_s)
@@ -140,6 +147,8 @@ class RetryLoop:
         # `rejects_nested_calls` means that this run or an ancestor was aborted or has ended.
         is_wanted = self._can_retry and not is_cancelled and not self.run.rejects_nested_calls
         return is_wanted and self._loop.time() < self._deadline_s and await self._prerequisites.prepare_retry(self.run)
+
+    # ---- the loop ----------------------------------------------------------------------------------------------------
 
     async def wait(self, state: CallState) -> RunOutcome:
         """Return the call's final outcome, or its current state once this caller can do nothing more."""
@@ -162,15 +171,16 @@ class RetryLoop:
                 continue
             inputs = await self._load_inputs(state)
             action, until_ms = rules.next_step(self._call.options, inputs)
-            stops_recovery = action in (FinishingAction.CLOSE, FinishingAction.UNDO, FinishingAction.ESCALATE)
+            is_reconciler_action = action in (FinishingAction.CLOSE, FinishingAction.UNDO, FinishingAction.ESCALATE)
             if action in _OUTCOME_BY_ACTION and inputs.attempts.outcome is None:
-                # Another process may be starting an attempt, so record the outcome first. The next pass sees who won.
+                # Giving up is wrong if another process is just starting an attempt. An outcome in the ledger forbids
+                # new attempts, so write that first. The next pass sees which of the two writes won.
                 updated = rules.set_outcome(inputs.attempts, _OUTCOME_BY_ACTION[action])
                 await self._call.ledger.compare_and_set(self._snapshot, updated)
-            elif stops_recovery and not self._has_stale_escalation(state):
+            elif is_reconciler_action and not self._will_escalation_clear(state):
                 return await self._fence_if_open(state)
-            elif isinstance(state, Compensated) and action is not FinishingAction.KEEP:  # KEEP accepts a found result
-                return state
+            elif isinstance(state, Compensated) and action is not FinishingAction.KEEP:
+                return state  # already undone, and there is no late result to keep
             elif self._loop.time() >= self._deadline_s:
                 return _as_under_way(await self._fence_if_open(state))
             elif action is FinishingAction.LOOKUP:
@@ -178,7 +188,7 @@ class RetryLoop:
             # A RETRY follows an attempt that may have had an effect, and a RERUN one that had none.
             elif action in (FinishingAction.RETRY, FinishingAction.RERUN) and not self._is_waiting_for_slot:
                 await self._start_attempt(is_retry=action is FinishingAction.RETRY)
-            else:
+            else:  # wait for a due time, a thread, or the decision that keeps a result or clears an escalation
                 if not self._is_waiting_for_slot:
                     self._release_next_slot()
                 state = await self._wait_for_change(state, self._to_loop_time_s(until_ms))
@@ -205,8 +215,8 @@ class RetryLoop:
         """Whether this caller's attempt is running, within both its own deadline and the caller's."""
         return self._is_attempt_running and not self.run.is_late and self._loop.time() < self._deadline_s
 
-    def _has_stale_escalation(self, state: CallState) -> bool:
-        """Whether the call is escalated but will close automatically, as happens after all replicas were down."""
+    def _will_escalation_clear(self, state: CallState) -> bool:
+        """A call goes to an operator if all replicas were down. Return whether a replica will now close it anyway."""
         outcome = self._snapshot.attempts.outcome
         return isinstance(state, Escalated) and rules.closes_automatically(self._call.options, outcome)
 
@@ -254,7 +264,7 @@ class RetryLoop:
             opened_ms=self._tool_call.occurred_at_ms,
             has_attempted=self._latest_attempt is not None,
             retry_at_ms=_NEVER_MS if self._is_waiting_for_slot else self._retry_at_ms,
-            has_started=self._has_started,
+            has_started=self._may_have_started,
         )
         return self._lookups.with_lookup_times(inputs)
 
@@ -263,17 +273,17 @@ class RetryLoop:
         has_time_left = self.can_wait_ms(attempts.retry_after_ms - self._call.call_log.now_ms())
         has_attempts_left = self._call.tool.has_attempt_after(attempts.started_count)
         is_parent_finished = self.run.parent is not None and self.run.parent.rejects_nested_calls
-        has_lost_resources = isinstance(state, Escalated) and self._call.has_resources
-        return has_time_left and has_attempts_left and not is_parent_finished and not has_lost_resources
+        may_have_lost_locks = isinstance(state, Escalated) and self._call.has_resources
+        return has_time_left and has_attempts_left and not is_parent_finished and not may_have_lost_locks
 
     async def _read_ledgers(self) -> None:
         """Refresh the call's start entry and attempt state. If it was cancelled, record that outcome first."""
         open_call = self._services.open_calls.calls.get(self.run.call_id)
         if self._is_cancelled or (open_call is not None and open_call.is_cancelled):
             await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
-        if not self._has_started:
+        if not self._may_have_started:
             start = await self._call.read_start()
-            self._has_started = start is not None
+            self._may_have_started = start is not None
             self._before_state = None if start is None else start.before
         self._snapshot = await self._call.ledger.read()
 
@@ -360,11 +370,12 @@ class RetryLoop:
         now_ms = call_log.connection.now_ms()
         is_rolled_back = self._snapshot.attempts.outcome is AttemptOutcome.ROLLED_BACK
         if self._latest_attempt is not None and self._latest_attempt.error_reason and not is_rolled_back:
+            # An UNKNOWN result fences the call just as a Timeout does, so only the new state remains to be fetched.
             await self._call.send_unknown(self._latest_attempt.error_reason)
             event = build_state_query(state.call_id, call_log.source, now_ms)
         else:
             cause = Cause.CANCELLED if is_rolled_back else Cause.DEADLINE
-            event = Timeout(new_id(), state.call_id, 1, state.incarnation, cause, call_log.source, now_ms)
+            event = Timeout(new_id(), state.call_id, _FIRST_EPOCH, state.incarnation, cause, call_log.source, now_ms)
         state = require_known(await self._history.submit(event, call_log.answer_timeout_ms))
         assert not isinstance(state, Permit), "an event of the live epoch has ended it"
         return state
@@ -416,10 +427,10 @@ class RetryLoop:
             self.stop_waiting()
 
     def _build_running_call(self, attempt_number: int) -> RunningCall:
-        """Build the argument for the tool. All attempts share epoch 1 and one idempotency key."""
+        """Build the argument for the tool. All attempts share one idempotency key."""
         tool_call, ref = self._tool_call, self._call.ref
         key = tool_call.idempotency_key or str(ref)
-        token = FenceToken(ref.incarnation, epoch=1)
+        token = FenceToken(ref.incarnation, _FIRST_EPOCH)
         deadline_s = self.run.deadline_s
         return RunningCall(
             ref.call_id, tool_call.tool, tool_call.arguments, token, key, new_id(), deadline_s, attempt_number, self.run

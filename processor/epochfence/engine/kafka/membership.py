@@ -1,13 +1,14 @@
-"""Checks a worker's membership in the consumer group by querying the coordinator.
+"""Asks the group coordinator whether a worker is still a member, or has been replaced.
 
-A *slot* is a worker's fixed name, used as its `group.instance.id`. A fenced worker must not be restarted if a second
-process has taken its slot. That is established in two steps:
-1. The coordinator lists another member for the slot. The worker's own pending join does not count.
-2. That member outlives a session timeout, so it sends heartbeats. A delayed JoinGroup request from this worker also
-   creates a member, but that one expires.
+Kafka fences a worker after a long pause, but also if a second process takes its *slot* (its `group.instance.id`). In
+that case it must not restart, or the two would keep fencing each other. So a fenced worker calls:
 
-Each request uses a new connection, because the consumer may have lost every broker without an error
-(confluentinc/librdkafka#5301).
+1. `is_replaced`: does the coordinator list another member for the slot?
+2. `is_replacement_alive`: does that member outlive a session timeout? A delayed JoinGroup request from this worker also
+   creates a member, but that one sends no heartbeats and expires.
+
+A consumer can also lose every broker without an error (confluentinc/librdkafka#5301), and await its assignment forever.
+So the worker's loop calls `raise_if_evicted`, and each request here uses a new connection.
 """
 
 import time
@@ -53,6 +54,7 @@ class Membership:
         self._config, self._slot, self._get_member_id = admin_config(settings, bootstrap), slot, get_member_id
         self._group = processor_consumer_config(settings, bootstrap, slot)["group.id"]
         self._unassigned_since_s: float | None = time.monotonic()
+        """None once assigned. `raise_if_evicted` restarts it, to space out its requests."""
         self._times_unlisted = 0
         self._session_timeout_s = settings.session_timeout_ms / 1000
 
@@ -99,21 +101,21 @@ class Membership:
     def is_replacement_alive(self, should_stop: Callable[[], bool]) -> bool:
         """Wait to see whether the slot's member outlives a session. Close the consumer first. Raises ClusterError.
 
-        The wait starts once the group is stable, because a member that is waiting to join does not expire.
+        A member that is waiting to join does not expire, so `session_deadline` is set only once the group is stable.
         """
-        deadline = time.monotonic() + _REBALANCE_WAIT_S
-        expires_at: float | None = None
+        rebalance_deadline = time.monotonic() + _REBALANCE_WAIT_S
+        session_deadline: float | None = None
         while not should_stop():
             requested_at = time.monotonic()
             description = self._fetch_description()
             if description is None or self._find_slot_member(description) is None:
                 return False
-            if expires_at is not None:
-                if requested_at > expires_at:
+            if session_deadline is not None:
+                if requested_at > session_deadline:
                     return True
             elif description.state == ConsumerGroupState.STABLE:
-                expires_at = time.monotonic() + self._session_timeout_s + _EXPIRY_MARGIN_S
-            elif requested_at > deadline:
+                session_deadline = time.monotonic() + self._session_timeout_s + _EXPIRY_MARGIN_S
+            elif requested_at > rebalance_deadline:
                 return False
             time.sleep(_POLL_INTERVAL_S)
         return False

@@ -1,10 +1,12 @@
-"""Chooses when a worker commits, and commits the decisions of all its tasks (one per partition) together.
+"""Commits the decisions of all of a worker's tasks (one per partition) in one Kafka transaction.
 
-A commit is due when the inputs are drained, the transaction is full, or the commit interval has passed. Each task then
-*seals* its decisions with a checkpoint. Most commits defer the writes to `epoch-table` (engine/table_writing.py).
+After deciding events, the worker calls:
 
-A small transaction sends its offsets early, and also includes the events that arrive meanwhile. So the group's offsets
-may lag behind the decisions, but never behind the table.
+1. `on_decided`, and then `is_due`.
+2. Optionally `send_offsets_early`. Events that arrive during that request can still join the transaction, so the
+   group's offsets may lag. That is safe, because a restart resumes from the checkpoint, not from them.
+3. `commit`. Each task ends its decisions with a checkpoint of its input offsets. Only some also flush their *table*
+   (the changelog of their state), since a restart can replay what it lacks. A flush always sends current offsets.
 """
 
 import time
@@ -30,7 +32,7 @@ from epochfence.system.clock import wall_clock_ms
 
 
 class Committer:
-    """If a method raises TransactionAbortedError, as halting a partition does, the caller must roll back the tasks."""
+    """`halted.halt` stops a faulty partition and raises TransactionAbortedError. The worker then rolls back."""
 
     def __init__(
         self,
@@ -56,7 +58,7 @@ class Committer:
         self.table_scheduler = TableFlushScheduler()
         self.consecutive_aborts = 0
         self.group_metadata: Any = None
-        """Includes the group generation, which fences the commits of a worker that has lost its partitions."""
+        """Set by the worker on each assignment. Kafka uses it to reject the commits of a former owner."""
 
     @property
     def has_uncommitted(self) -> bool:
@@ -79,6 +81,7 @@ class Committer:
         self._first_decision_at_s = None
 
     def is_due(self, has_backlog: Callable[[], bool], *, force: bool) -> bool:
+        """The worker sets `force` when its inputs run dry. A backlog clears sooner with fewer commits."""
         if self._first_decision_at_s is None:
             return False
         open_s = time.monotonic() - self._first_decision_at_s
@@ -95,7 +98,8 @@ class Committer:
     def send_offsets_early(self, busy: list[PartitionTask], idle: list[PartitionTask]) -> None:
         """Send all offsets of the `busy` tasks, which have decisions, and one offset of each `idle` task.
 
-        A partition may join the transaction only if it has a pending offset, because that makes its next owner wait.
+        An idle task may yet add decisions. If its partition then moves, the new owner must wait for this transaction,
+        or it would decide the same events again. It waits only for pending offsets, and one is enough.
         """
         offsets = self.build_offsets(busy) + [build_group_offsets(self._topics, task)[0] for task in idle]
         started_at = time.monotonic()
@@ -107,8 +111,8 @@ class Committer:
 
     def commit(self, *, all_tables: bool = False) -> None:
         """Commit all decisions, and the tables that are due. `all_tables` flushes all, even without new decisions."""
-        # A halted partition still flushes its table, because the inputs needed for a replay may be deleted later.
-        # `unflushable` ones failed at that too. `unverified` ones await a check against the log after an abort.
+        # Even a halted partition flushes its table (unless that failed too), as the inputs for a replay may be deleted.
+        # An `unverified` one may have outdated state, because a commit that seemed to fail may have succeeded.
         excluded = self._halted.unflushable | self._partitions.unverified
         tasks = {partition: task for partition, task in self._partitions.tasks.items() if partition not in excluded}
         if all_tables:
@@ -133,8 +137,8 @@ class Committer:
     def _commit_tasks(self, tasks: list[PartitionTask], due_tables: set[int]) -> None:
         now_ms = wall_clock_ms()
         for task in tasks:
-            seal = partial(task.seal, now_ms, self._sink, with_table=task.partition_id in due_tables)
-            self._halted.run_or_halt(task, seal)
+            write_checkpoint = partial(task.seal, now_ms, self._sink, with_table=task.partition_id in due_tables)
+            self._halted.run_or_halt(task, write_checkpoint)
         offsets = self.build_offsets(tasks)
         started_at = time.monotonic()
         try:

@@ -1,12 +1,20 @@
 """Tests an undo on a real MCP server for `mcp probe`, by comparing the state before the call and after the undo.
 
-Most harmful undos work in the simple case: `delete_file` undoes `write_file` only if the file was new. So the trial
-covers both a new object and an existing one, which it gets by calling the tool twice.
+Most harmful undos work in the simple case: `delete_file` undoes `write_file` only if the file was new. A correct config
+for `write_file` has these keys:
 
-The config's `before` tool reads the old state. If its response matches `before_absent`, the object is new and
-`undo_new` removes it. Otherwise `undo` runs, often as a *write-back* of the old value. For a guessed undo, the trial
-also learns the keys that schemas cannot reveal, such as the server's not-found message and the old value's JSON path.
-Such paths start at a *root*, a key of the `CallValues` dict: `$.arguments`, `$.before` or `$.result`.
+    before         read_file, which runs first and fetches the old content
+    before_absent  a regex for its "no such file" response
+    undo_new       delete_file, used if that matched
+    undo           otherwise write_file with the old content (a *write-back*)
+
+Their arguments are templates of JSON paths into a `CallValues` dict, from the root `$.arguments`, `$.before` or
+`$.result`. Without a configured undo, the trial starts from a guess and refines it in `learned_keys`. `UndoTrial.run`:
+
+1. Only reads at first, to learn how the server says "not found" and to check that the call could be undone.
+2. Calls the tool (`_run_scenarios`). If the user's object exists, it may rehearse on a new one (`_test_new_object`).
+3. Calls it again and undoes that, which must leave the first call's object intact (`_test_existing_object`).
+4. Undoes the first call, which must restore the initial state (`_clean_up`).
 """
 
 import secrets
@@ -133,6 +141,7 @@ class UndoTrial:
             self._restrict_to_tested_cases(self.guess, arguments)
 
     def _restrict_to_tested_cases(self, guess: UndoGuess, arguments: Arguments) -> None:
+        """Narrow a guessed undo to what the trial has shown. Other calls will go to an operator instead."""
         if uses_root(guess.arguments, "before") and not self._was_written_back:
             self._drop_learned_keys("undo", "undo_arguments")
         if "undo" in self.learned_keys:
@@ -144,7 +153,7 @@ class UndoTrial:
         return [path for path in iter_paths(self.config.undo_arguments) if uses_root(path, root)]
 
     def _drop_lossy_write_back(self, guess: UndoGuess) -> None:
-        """Discard a write-back that would lose state, such as an expiry. Raises UsageError if no undo remains."""
+        """Writing an old value back may lose its expiry, say. Drop such an undo. Raises UsageError if none is left."""
         if not is_write_back(self._tool_name, guess.tool, guess.arguments):
             return
         lost_option = find_unrestored_option(self._tools[self._tool_name], guess.arguments or {}, self._tools)
@@ -226,14 +235,14 @@ class UndoTrial:
         return False
 
     async def _learn_before_absent(self, guess: UndoGuess, arguments: Arguments) -> None:
-        """Learn `before_absent`, or else drop the keys that need it. Raises UsageError if the guess is then unsafe."""
+        """Without `before_absent`, a new object looks like an existing one. Keep what is safe, or raise UsageError."""
         if (not_found := await self._detect_not_found_format(arguments)) is not None:
             self.learned_keys["before_absent"] = not_found.pattern
-        elif uses_root(guess.arguments, "before"):
+        elif uses_root(guess.arguments, "before"):  # restoring an old value still works
             self._drop_learned_keys("undo_new", "undo_new_arguments")
         elif guess.tool == self._tool_name:
             raise UsageError(f"no tool shows whether {guess.tool} overwrites something, so the probe proves nothing")
-        else:
+        else:  # a pair like create and delete: skip the read, and undo only after a successful result
             self.learned_keys = guess._replace(before=None).as_table()
 
     def _drop_learned_keys(self, *keys: str) -> None:
@@ -324,24 +333,21 @@ class UndoTrial:
         response = await make_call(arguments)
         state_after = await read_state(self._session, reads)
         if (error := get_error_text(response)) is not None:
-            effect = describe_difference(state_before, state_after)
-            failure = f"{self._tool_name} fails with these arguments: {error}"
-            if effect:
-                raise WrongUndoError(f"{failure}. The error came after an effect: {effect}")
-            raise RefusedCallError(failure)
+            raise self._build_call_error(error, effect=describe_difference(state_before, state_after))
         values["result"] = response.result
         self._require_only_new_objects(values, state_before, state_after)
         if "needs_answer" in self.learned_keys:  # a regex that the result must match for the undo to run
             text = server_state.get_response_text(response)
             self.learned_keys["needs_answer"] = server_state.build_success_pattern(text, arguments)
         has_changed = state_after != state_before
+        # Creating an existing directory may succeed and change nothing. The undo would then delete the user's own.
         may_have_existed = not has_changed and self._undo_uses_only_arguments
         if may_have_existed and server_state.is_listed_in(state_before, self._build_undo_request(values).arguments):
             reason = f"{self._tool_name} changed nothing that a tool reads"
             raise EpochfenceError(f"{reason}, so it is not undone. Nothing is proved")
         self.is_effect_observed = self.is_effect_observed or has_changed
         try:
-            await self._verify_old_value_template(arguments, values)
+            await self._correct_old_value_path(arguments, values)
             if has_changed:
                 with self._recorder.checking(ProbeCheck.UNDO_SPARES_EQUAL_CALL):
                     await self._test_existing_object(arguments, values, reads, state_after)
@@ -349,6 +355,12 @@ class UndoTrial:
             # Skip the cleanup only if the effect was visible and another undo has already removed it.
             if not has_changed or await read_state(self._session, reads) != state_before:
                 await self._clean_up(values, reads, state_before)
+
+    def _build_call_error(self, error: str, effect: str | None) -> EpochfenceError:
+        failure = f"{self._tool_name} fails with these arguments: {error}"
+        if effect:
+            return WrongUndoError(f"{failure}. The error came after an effect: {effect}")
+        return RefusedCallError(failure)
 
     async def _test_existing_object(
         self, arguments: Arguments, values: CallValues, reads: list[ToolRequest], expected_state: ServerState
@@ -379,7 +391,7 @@ class UndoTrial:
         response = await self._call_tool(arguments)
         if get_error_text(response) is None:
             values["result"] = response.result
-            await self._verify_old_value_template(values["arguments"], values)
+            await self._correct_old_value_path(values["arguments"], values)
         if had_no_effect(response, self.config, arguments=arguments):
             self._report_step("the server refuses, so no undo runs")
         else:
@@ -425,7 +437,7 @@ class UndoTrial:
                 raise WrongUndoError(f"{request.tool} failed: {failure}. {self._manual_undo_advice}")
             self._was_written_back = self._was_written_back or not was_absent(self.config, values)
 
-    async def _verify_old_value_template(self, arguments: Arguments, values: CallValues) -> None:
+    async def _correct_old_value_path(self, arguments: Arguments, values: CallValues) -> None:
         """Read back the value just written, and check that the write-back's template extracts exactly that value.
 
         Otherwise the undo would also store surrounding text, such as "Value: ". A guessed template is corrected, and a
@@ -450,6 +462,7 @@ class UndoTrial:
                 line = format_toml_lines({"undo_arguments": template | {name: source}})[0]
                 raise WrongUndoError(f"the undo is WRONG: it would store more than the old value. Write {line}")
             elif self.guess is not None and was_absent(self.config, values):
+                # No path yields the value. The object is new, so the cleanup does not need the write-back.
                 self._drop_learned_keys("undo", "undo_arguments")
 
 

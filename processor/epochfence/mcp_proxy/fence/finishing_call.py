@@ -1,8 +1,12 @@
-"""A call to a tool with `in_doubt = "finish"`, which runs to completion even if its client stops waiting.
+"""A proxied MCP tool call that runs to completion even if its client stops waiting (`in_doubt = "finish"`).
 
-The call stays open in the log until the server responds. A *repeat* is an identical later call, typically the client's
-retry, which waits for this call's result instead of running. A cancelled call may never get a response, so a timer
-applies the rules in `cancellations` to it. The inherited `reply` future holds the client's response, or None for none.
+A client times out on `create_issue`, cancels it, and sends an identical call, a *repeat*. Forwarding both could create
+two issues. Instead:
+
+1. The call runtime logs the first call and invokes `execute`, which sends it (`_call_server`).
+2. `cancel` holds the cancellation back, since a server sends no result for a cancelled request, even if it ran.
+3. The module `client_retries` recognizes the repeat, parks it (`waiting_as_repeat`), and gives it the first result.
+4. If no repeat comes, `_poll_cancellation` forwards the cancellation after all.
 """
 
 import asyncio
@@ -33,7 +37,10 @@ _POLL_INTERVAL_S = 0.5
 
 
 class FinishingCall(ProxiedCall):
-    """`is_blocking` checks whether another call is waiting for one of this call's resources."""
+    """`is_blocking` checks whether another call is waiting to change the same data.
+
+    The base class has the server's `response`, and the future `reply`, which is done once the client no longer waits.
+    """
 
     def __init__(
         self,
@@ -46,19 +53,18 @@ class FinishingCall(ProxiedCall):
         ticket: SendTicket,
     ) -> None:
         super().__init__(session, request, line, tool, server)
-        self.settle_s = get_settle_s(server, tool)
+        self.settle_s = get_settle_s(server, tool)  # how long after its timeout a request may still take effect
         self._is_blocking = is_blocking
         self.ticket = ticket  # its position in the queue that keeps a client's calls in order
         self.received_at_s = asyncio.get_running_loop().time()
         self.before_sending: Callable[[str], Awaitable[None]] | None = None
-        """A hook that receives the call id once the call is open. If it replies to the client, nothing is sent."""
+        """Set by `client_retries`, to look for an identical call on other proxies. If it replies, nothing is sent."""
         self.started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Resolves when the request is sent to the server."""
         self.repeats: list[FinishingCall] = []
         self.is_repeat = False
-        """True while this call is waiting for an identical one."""
         self.was_reported_pending = False
-        """Whether the model was informed that this call is still running, or that its outcome is unknown."""
+        """Set by `client_retries` when it tells the model that this call is still running or in doubt."""
         self.has_task_handle = False
         """Whether the client received an MCP task handle, and so polls the server for the result itself."""
         self.cancellation: RpcMessage | None = None
@@ -68,7 +74,7 @@ class FinishingCall(ProxiedCall):
 
     @cached_property
     def digests(self) -> list[str]:
-        """The digests that identify an identical call. The first is stored, so it uses scrypt if it covers a secret."""
+        """A match with any of these means an identical call. The first is logged, so secrets need a slow hash."""
         digest = hash_call(self.name, self.arguments)
         has_secrets = self.secrets.arguments != self.arguments  # masking changed them
         return [scrypt_digest(self.server.name, digest), digest] if has_secrets else [digest]
@@ -97,7 +103,7 @@ class FinishingCall(ProxiedCall):
 
     async def execute(self, body_store: BodyStore, running: RunningCall) -> bytes:
         """Run the tool once the client's earlier calls have been sent."""
-        # On a log without ledgers the runtime cannot finish calls, so extend the deadline instead.
+        # During an upgrade, the log may support only `in_doubt = "undo"`. A distant deadline then holds off the undo.
         if not running.run.tool.finishes:
             running.run.extend_deadline(FINISH_TIMEOUT_S)
         try:
@@ -127,12 +133,13 @@ class FinishingCall(ProxiedCall):
         return await self._follow_task(response) if is_task_handle(response) else response
 
     def _stop_waiting_for_server(self) -> None:
-        """Also restart the deadline, because a lost request may take effect for another `timeout_s`."""
+        """Also called by the base class when `_call_server` ends, just before the result is logged."""
         if self.run is not None and self.run.tool.finishes:
-            self.run.restart_timeout(self.tool.timeout_s)
+            self.run.restart_timeout(self.tool.timeout_s)  # a lost request may take effect for that much longer
             has_lost_client = self.is_cancelled or self.was_reported_pending or bool(self.repeats)
             if self.has_succeeded and (has_lost_client or not self.session.presence.is_reading(self.request["id"])):
-                # Move the deadline into the past, so that a success that missed its client is recorded as late.
+                # Reports should show that this success missed its client. The runtime labels a result as late only
+                # after the deadline, so move that into the past. The result is kept either way.
                 self.run.extend_deadline(-self.tool.timeout_s - 1)
         super()._stop_waiting_for_server()
 
@@ -163,12 +170,12 @@ class FinishingCall(ProxiedCall):
 
     @property
     def reusable_refusal(self) -> ServerResponse | None:
-        """The response, if it shows that the call did nothing and no cancellation can have caused that."""
+        """The error to give a waiting repeat too: the call did nothing, and not because it was cancelled."""
         return self.response if self.had_no_effect and not self.is_cancellation_sent else None
 
     @property
     def proven_status(self) -> EffectStatus | None:
-        """The status that the response proves regardless of the log. A success is final only if there is no undo."""
+        """What the response alone proves. A tool with an undo may have its success undone, as only the log shows."""
         if self.had_no_effect:
             return EffectStatus.FAILED
         return EffectStatus.SUCCEEDED if self.has_succeeded and not self.tool.has_undo else None
@@ -201,7 +208,7 @@ class FinishingCall(ProxiedCall):
 
     @contextmanager
     def waiting_as_repeat(self, original: "FinishingCall | None") -> Iterator[None]:
-        """Mark this call as waiting for an identical one. Pass `original` if this is a retry of a local call."""
+        """Mark this call as waiting for an identical one. Pass `original` to hold back its cancellation meanwhile."""
         self.is_repeat = True
         self.ticket.release()
         if original is not None:
@@ -227,7 +234,10 @@ class FinishingCall(ProxiedCall):
         self._poll_cancellation()
 
     def _poll_cancellation(self) -> None:
-        """Forward the cancellation or stop waiting if either is due, and schedule the next check."""
+        """Forward a user's cancellation at once, and a client's timeout if no repeat comes within `linger_s`.
+
+        After another `linger_s` without a response, stop waiting. `settle_s` caps both waits if a call is blocked.
+        """
         if self._cancellation_timer is not None:
             self._cancellation_timer.cancel()
         if self.cancellation is None or not self.is_sent or self.server_wait_done.done():
