@@ -126,7 +126,6 @@ def _find_copier(obj: object) -> Callable[[Any, WrapOptions], Any] | None:
 
 
 def _list_class_names(obj: object) -> list[tuple[str, str]]:
-    """Return (top-level package, class name) for each class in the object's MRO."""
     return [(cls.__module__.partition(".")[0], cls.__name__) for cls in type(obj).__mro__]
 
 
@@ -156,7 +155,6 @@ def _read_error_text(result: Any) -> str:
 
 @contextmanager
 def _detect_refusals(options: WrapOptions) -> Iterator[None]:
-    """Convert a raised server error to ToolRefusedError if `refused` matches its message."""
     try:
         yield
     except Exception as error:

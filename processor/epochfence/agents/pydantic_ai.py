@@ -33,7 +33,7 @@ Example:
 
 import hashlib
 import json
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
@@ -86,13 +86,15 @@ with extra("pydantic-ai"):
     from pydantic_ai.tools import ToolDefinition
     from pydantic_ai.toolsets import ToolsetTool, WrapperToolset
 
+# Keys in a message's metadata.
 _RESTORED_KEY = "epochfence_restored"
 _NOTICE_KEY = "epochfence_note"
-"""Response metadata: the notice that the model saw before this response."""
+"""The notice that the model saw before this response."""
 _FILLED_RESULTS_KEY = "epochfence_in_place"
-"""Metadata on a new message: the results that were inserted into an older message."""
+"""The results that were inserted into an older message."""
 _SUCCESSES_KEY = "epochfence_successes"
-"""Response metadata: the call_ids restored as successful. A request's bookmark is lost when requests are merged."""
+"""The call_ids restored as successful. Kept on a response, as a request loses its bookmark when requests are merged."""
+
 _NOTICE_FIELD = "note_from_the_program"
 _INTERRUPT_TYPES = (ApprovalRequired, CallDeferred)
 _CONTROL_FLOW_ERRORS = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
@@ -140,7 +142,6 @@ class FenceCapability(AbstractCapability[Any]):
         return await handler()
 
     async def _is_prompt_after_crash(self, ctx: RunContext[Any]) -> bool:
-        """Whether a new prompt follows a response with a call that may have had an effect."""
         if self._restore == "nothing" or ctx.prompt is None or ctx.conversation_id is None:
             return False
         unanswered = _find_unanswered_calls(ctx.messages[-1:])
@@ -157,18 +158,16 @@ class FenceCapability(AbstractCapability[Any]):
         if recorded_result.RECORDED_RESULT.get() is not None:
             return await handler(args)
         tool = self._fence.tool_of(_find_tool_function(ctx, call.tool_name) or call.tool_name)
-        identity = partial(_build_identity, ctx, call)
-        legacy_identities = partial(_legacy_list_identities, ctx, call)
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
         model_call = ModelCall(
-            (lambda: _legacy_renamed_identity(identity())) if is_renamed else identity,
+            partial(_build_identity, ctx, call, is_renamed=is_renamed),
             call.tool_name,
             call.tool_call_id,
             args,
             tool=tool,
             asks=_INTERRUPT_TYPES,  # raised to ask for user input, before any effect
             rebuild=_rebuild_result,
-            earlier=(lambda: map(_legacy_renamed_identity, legacy_identities())) if is_renamed else legacy_identities,
+            earlier=partial(_legacy_list_identities, ctx, call, is_renamed=is_renamed),
             conversation=lambda: ctx.conversation_id,
             turn=lambda: _find_turn(ctx.messages, self._get_turn_ids(ctx)),
             exclusive_run=self._exclusive_run,
@@ -190,27 +189,10 @@ class FenceCapability(AbstractCapability[Any]):
             return await handler(request_context)
         _reapply_results(ctx.messages, request_context)
         _reapply_notices(ctx.messages, request_context)
-        tools = {tool.name for tool in request_context.model_request_parameters.function_tools}
-        history = _build_history(ctx.conversation_id, ctx.messages, tools, self._get_turn_ids(ctx))
-        is_first_request_of_run = ctx.messages[_find_last_response_index(ctx.messages)].run_id != ctx.run_id
-        if is_first_request_of_run:
-            history = replace(history, answers_to=partial(_list_results, ctx.messages), begins_run=True)
+        history = self._describe_history(ctx, request_context)
         additions = await restoring.restored(self._fence, history, self._restore)
-
-        # A lost result goes next to its call. A lost call goes last, or before the prompt if an earlier turn made it.
         filled_results = await self._fill_in_results(history.unanswered, additions, ctx, request_context)
-        before_prompt: list[ModelMessage] = []
-        after_prompt: list[ModelMessage] = []
-        for call in additions.calls:
-            messages = before_prompt if call.is_earlier else after_prompt
-            result = await self._restore_result(call, additions, ctx)
-            messages += _build_call_messages(call, result, ctx, last_message.instructions)
-        if before_prompt:
-            _insert_before_prompt(before_prompt, ctx, request_context)
-        if additions.note:
-            _add_notice(len(ctx.messages) - 1, additions.note, ctx.messages, request_context)
-        request_context.messages = [*request_context.messages, *after_prompt]
-        ctx.messages.extend(after_prompt)
+        await self._add_calls_and_notice(additions, last_message, ctx, request_context)
         _set_metadata(BOOKMARK, additions.bookmark, ctx.messages[-1])
         _set_metadata(_FILLED_RESULTS_KEY, filled_results, ctx.messages[-1])
 
@@ -222,12 +204,37 @@ class FenceCapability(AbstractCapability[Any]):
         _set_metadata(_FILLED_RESULTS_KEY, filled_results, response)
         if not has_restored:
             _set_metadata(BOOKMARK, additions.bookmark, response)
-        if self._restore != "nothing" and _is_final(response, request_context):
+        if self._restore != "nothing" and _ends_turn(response, request_context):
             await restoring.end_turn(self._fence, history, additions.bookmark, reply=response.text or "")
         return response
 
+    def _describe_history(self, ctx: RunContext[Any], outgoing: ModelRequestContext) -> History:
+        tools = {tool.name for tool in outgoing.model_request_parameters.function_tools}
+        history = _build_history(ctx.conversation_id, ctx.messages, tools, self._get_turn_ids(ctx))
+        is_first_request_of_run = ctx.messages[_find_last_response_index(ctx.messages)].run_id != ctx.run_id
+        if is_first_request_of_run:
+            return replace(history, answers_to=partial(_list_results, ctx.messages), begins_run=True)
+        return history
+
+    async def _add_calls_and_notice(
+        self, additions: Restored, last_message: ModelRequest, ctx: RunContext[Any], outgoing: ModelRequestContext
+    ) -> None:
+        """Append lost calls. Those of an earlier turn go before the prompt, or they would look like its response."""
+        before_prompt: list[ModelMessage] = []
+        after_prompt: list[ModelMessage] = []
+        for call in additions.calls:
+            messages = before_prompt if call.is_earlier else after_prompt
+            result = await self._restore_result(call, additions, ctx)
+            messages += _build_call_messages(call, result, ctx, last_message.instructions)
+        if before_prompt:
+            _insert_before_prompt(before_prompt, ctx, outgoing)
+        if additions.note:
+            _add_notice(len(ctx.messages) - 1, additions.note, ctx.messages, outgoing)
+        outgoing.messages = [*outgoing.messages, *after_prompt]
+        ctx.messages.extend(after_prompt)
+
     async def _fill_in_results(
-        self, unanswered: Sequence[AskedCall], additions: Restored, ctx: RunContext[Any], request: ModelRequestContext
+        self, unanswered: Sequence[AskedCall], additions: Restored, ctx: RunContext[Any], outgoing: ModelRequestContext
     ) -> str | None:
         """If a lost result was recovered, complete the last response's unanswered calls. Return the results' JSON."""
         if not additions.in_place:  # the recovered results for `unanswered`
@@ -240,10 +247,10 @@ class FenceCapability(AbstractCapability[Any]):
             else:
                 results.append(await self._restore_result(call, additions, ctx))
         index = _find_last_response_index(ctx.messages)
-        _insert_results(index, results, ctx.messages, request)
+        _insert_results(index, results, ctx.messages, outgoing)
         response = replace(ctx.messages[index])
         _store_successes(additions.in_place, response)
-        _replace_message(index, response, ctx.messages, request)
+        _replace_message(index, response, ctx.messages, outgoing)
         without_metadata = [replace(result, metadata=None) for result in results]
         return ModelMessagesTypeAdapter.dump_json([ModelRequest(without_metadata)]).decode()
 
@@ -337,7 +344,7 @@ def _find_tool_function(ctx: RunContext[Any], name: str) -> object:
     return getattr(schema, "function", None)
 
 
-def _build_identity(ctx: RunContext[Any], call: ToolCallPart) -> CallIdentity:
+def _build_identity(ctx: RunContext[Any], call: ToolCallPart, *, is_renamed: bool) -> CallIdentity:
     """Identify a call by its conversation, its model response, and its position among calls with the same id.
 
     A response is normally identified by its timestamp. One without a run_id comes from a browser or the application and
@@ -351,7 +358,8 @@ def _build_identity(ctx: RunContext[Any], call: ToolCallPart) -> CallIdentity:
         prompt_json = json.dumps([_get_prompt_text(part) for part in prompts[-1:]])
         prompt_digest = hashlib.sha256(prompt_json.encode()).hexdigest()[:32]
         step = f"response {sum(isinstance(message, ModelResponse) for message in preceding)} {prompt_digest}"
-    return CallIdentity(ctx.conversation_id or "", step, call.tool_call_id, ordinal)
+    identity = CallIdentity(ctx.conversation_id or "", step, call.tool_call_id, ordinal)
+    return _legacy_renamed_identity(identity) if is_renamed else identity
 
 
 def _build_timestamp_key(response: ModelResponse) -> str:
@@ -378,13 +386,14 @@ def _build_history(
     ids: TurnIds | None = None,
 ) -> History:
     bookmark_index, bookmark = _find_last_bookmark(messages)
-    parts = [part for message in messages[bookmark_index + 1 :] for part in message.parts]
+    after_bookmark = [part for message in messages[bookmark_index + 1 :] for part in message.parts]
+    denials = [part for part in after_bookmark if isinstance(part, ToolReturnPart) and part.outcome == "denied"]
     calls = [part for message in messages for part in message.parts if isinstance(part, ToolCallPart)]
     ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
     return History(
         conversation,
         bookmark,
-        answered=[(part.tool_call_id, part.tool_name or "") for part in parts if _is_result(part)],
+        answered=[(part.tool_call_id, part.tool_name or "") for part in after_bookmark if _is_result(part)],
         said=[text for message in messages for part in message.parts for text in _list_texts(part)],
         tool_call_ids={call.tool_call_id for call in calls},
         tools=tools,
@@ -392,7 +401,7 @@ def _build_history(
         successes=[call_id for message in messages for call_id in (message.metadata or {}).get(_SUCCESSES_KEY, ())],
         turn=_find_turn(messages, ids),
         inserts_earlier_calls=ends_with_prompt,
-        bypassed={part.tool_call_id for part in parts if isinstance(part, ToolReturnPart) and part.outcome == "denied"},
+        bypassed={denial.tool_call_id for denial in denials},
         list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
     )
 
@@ -443,8 +452,8 @@ def _find_last_bookmark(messages: Sequence[ModelMessage]) -> tuple[int, str | No
     return -1, None
 
 
-def _is_final(response: ModelResponse, request_context: ModelRequestContext) -> bool:
-    output_tools = {tool.name for tool in request_context.model_request_parameters.output_tools}
+def _ends_turn(response: ModelResponse, outgoing: ModelRequestContext) -> bool:
+    output_tools = {tool.name for tool in outgoing.model_request_parameters.output_tools}
     return all(call.tool_name in output_tools for call in response.tool_calls)
 
 
@@ -457,11 +466,12 @@ def _is_placeholder(part: Any) -> bool:
     return isinstance(part, ToolReturnPart) and part.outcome == "interrupted"
 
 
-def _replace_message(index: int, new: ModelMessage, messages: list[ModelMessage], request: ModelRequestContext) -> None:
-    """Replace `messages[index]` in both the run's history and the outgoing request."""
+def _replace_message(
+    index: int, new: ModelMessage, messages: list[ModelMessage], outgoing: ModelRequestContext
+) -> None:
     old = messages[index]
     messages[index] = new
-    request.messages = [new if message is old else message for message in request.messages]
+    outgoing.messages = [new if message is old else message for message in outgoing.messages]
 
 
 def _set_metadata(name: str, value: object, message: ModelMessage) -> None:
@@ -510,7 +520,7 @@ def _find_unanswered_calls(messages: Sequence[ModelMessage]) -> list[AskedCall]:
 
 
 def _insert_results(
-    response_index: int, results: Sequence[Any], messages: list[ModelMessage], request_context: ModelRequestContext
+    response_index: int, results: Sequence[Any], messages: list[ModelMessage], outgoing: ModelRequestContext
 ) -> None:
     """Add results to the request that follows a response, after its existing results, and drop its placeholders."""
     request = messages[response_index + 1]
@@ -518,10 +528,10 @@ def _insert_results(
     parts = [part for part in request.parts if not _is_placeholder(part)]
     end = max((index + 1 for index, part in enumerate(parts) if _is_result(part)), default=0)
     parts[end:end] = results
-    _replace_message(response_index + 1, replace(request, parts=parts), messages, request_context)
+    _replace_message(response_index + 1, replace(request, parts=parts), messages, outgoing)
 
 
-def _reapply_results(messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
+def _reapply_results(messages: list[ModelMessage], outgoing: ModelRequestContext) -> None:
     """Repeat earlier edits of `_fill_in_results` from metadata, wherever the same calls are unanswered again."""
     for index, message in enumerate(messages):
         stored = (message.metadata or {}).get(_FILLED_RESULTS_KEY)
@@ -540,7 +550,7 @@ def _reapply_results(messages: list[ModelMessage], request_context: ModelRequest
         response_index = candidate_indexes[-1]
         response_and_next_request = messages[response_index : response_index + 2]
         if ids == [call.tool_call_id for call in _find_unanswered_calls(response_and_next_request)]:
-            _insert_results(response_index, results, messages, request_context)
+            _insert_results(response_index, results, messages, outgoing)
 
 
 def _has_call(message: ModelMessage, tool_call_ids: Collection[str]) -> bool:
@@ -550,7 +560,7 @@ def _has_call(message: ModelMessage, tool_call_ids: Collection[str]) -> bool:
 # ---- notices ---------------------------------------------------------------------------------------------------------
 
 
-def _reapply_notices(messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
+def _reapply_notices(messages: list[ModelMessage], outgoing: ModelRequestContext) -> None:
     """Reinsert notices from response metadata. Browsers and resumed runs do not persist the edited request."""
     request_index = None
     for index, message in enumerate(messages):
@@ -562,16 +572,18 @@ def _reapply_notices(messages: list[ModelMessage], request_context: ModelRequest
         if request_index is None or not isinstance(notice, str):
             continue
         if not any(notice in text for part in messages[request_index].parts for text in _list_texts(part)):
-            _add_notice(request_index, notice, messages, request_context)
+            _add_notice(request_index, notice, messages, outgoing)
 
 
-def _add_notice(index: int, notice: str, messages: list[ModelMessage], request_context: ModelRequestContext) -> None:
+def _add_notice(index: int, notice: str, messages: list[ModelMessage], outgoing: ModelRequestContext) -> None:
+    """Append the notice to the last prompt or tool result in `messages[index]`, or else add it as a prompt."""
     old = messages[index]
     assert isinstance(old, ModelRequest)
     parts = [Message[Any](_classify_part(part), part) for part in old.parts]
     parts.append(Message(MessageKind.NOTE, UserPromptPart(notice), note=notice))
-    new = replace(old, parts=[_unwrap_part(part) for part in ordering.arrange_messages(parts, parts[-1])])
-    _replace_message(index, new, messages, request_context)
+    unused_bridge = parts[-1]  # a required filler message, which is never inserted within a single request
+    new = replace(old, parts=[_unwrap_with_notice(part) for part in ordering.arrange_messages(parts, unused_bridge)])
+    _replace_message(index, new, messages, outgoing)
 
 
 def _classify_part(part: Any) -> MessageKind:
@@ -583,7 +595,7 @@ def _classify_part(part: Any) -> MessageKind:
     return MessageKind.OTHER
 
 
-def _unwrap_part(message: Message[Any]) -> Any:
+def _unwrap_with_notice(message: Message[Any]) -> Any:
     """Return the framework's part, with the message's notice appended to its content."""
     part = message.item
     notice = message.note
@@ -626,7 +638,7 @@ def _build_call_messages(
     return [call_message, result_message]
 
 
-def _insert_before_prompt(calls: list[ModelMessage], ctx: RunContext[Any], request: ModelRequestContext) -> None:
+def _insert_before_prompt(calls: list[ModelMessage], ctx: RunContext[Any], outgoing: ModelRequestContext) -> None:
     """Split the newest request before the user's prompt, and put the calls of earlier turns between its halves.
 
     Two fixed texts, OPENING and CLOSING, tell the model where the earlier calls start and end.
@@ -640,9 +652,9 @@ def _insert_before_prompt(calls: list[ModelMessage], ctx: RunContext[Any], reque
     new = [opening, *calls, closing, replace(old, parts=old.parts[index:])]
     ctx.messages[-1:] = new
     sent: list[ModelMessage] = []
-    for message in request.messages:
+    for message in outgoing.messages:
         sent += new if message is old else [message]
-    request.messages = sent
+    outgoing.messages = sent
 
 
 def _store_successes(restored: Sequence[MissedCall], response: ModelMessage) -> None:
@@ -654,8 +666,9 @@ def _legacy_renamed_identity(identity: CallIdentity) -> CallIdentity:
     return CallIdentity(identity.call_id, "beside", "inside")  # the fixed id parts of such a call
 
 
-def _legacy_list_identities(ctx: RunContext[Any], call: ToolCallPart) -> list[CallIdentity]:
+def _legacy_list_identities(ctx: RunContext[Any], call: ToolCallPart, *, is_renamed: bool) -> Iterable[CallIdentity]:
     """Return the call's identity in 0.2.0 if that differs. That version identified every response by its timestamp."""
     _, response, ordinal = _locate_call(ctx, call)
     identity = CallIdentity(ctx.conversation_id or "", _build_timestamp_key(response), call.tool_call_id, ordinal)
-    return [identity] if response.run_id is None else []
+    identities = [identity] if response.run_id is None else []
+    return map(_legacy_renamed_identity, identities) if is_renamed else identities

@@ -74,7 +74,7 @@ class ToolInvocation:
         self.was_awaitable = False
 
     def build_body(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[RunningCall], Any]:
-        """Return the callback for one attempt: `async_body` for an `async def` tool, otherwise `sync_body`.
+        """Return the callback for one attempt.
 
         A sync function may still return an awaitable, for example if it decorates an `async def`. Its work is not done
         yet, so `sync_body` returns `finish_awaitable` to be awaited as part of the same attempt.

@@ -2,8 +2,11 @@
 
 A call cannot be replayed if one of its inputs was deleted, or if it opened before the verified range. The verifier
 skips it until the processor would have expired it, `retention_ms` after it closed. From then on its id can be reused by
-a call that must be replayed. So this module infers from the logged decisions when each call closes and expires.
-A late effect makes a committed call `unsettled`. It closes again when a SETTLE decision confirms that effect's undo.
+a call that must be replayed. So this module follows the processor's steps, using only the logged decisions:
+
+1. `apply` sees that a call has closed: it is cancelled, or committed with no undo pending. A late result can reopen it.
+2. `end_transaction` stamps it with the stream time (the newest broker timestamp so far), and expires older calls.
+3. Where the time of closing is unknown, `drop_if_expired` waits for a decision that proves the expiry.
 """
 
 from collections import deque
@@ -24,26 +27,24 @@ from epochfence.protocol.vocabulary import Reason, Status, Verdict
 @dataclass(slots=True, init=False)
 class _UnreplayableCall:
     settled_epoch: int | None = None
+    """The newest epoch in which an undo succeeded after the commit."""
     closed_at_ms: int | None = None
-    """The stream time at which it closed."""
-    is_closing: bool = False
-    """Whether it closed in the current transaction."""
+    needs_close_time: bool = False
     lost_arguments: bool | None = False
-    """Whether rules version 1 dropped its arguments, so that late effects are not reported. None if unknown."""
+    """Rules version 1 could drop a call's arguments on closing it. No decision shows that, so None means "maybe"."""
     is_expiry_unknown: bool = False
-    """True if it may have closed before the verified range, or may have lost its arguments."""
 
     def __init__(
         self,
         settled_epoch: int | None = None,
         closed_at_ms: int | None = None,
-        is_closing: bool = False,
+        needs_close_time: bool = False,
         lost_arguments: bool | None = False,
         is_expiry_unknown: bool = False,
     ) -> None:
         self.settled_epoch = settled_epoch
         self.closed_at_ms = closed_at_ms
-        self.is_closing = is_closing
+        self.needs_close_time = needs_close_time
         self.lost_arguments = lost_arguments
         self.is_expiry_unknown = is_expiry_unknown
 
@@ -52,7 +53,7 @@ class _UnreplayableCall:
 
 
 class UnreplayableCalls:
-    """One partition's unreplayable calls. Call `apply` for their decisions, and `end_transaction` at checkpoints."""
+    """One partition's unreplayable calls."""
 
     def __init__(self, on_disk: bool = False) -> None:
         self._calls: MutableMapping[str, _UnreplayableCall] = create_mapping(on_disk)
@@ -98,7 +99,6 @@ class UnreplayableCalls:
             self._changed_ids = [call_id for call_id in self._changed_ids if call_id != decision.call_id]
 
     def apply(self, decision: Decision) -> None:
-        """Update whether a tracked call is closed."""
         call = self._calls[decision.call_id]
         if decision.verdict is Verdict.SETTLE:
             call.settled_epoch = decision.live_epoch
@@ -106,13 +106,15 @@ class UnreplayableCalls:
         is_closed = decision.status is Status.CANCELLED or (
             decision.status is Status.COMMITTED and not decision.unsettled and is_live_epoch_done
         )
-        # A reported late effect restarts the retention period.
-        if decision.reports_effect and not call.lost_arguments:
+        # If a late effect is left to an operator, the processor restarts the retention period to give them time for an
+        # undo, provided that it still has the call's arguments. If that is unknown, so is the expiry.
+        may_have_arguments = not call.lost_arguments
+        if decision.reports_effect and may_have_arguments:
             call.is_expiry_unknown |= call.lost_arguments is None
             call.closed_at_ms = None
-        call.is_closing = is_closed and call.closed_at_ms is None
-        if call.is_closing:
-            if decision.rules_version == 1 and not call.lost_arguments:
+        call.needs_close_time = is_closed and call.closed_at_ms is None
+        if call.needs_close_time:
+            if decision.rules_version == 1 and may_have_arguments:
                 call.lost_arguments = None
             self._changed_ids.append(decision.call_id)
         elif not is_closed:
@@ -124,9 +126,9 @@ class UnreplayableCalls:
         self._changed_ids = []
         for call_id in changed_ids:
             call = self._calls.get(call_id)
-            if call is not None and call.is_closing:
+            if call is not None and call.needs_close_time:
                 call.closed_at_ms = stream_time_ms
-                call.is_closing = False
+                call.needs_close_time = False
                 self._expiry_queue.append((stream_time_ms, call_id))
         expired_ids = []
         while self._expiry_queue and self._expiry_queue[0][0] + retention_ms < stream_time_ms:

@@ -103,7 +103,6 @@ def has_no_effect(state: CallState | None) -> bool:
 
 
 def require_known(response: CallState | Unknown) -> CallState:
-    """Return the state, or raise ClusterError if the log did not respond in time."""
     if isinstance(response, Unknown):
         raise ClusterError(response.why)
     return response
@@ -112,13 +111,8 @@ def require_known(response: CallState | Unknown) -> CallState:
 class CallLog:
     """The runtime's access to the log. All I/O methods raise ClusterError if the log does not respond.
 
-    How long finished calls last is a setting of the processor, which this class learns from ledger responses:
-
-    | `retention_ms` | `guaranteed_retention_ms` | `expires_by_time` | `is_expiry_expected` |
-    |---|---|---|---|
-    | None: no response yet | 0 | True, to be safe | True on Kafka, False on SQLite |
-    | a duration | that duration | True | True |
-    | RETAIN_UNTIL_ARCHIVED_MS | the minimum age for archiving | False | False |
+    How long finished calls last is a setting of the processor, which this class learns from ledger responses. Its
+    `retention_ms` is None until the first one, and RETAIN_UNTIL_ARCHIVED_MS if only archiving removes calls.
     """
 
     def __init__(self, connection: Connection, source: str, answer_timeout_ms: int) -> None:
@@ -152,12 +146,12 @@ class CallLog:
 
     @property
     def expires_by_time(self) -> bool:
-        """Whether ledgers may expire unless their retention is extended. Always False without `has_ledgers`."""
+        """Whether ledgers may expire unless their retention is extended. An unknown retention counts as limited."""
         return self.retention_ms != RETAIN_UNTIL_ARCHIVED_MS and self.has_ledgers
 
     @property
     def is_expiry_expected(self) -> bool:
-        """Like `expires_by_time`, but uses the connection's default until the retention is known."""
+        """Like `expires_by_time`, but while the retention is unknown, assume True on Kafka and False on SQLite."""
         if self.retention_ms is None:
             return getattr(self.connection, "forgets_by_default", True)
         return self.expires_by_time
@@ -207,7 +201,7 @@ class CallLog:
             raise ClusterError(f"call {call_id!r} could not be read in time") from None
 
     async def fetch_tool_call(self, call_id: str, incarnation: int) -> ToolCall:
-        """Return the event that opened the call. The incarnation is that event's offset."""
+        """Return the event that opened the call."""
         partition = partition_for_key(call_id.encode(), self.connection.partition_count)
         if (partition, incarnation) in self._tool_call_cache:
             # A common hit: an undo needs the event that its rollback has just fetched.

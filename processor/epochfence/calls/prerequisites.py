@@ -7,10 +7,10 @@ lists in the log. If a write is rejected, the tool does not start.
 `lifecycle.Call` creates one `Prerequisites` per request. It and the tool's runner call, in this order:
 
 1. `check_for_duplicate` and `record_waiting`, only if the request has to wait for other calls.
-2. `send_entries`, which lists the call in the ledgers of its conversation and its parent call (`request.outer`). To
-   save a round trip, this runs concurrently with the ToolCall event that opens the call.
-3. `complete`, once the call is open. It awaits those entries, locks the data that the tool will change, and stores the
-   old value. Then the tool starts.
+2. `start_registration`. To *register* a call is to list it in the ledgers of its conversation and its parent call
+   (`request.outer`). To save a round trip, this runs concurrently with the ToolCall event that opens the call.
+3. `complete`, once the call is open. It awaits the registration, locks the data that the tool will change, and stores
+   the old value. Then the tool starts.
 4. `prepare_retry`, before each further attempt.
 
 A call that was undone can be requested again. Each such *run* has its own call_id, and `identity.first_id` is that of
@@ -64,27 +64,25 @@ class Prerequisites:
         self._undone_run_id: str | None = None
 
         # What has been written.
-        self._entries_task: asyncio.Task[bool] | None = None
-        """`_write_entries` for the current ToolCall, if it was started in the background."""
-        self._has_sent_entries = False
-        """Whether `send_entries` was ever called, for any run."""
-        self._entry_sent_s = 0.0
+        self._registration_task: asyncio.Task[bool] | None = None
+        self._has_started_registration = False  # unlike the task, this is never reset
+        self._registration_sent_s = 0.0
         self._wait_entry_number: int | None = None
 
         # What kept the tool from starting. `lifecycle.Call` reads these to choose its next step.
         self.duplicate_id: str | None = None
-        """The `first_id` of an earlier call whose result this request gets instead (see `_find_duplicate`)."""
+        """The `first_id` of an earlier call whose result this request gets instead."""
         self.newest_run = 0
         """The newest run number in the log, if the call has a deduplication key. No earlier run has an effect."""
         self.error: BaseException | None = None
         """The error that `complete` caught, to be raised to the caller."""
 
     def reset_for_run(self, identity: Identity, run_number: int, undone_run_id: str | None) -> None:
-        """Reset the per-run state. `undone_run_id` is the previous run, if it was aborted and undone."""
+        """`undone_run_id` is the previous run, if it was aborted and undone."""
         self._identity = identity
         self._run_number = run_number
         self._undone_run_id = undone_run_id
-        self._entries_task = None
+        self._registration_task = None
         self.duplicate_id = None
 
     # ---- 1. while the request waits ----------------------------------------------------------------------------------
@@ -108,49 +106,49 @@ class Prerequisites:
         request_entry = self._build_request_entry(call_id)
         if self._request.conversation is not None and request_entry.request_digest is not None:
             head = await self._call_log.ledger(ledgers.conversation(self._request.conversation)).fetch_head()
-            await self._find_duplicate(request_entry, head)
+            await self._update_duplicate_id(request_entry, head)
 
-    # ---- 2. conversation and parent entries --------------------------------------------------------------------------
+    # ---- 2. registration ---------------------------------------------------------------------------------------------
 
     def send_entries(self, call_id: str) -> None:
-        """Start writing the entries in the background, if this is the request's first ToolCall.
+        """Register the call in the background, if this is the request's first ToolCall.
 
-        A request sends further ToolCalls when the id that it tried was taken, and the next id may be taken too. Their
-        entries are therefore left to `complete` or `prepare_retry`, when the tool is really about to start.
+        A request sends further ToolCalls when the id that it tried was taken, and the next id may be taken too. Those
+        calls are registered only by `complete` or `prepare_retry`, when the tool is really about to start.
         """
-        self._entries_task = None
-        if not self._has_sent_entries:
-            self._entries_task = self._services.spawn(self._write_entries(call_id))
-        self._has_sent_entries = True
+        self._registration_task = None
+        if not self._has_started_registration:
+            self._registration_task = self._services.spawn(self._register(call_id))
+        self._has_started_registration = True
 
     async def write_deferred_entries(self, call_id: str) -> None:
-        """Write and await the entries, if `send_entries` was skipped.
+        """Register the call now, if `start_registration` was skipped.
 
         The caller skips it for a request that must fail if its deduplication key is in use with other arguments. Until
-        that is ruled out, the entries could list somebody else's call in this conversation.
+        that is ruled out, registering could list somebody else's call in this conversation.
         """
-        if not self._has_sent_entries:
+        if not self._has_started_registration:
             self.send_entries(call_id)
-            await self._ensure_entries(call_id)
+            await self._ensure_registered(call_id)
 
-    async def _ensure_entries(self, call_id: str) -> bool:
-        """Await the entries, starting the write if necessary. Return whether the tool may start."""
-        if self._entries_task is None:
-            self._entries_task = self._services.spawn(self._write_entries(call_id))
+    async def _ensure_registered(self, call_id: str) -> bool:
+        """Return whether the tool may start."""
+        if self._registration_task is None:
+            self._registration_task = self._services.spawn(self._register(call_id))
         try:
-            return await self._entries_task
+            return await self._registration_task
         except (OuterCallEndedError, SupersededError):
             return False
 
-    async def _write_entries(self, call_id: str) -> bool:
-        """List the call under its parent and conversation. Return False if it has a newer run or is a duplicate."""
+    async def _register(self, call_id: str) -> bool:
+        """Return whether the tool may start, which it must not if the call has a newer run or is a duplicate."""
         writes: list[Awaitable[Any]] = []
         if self._request.outer is not None:
             writes.append(self._register_with_parent(call_id, self._request.outer))
         if self._request.conversation is not None:
             writes.append(self._register_in_conversation(call_id, self._request.conversation))
-        if self._identity.is_key and not self._run_number:
-            writes.append(self._read_newest_run())
+        if self._identity.is_key and self._run_number == 0:
+            writes.append(self._update_newest_run())
         if len(writes) == 1:
             await writes[0]  # this saves a task
         elif writes:
@@ -158,7 +156,6 @@ class Prerequisites:
         return self.newest_run <= self._run_number and self.duplicate_id is None
 
     async def _register_with_parent(self, call_id: str, parent: Run) -> None:
-        """Append to the parent's list of nested calls, whose id is `parent.lineage`."""
         nested_ledger = self._call_log.ledger(ledgers.nested_calls(str(parent.lineage)))
         keep_ms = max(run.tool.quiet_ms for run in parent.chain)  # the parent and its ancestors
         entry = NestedCallEntry(call_id, self._tool.name, parent.lineage.call_id)
@@ -167,13 +164,9 @@ class Prerequisites:
             raise OuterCallEndedError
 
     async def _register_in_conversation(self, call_id: str, name: str) -> None:
-        """Append the call to its conversation's ledger, and check what happened there before it.
-
-        Raise OuterCallEndedError if this agent started a rollback while the request waited.
-        """
         conversation = self._call_log.ledger(ledgers.conversation(name))
         request_entry = self._build_request_entry(call_id)
-        self._entry_sent_s = asyncio.get_running_loop().time()
+        self._registration_sent_s = asyncio.get_running_loop().time()
         head = await conversation.append(request_entry, keep_ms=self._tool.quiet_ms)
         await self._raise_if_superseded(head)
         if self._wait_entry_number is not None:
@@ -181,18 +174,18 @@ class Prerequisites:
                 if isinstance(record.entry, RollbackStarted) and record.entry.agent == self._services.agent:
                     raise OuterCallEndedError("its conversation was rolled back while it waited")
         if request_entry.request_digest is not None and self.duplicate_id is None:
-            await self._find_duplicate(request_entry, head)
+            await self._update_duplicate_id(request_entry, head)
 
     async def _raise_if_superseded(self, head: LedgerHead | None) -> None:
         """Raise SupersededError if the agent had the conversation to itself, and a newer turn or rollback took over.
 
-        `head` says how long the conversation's ledger is. With None, it is fetched.
+        `head` is the latest response of the conversation's ledger, with its length. With None, it is fetched.
         """
         if self._request.exclusive_run is not None:
             await self._request.exclusive_run.check(head)
 
     def _build_request_entry(self, call_id: str) -> CallRequested:
-        """Build the conversation entry. It has a `request_digest` only if `_find_duplicate` applies to the call."""
+        """Only a call that is checked for duplicates gets a `request_digest`."""
         request, identity = self._request, self._identity
         digest = None
         if self._tool.finishes and not identity.is_key:
@@ -208,7 +201,7 @@ class Prerequisites:
             request_digest=digest,
         )
 
-    async def _find_duplicate(self, entry: CallRequested, head: LedgerHead | None) -> None:
+    async def _update_duplicate_id(self, entry: CallRequested, head: LedgerHead | None) -> None:
         """Set `duplicate_id` if this request should reuse the result of an earlier call in the conversation.
 
         A tool with `in_doubt="finish"` (`Tool.finishes`) is completed after a timeout instead of undone. If the model
@@ -224,7 +217,7 @@ class Prerequisites:
         if entry.first_id == self._identity.first_id:
             self.duplicate_id = duplicate_id
 
-    async def _read_newest_run(self) -> None:
+    async def _update_newest_run(self) -> None:
         """Load `newest_run` from the key's ledger: run 0 may have expired while a later run still exists."""
         self.newest_run = await fetch_newest_run(self._call_log, self._identity.first_id)
 
@@ -237,33 +230,40 @@ class Prerequisites:
         """
         start_entry = None
         try:
-            start_entry = await self._write_all(run, free_resources)
+            start_entry = await self._prepare_start(run, free_resources)
         except Exception as error:  # noqa: BLE001 - `before` is the user's
             self.error = error
         if run.is_late:  # aborted, or past its deadline
             run.apply(RunEvent.ABORTED)
+        elif start_entry is None:
+            run.apply(RunEvent.REFUSED)
         else:
-            run.apply(RunEvent.REFUSED if start_entry is None else RunEvent.PREPARED)
+            run.apply(RunEvent.PREPARED)  # moves the run to RUNNING
         if start_entry is not None and run.phase is RunPhase.RUNNING:
             return start_entry.before
         if self.duplicate_id is not None:
             raise _build_redirect(self.duplicate_id)
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
-    async def _write_all(self, run: Run, free_resources: list[FreeResource]) -> StartEntry | None:
+    async def _prepare_start(self, run: Run, free_resources: list[FreeResource]) -> StartEntry | None:
         """Return the locks (`claims`) and the old value once they are stored, or None if the tool must not start."""
-        if not await (self._entries_task or self._write_entries(run.call_id)):
+        may_start = await (self._registration_task or self._register(run.call_id))
+        if not may_start:
             return None
-        if asyncio.get_running_loop().time() - self._entry_sent_s > CALL_OPEN_TIMEOUT_S / 2:
+        if asyncio.get_running_loop().time() - self._registration_sent_s > CALL_OPEN_TIMEOUT_S / 2:
             # A newer turn that sees the entry waits only CALL_OPEN_TIMEOUT_S for the call to open. It may have gone on
             # without this call, so check again.
             await self._raise_if_superseded(head=None)
         await self._record_key_use(run)
         if not await self._legacy_block_undo(run):
             return None
-        if not free_resources:  # the call needs none
-            await self._protect_from_late_undo(run)
-            return StartEntry(claims={})
+        if free_resources:
+            return await self._lock_and_store_old_value(run, free_resources)
+        await self._protect_from_late_undo(run)
+        return StartEntry(claims={})
+
+    async def _lock_and_store_old_value(self, run: Run, free_resources: list[FreeResource]) -> StartEntry | None:
+        """Return None if a lock is refused, or if an undo has closed the ledger to keep the tool from starting."""
         claims = await self._services.resources.claim(run, free_resources)
         if claims is None:
             return None
@@ -305,11 +305,11 @@ class Prerequisites:
     # ---- 4. retries, and calls that another request opened -----------------------------------------------------------
 
     async def prepare_retry(self, run: Run) -> bool:
-        """Make sure that the entries are written, and return whether another attempt may start."""
+        """Return whether another attempt may start."""
         # A rollback cancels this call only after undoing newer ones, so the call may still look live. But it closes the
         # call's list of nested calls first.
         is_in_rollback = await self._call_log.ledger(ledgers.nested_calls(str(run.lineage))).is_closed()
-        if is_in_rollback or not await self._ensure_entries(run.call_id):
+        if is_in_rollback or not await self._ensure_registered(run.call_id):
             return False
         # The process that opened the call may have died before recording this.
         await self._record_key_use(run)
@@ -322,10 +322,10 @@ class Prerequisites:
         effect" for it is safe only if it cannot have started the tool, so it must have found the same duplicate.
         """
         conversation = self._request.conversation
-        was_redirected = self._identity is not self._request.identity  # it now has an earlier call's identity
+        was_redirected = self._identity is not self._request.identity  # `reset_for_run` got an earlier call's identity
         if conversation is None or was_redirected or self._run_number > 0:
             return None
-        may_start = await self._ensure_entries(call_id)
+        may_start = await self._ensure_registered(call_id)
         if may_start or self.duplicate_id is None:
             return None
         entry = self._build_request_entry(call_id)

@@ -27,6 +27,7 @@ from epochfence.cli._log_options import (
 from epochfence.cli._options import BootstrapServers, Prefix, ToolOption
 from epochfence.cli._resolve_many import ResolveRequest, resolve_many
 from epochfence.cli._streams import notify, print_json_line
+from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
 from epochfence.clients.round_trip import NoSuchCallError
@@ -36,6 +37,7 @@ from epochfence.logger import configure_logs
 from epochfence.operations.call_names import find_call_id
 from epochfence.operations.call_selection import CallFilter
 from epochfence.operations.resolving import ResolveAction, Resolver, describe_conflict, get_user_name
+from epochfence.protocol.decisions import Decision
 from epochfence.settings import Settings, load_settings
 from epochfence.stories import State, state_after
 from epochfence.stories.commands import format_command
@@ -156,9 +158,8 @@ def _choose_resolution(*, done: bool, keep: bool) -> ResolveAction:
 
 
 async def _resolve_one(settings: Settings, request: ResolveRequest, call_id: str) -> None:
-    """Resolve one call and print its state. Retrying a tool that has no undo re-escalates the call immediately."""
     resolution = request.resolution
-    tools_without_undo = set[str]()
+    tools_without_undo = set[str]()  # at most this call's tool
     printed_seqs: list[int] = []
 
     def on_decision(committed: CommittedDecision) -> None:
@@ -168,25 +169,17 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, call_id: str
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {get_user_name()}")
         resolver = Resolver(operator, resolution, request.note, on_decision)
-        try:
-            decision = await resolver.resolve(call_id)
-        except NoSuchCallError:
-            # Try the argument as the call's UUID only now, because a call id can also look like a UUID.
-            found_id = await find_call_id(connection, call_id)
-            if found_id is None:
-                raise
-            call_id = found_id
-            notify(f"this is the UUID of call {call_id}")
-            decision = await resolver.resolve(call_id)
+        call_id, decision = await _resolve_by_id_or_uuid(resolver, connection, call_id)
         if not resolution.is_fulfilled_by(decision):
             raise EpochfenceError(describe_conflict(decision))
-        # Someone else's request resolved the call first, so the final decision precedes one already printed.
-        if decision.seq < max(printed_seqs):
+        was_resolved_by_someone_else = decision.seq < max(printed_seqs)  # before this request was decided
+        if was_resolved_by_someone_else:
             notify(describe_conflict(decision))
         if resolution is ResolveAction.UNDO_AGAIN:
             call = decision.tool or "", decision.call_id, decision.decided_at_ms
             tools_without_undo = fetch_tools_without_undo([call], request.bootstrap_servers, request.prefix)
         if tools_without_undo:
+            # The retry took the call off the list of escalated calls, but will probably undo nothing. Put it back.
             decision = (await operator.leave_to_a_person(decision)).decision
     if not request.as_json:
         state = state_after(decision) or resolution.value
@@ -195,6 +188,18 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, call_id: str
     if resolution is ResolveAction.UNDO_AGAIN:
         log_options = format_current_options(request.bootstrap_servers, request.prefix)
         _warn_of_pending_undo(call_id, tools_without_undo, log_options)
+
+
+async def _resolve_by_id_or_uuid(resolver: Resolver, connection: Connection, id_or_uuid: str) -> tuple[str, Decision]:
+    """Return the call's id and final decision. Try the argument as an id first, since an id can look like a UUID."""
+    try:
+        return id_or_uuid, await resolver.resolve(id_or_uuid)
+    except NoSuchCallError:
+        call_id = await find_call_id(connection, id_or_uuid)
+        if call_id is None:
+            raise
+        notify(f"this is the UUID of call {call_id}")
+        return call_id, await resolver.resolve(call_id)
 
 
 def _print_decision(as_json: bool, committed: CommittedDecision) -> None:

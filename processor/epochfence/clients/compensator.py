@@ -360,7 +360,6 @@ class Compensator(DispatchLoop):
         return sum(self._has_handler(undo.tool) and not self._policy.can_leave_pending(undo.call_id) for undo in undos)
 
     def _log_remaining_work(self) -> None:
-        """Warn at shutdown if undos are pending, or if undecided events may still dispatch one."""
         pending_count = self._count_pending_undos()
         if pending_count:
             problem = "the compensator stops before all calls are undone"
@@ -397,7 +396,6 @@ class Compensator(DispatchLoop):
         return self._handlers.get(tool) if isinstance(self._handlers, Mapping) else self._handlers
 
     async def _handle_dispatch(self, open_dispatch: OpenDispatch) -> None:
-        """Resend the journaled OK if this undo has already completed. Otherwise run it."""
         function = self._get_handler(open_dispatch.tool)
         if function is None:
             self._warn_unknown_tool(open_dispatch.tool)
@@ -490,7 +488,7 @@ class Compensator(DispatchLoop):
         await self._send(event)
 
     async def _send(self, event: Compensation) -> None:
-        """Append the event, retrying until it is acknowledged. Drop the payload if it is too large."""
+        """Append the event, retrying until it is acknowledged."""
         if event.payload is not None:
             self._undecided_events[event.event_id] = event
         try:
@@ -536,7 +534,6 @@ class Compensator(DispatchLoop):
                 self._keys_to_erase.append(key)
 
     def _resend_if_oversized(self, decision: Decision) -> None:
-        """If the processor rejected one of this compensator's events as too large, report the outcome alone."""
         event = self._undecided_events.get(decision.input.event_id)
         if event is None or decision.call_id != event.call_id or decision.event is not EventType.COMPENSATION:
             return

@@ -325,13 +325,7 @@ class Recovery:
         return self._has_torn_tail or self._group_seq is not None
 
     def _restore_from_table(self, table: LoadedTable, target: Checkpoint, bounds: Bounds) -> RecoveryResult:
-        """Bring the loaded table to `target`. What that takes depends on the table's own checkpoint:
-
-        - It is `target`: use the table as it is.
-        - It is ahead, and no torn transaction explains that: raise LogError.
-        - It is an earlier sealed checkpoint: replay the decisions since.
-        - It is missing or was never sealed, so the records are of unknown age: rebuild the table.
-        """
+        """Bring the table to `target`. Without a sealed checkpoint, its records are of unknown age, so rebuild it."""
         table_checkpoint = table.checkpoint
         if table_checkpoint == target and self._trust_table:
             return RecoveryResult(self._build_state(target, table), rewrite=None)

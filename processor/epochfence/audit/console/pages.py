@@ -163,7 +163,6 @@ class PageRenderer:
         return self._render(text[:1].upper() + text[1:], [], [], form_values=query, is_search=is_search)
 
     def _render_call_list(self, heading: str, summaries: Sequence[Story], query: Query, **context: Any) -> str:
-        """Render calls with their counts by state: in full if there are few, else as paginated rows."""
         notes = [f"{format_state_counts(Counter(summary.state for summary in summaries))}."]
         if len(summaries) > _MAX_EXPANDED_CALLS:
             page = Page.nearest(_parse_page_number(query), len(summaries))

@@ -3,11 +3,12 @@
 When `book` times out, the processor orders its undo (a *compensation*), but this tool would rather keep the booking.
 So before undoing, any replica calls `reconcile`, which loops:
 
-1. Read the call's *ledger*, the state that replicas share in the log. If it has an outcome, obey that.
+1. Read the call's `Attempts`, a state that replicas share in the log. If it has an outcome, obey that.
 2. Otherwise `_run_next_step` waits, searches the backend with the tool's `lookup`, or proposes an outcome by
-   compare-and-set. It never starts the tool.
+   compare-and-set, so that one replica cannot keep what another undoes. It never starts the tool.
 
-A late result causes a new compensation, which carries it as `evidence` and so proposes to keep the call.
+A late result, from the tool or from `lookup`, makes the processor order a new compensation with that result as its
+`evidence`. It is the `reconcile` of that compensation which keeps the call.
 """
 
 import math
@@ -35,9 +36,9 @@ from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome, Status
 
 _OUTCOME_BY_ACTION = {
-    FinishingAction.KEEP: AttemptOutcome.KEPT,
-    FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT,
-    FinishingAction.UNDO: AttemptOutcome.DROPPED,
+    FinishingAction.KEEP: AttemptOutcome.KEPT,  # there is a result
+    FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT,  # the tool never started, or the final lookup found nothing
+    FinishingAction.UNDO: AttemptOutcome.DROPPED,  # there is no way left to learn what happened
 }
 
 
@@ -52,11 +53,11 @@ class Reconciler:
         self._call = call
         self._call_log = call.call_log
         self._compensation = run
-        self._nested_ledger = call.call_log.ledger(ledgers.nested_calls(lineage))
+        self._nested_calls = call.call_log.ledger(ledgers.nested_calls(lineage))
         self._lookups = LookupRunner(call.call_log, call.tool)
 
     async def reconcile(self, effect: Effect) -> Attempts:
-        """Return the ledger's final state if the call is not kept. `effect` is passed to `lookup`.
+        """Return the final `Attempts` if the call is not kept. `effect` is passed to `lookup`.
 
         Raises NoAnswer, which ends the compensation silently, if the call is kept or the compensation is obsolete.
         Raises PersonNeeded to escalate to an operator, and UndoFailedError if the final lookup fails.
@@ -65,11 +66,11 @@ class Reconciler:
             was_running = self._open_calls.is_tool_running(self._compensation.call_id)
             snapshot = await self._call.ledger.read()
             if snapshot.attempts.outcome is AttemptOutcome.KEPT:
-                await self._send_kept_and_raise(snapshot.attempts)
+                await self._close_as_kept(snapshot.attempts)
             if snapshot.attempts.outcome is not None:
                 return snapshot.attempts
             start = await self._call.read_start()  # None if the call locks resources and has not started
-            nested_head = await self._nested_ledger.fetch_head()
+            nested_head = await self._nested_calls.fetch_head()
             live_call = self._recovery.require_live_call(self._compensation)
             if was_running != self._open_calls.is_tool_running(self._compensation.call_id):
                 continue  # the tool started or finished during the reads, so they may be stale
@@ -94,18 +95,23 @@ class Reconciler:
             wake_ms = math.inf if until_ms is None else until_ms
             await self._recovery.wait_for_change(self._compensation, wake_ms, settled_ms)
         elif action is FinishingAction.LOOKUP:
-            await self._run_lookup(effect, snapshot, is_last=inputs.now_ms >= settled_ms)
+            await self._run_lookup(effect, snapshot, is_final=inputs.now_ms >= settled_ms)
         elif action is FinishingAction.ESCALATE:
             raise PersonNeeded(ReasonCode.NO_UNDO.value)
         else:
-            dispatched = self._recovery.require_live_call(self._compensation).undo_decision
-            assert dispatched is not None, "a compensation has its decision"
-            result_seq = dispatched.decision.seq if action is FinishingAction.KEEP else None
-            updated = rules.set_outcome(snapshot.attempts, _OUTCOME_BY_ACTION[action], result_seq)
-            await self._call.ledger.compare_and_set(snapshot, updated)
+            await self._propose_outcome(action, snapshot)
 
-    async def _run_lookup(self, effect: Effect, snapshot: AttemptSnapshot, *, is_last: bool) -> None:
-        """Run `lookup`, and log what it finds as a late result. Before `is_last`, an error just leads to a retry."""
+    async def _propose_outcome(self, action: FinishingAction, snapshot: AttemptSnapshot) -> None:
+        """Store the outcome unless another process has changed the state. `reconcile` then reads who won."""
+        undo_order = self._recovery.require_live_call(self._compensation).undo_decision
+        assert undo_order is not None, "a compensation has its decision"
+        # The decision that ordered this compensation carries the late result, so readers find it by that number.
+        result_seq = undo_order.decision.seq if action is FinishingAction.KEEP else None
+        updated = rules.set_outcome(snapshot.attempts, _OUTCOME_BY_ACTION[action], result_seq)
+        await self._call.ledger.compare_and_set(snapshot, updated)
+
+    async def _run_lookup(self, effect: Effect, snapshot: AttemptSnapshot, *, is_final: bool) -> None:
+        """Run `lookup`, and log what it finds as a late result. Unless `is_final`, an error just leads to a retry."""
         try:
             result = await self._lookups.run(effect, snapshot.attempts.started_count)
         except NoEffect:  # the lookup reports a definite failure
@@ -113,16 +119,19 @@ class Reconciler:
         except NoAnswer:
             raise
         except Exception as error:
-            if is_last and isinstance(error, PersonNeeded):
+            if is_final and isinstance(error, PersonNeeded):
                 raise
-            if is_last:
+            if is_final:
                 raise UndoFailedError(error) from None
         else:
             if result is not None:
                 await self._call.send_success(result, FinishedBy.LOOKUP)
 
-    async def _send_kept_and_raise(self, attempts: Attempts) -> NoReturn:
-        """Close the call by reporting the compensation as done. A fixed execution_id makes a second report harmless."""
+    async def _close_as_kept(self, attempts: Attempts) -> NoReturn:
+        """Answer the processor's order with an OK that is marked as "kept", since only an OK closes the call.
+
+        All replicas use the same execution_id, so that a second OK does not count as a second undo.
+        """
         assert attempts.result_seq is not None, "a kept call has an answer"
         connection = self._call_log.connection
         incarnation, epoch = self._compensation.token

@@ -5,7 +5,7 @@ calls, A and B, each call `buy_visa` with the same deduplication key. A buys the
 back A must keep the visa, which B still needs. Rolling back B as well must undo it.
 
 So a call with a key is reference-counted. Each reference is a *hold*. The conversation or parent call that made the
-call (A, its *opener*) has one, and so has each parent call that reused it (B). The rules are:
+call (A, its *opener*) has one, and so has each parent call that reused it (B, a *reuser*). The rules are:
 
 1. Rolling back a keyed call releases one hold, and the last release undoes it. A call without a key is undone at once.
 2. Undoing a parent rolls back every call nested in it, whether it opened or reused that call.
@@ -42,8 +42,8 @@ from epochfence.protocol.events import ToolCall
 
 UNORDERED = ""
 """The `group` of a step whose undo may run out of order."""
-_NO_LINEAGE = ""
-"""Matches no holder. None would match the holders whose lineage is unknown."""
+_NO_REUSER = ""
+"""A lineage that matches no holder. None would match the holders whose lineage is unknown."""
 
 # ---- inputs ----------------------------------------------------------------------------------------------------------
 
@@ -69,7 +69,7 @@ class LoadedCall(NamedTuple):
 
     @property
     def lineage(self) -> str:
-        """The id of the ledger that lists this call's nested calls.
+        """The id of the ledger that lists this call's nested calls. Parents and holders go by this id.
 
         Undoing the call begins by closing that ledger, so that no nested call can be added behind the plan's back.
         """
@@ -253,6 +253,7 @@ class _PlanBuilder:
 
     def __init__(self, scope: RollbackScope, inputs: PlanInputs) -> None:
         self._scope = scope
+        self._plan_id = scope.group
         self._inputs = inputs
         self._pending = PendingIO()
         self._steps: dict[str, UndoStep] = {}
@@ -260,7 +261,7 @@ class _PlanBuilder:
         self._ids_to_undo: set[str] = set()
         self._reused_calls: deque[tuple[LoadedCall, str]] = deque()
         """Queue of (keyed call, lineage of a parent that reused it and is being undone)."""
-        selected = _to_candidates(scope.listed, _EntryOrder(), scope.group, parent_lineage=None)
+        selected = _to_candidates(scope.listed, _EntryOrder(), group=self._plan_id, parent_lineage=None)
         self._selected = {candidate.listed.call_id: candidate for candidate in selected}
 
     def build(self) -> UndoPlan:
@@ -268,35 +269,34 @@ class _PlanBuilder:
             # Loading a requester adds it to `resumed_by` if it resumed a suspended call. Rule 3 needs to know that.
             self._get_or_request_call(CallListing(call_id))
         if self._scope.kind is ScopeKind.NESTED_CALLS:
-            self._release_nested_calls(self._scope.group, _EntryOrder(), is_ordered=True)
+            parent_lineage = self._plan_id
+            self._roll_back_nested_calls(parent_lineage, _EntryOrder(), is_ordered=True)
         for candidate in self._selected.values():
-            self._release_selected(candidate)
+            self._roll_back_selected(candidate)
         self._queue_last_released()
-        # Undoing a reused call releases its own nested calls, which can add to the queue.
+        # Undoing a reused call rolls back its own nested calls, which can add to the queue.
         while self._reused_calls:
-            self._release_reused(*self._reused_calls.popleft())
+            self._release_reuser_hold(*self._reused_calls.popleft())
         newest_first = sorted(self._steps.values(), key=lambda step: self._positions[step.listed.call_id], reverse=True)
         return UndoPlan(newest_first, self._pending)
 
-    # ---- rule 1: releases -------------------------------------------------------------------------------------------
+    # ---- rule 1: the last release undoes a keyed call ----------------------------------------------------------------
 
-    def _release_selected(self, candidate: _Candidate) -> None:
-        """Release a call that the scope lists, unless a keyed ancestor blocks that (rule 3)."""
+    def _roll_back_selected(self, candidate: _Candidate) -> None:
         loaded = self._resolve_candidate(candidate)
         if loaded is None or loaded.call.call_id in self._ids_to_undo or not candidate.listed.is_owned(loaded.call):
             return
         ancestor_check = self._check_keyed_ancestor(loaded)
         if ancestor_check is _AncestorCheck.UNBLOCKED:
-            self._release_as_opener(candidate, loaded)
+            self._roll_back_as_opener(candidate, loaded)
         elif isinstance(ancestor_check, Blocker) and not loaded.is_suspended:
             self._set_step(candidate, loaded, ancestor_check)
 
-    def _release_as_opener(self, candidate: _Candidate, loaded: LoadedCall) -> None:
-        """Roll back a call on behalf of the conversation or parent that opened it."""
+    def _roll_back_as_opener(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         if loaded.is_suspended:
             # Only its nested calls can have effects. Once it is resumed, they belong to the call that resumed it.
             if loaded.lineage not in self._inputs.resumed_by:
-                self._release_nested_calls(loaded.lineage, candidate.position, is_ordered=candidate.is_ordered)
+                self._roll_back_nested_calls(loaded.lineage, candidate.position, is_ordered=candidate.is_ordered)
         elif (blocker := _find_permanent_blocker(loaded)) is not None:
             self._set_step(candidate, loaded, blocker)
         elif not loaded.is_keyed:
@@ -320,7 +320,6 @@ class _PlanBuilder:
             self._set_step(candidate, loaded, _find_hold_blocker(holds))
 
     def _override_holds(self, candidate: _Candidate, loaded: LoadedCall) -> None:
-        """Request that all holds on a keyed call be ended, and schedule its undo once they are."""
         holds = self._inputs.holds.get(loaded.call.call_id)
         if holds is None or not holds.should_undo:
             self._pending.override_call_id = loaded.call.call_id
@@ -339,9 +338,9 @@ class _PlanBuilder:
         for listed in self._inputs.last_released:
             loaded = self._resolve_candidate(_Candidate(listed, _EntryOrder(), UNORDERED))
             if loaded is not None:
-                self._reused_calls.append((loaded, _NO_LINEAGE))  # no hold is left to release
+                self._reused_calls.append((loaded, _NO_REUSER))  # no hold is left to release
 
-    def _release_reused(self, loaded: LoadedCall, lineage: str) -> None:
+    def _release_reuser_hold(self, loaded: LoadedCall, lineage: str) -> None:
         """Release the hold of the parent `lineage` on a call that it reused.
 
         Whether this plan then undoes the call depends on who released the last hold:
@@ -355,11 +354,11 @@ class _PlanBuilder:
         call = loaded.call
         if call.call_id in self._ids_to_undo or loaded.is_suspended or _find_permanent_blocker(loaded) is not None:
             return
-        holds = self._request_release(loaded, lineage=lineage)
+        holds = self._request_release(loaded, reuser=lineage)
         if holds is None or holds.last_release is None:
             return
         release = holds.last_release
-        is_released_by_this_plan = release.group == self._scope.group
+        is_released_by_this_plan = release.group == self._plan_id
         is_repeated_request = self._scope.kind is not ScopeKind.NESTED_CALLS and release.holder.lineage == lineage
         if is_released_by_this_plan or is_repeated_request:
             listed = CallListing(call.call_id, call.tool, call.occurred_at_ms)
@@ -368,9 +367,9 @@ class _PlanBuilder:
             self._schedule_undo(_Candidate(listed, position, UNORDERED), loaded)
 
     def _request_release(
-        self, loaded: LoadedCall, *, opener: Holder | None = None, lineage: str = _NO_LINEAGE
+        self, loaded: LoadedCall, *, opener: Holder | None = None, reuser: str = _NO_REUSER
     ) -> HoldState | None:
-        """Release the hold of either the `opener` or the parent `lineage`, and return the holds that remain.
+        """Release the hold of either the `opener` or a `reuser` (its lineage), and return the holds that remain.
 
         This takes several passes: one reads the holds, the next releases this hold, and later ones release stale holds,
         which would otherwise keep the call forever.
@@ -383,14 +382,14 @@ class _PlanBuilder:
         if holds.should_undo:
             return holds
         holders = sorted(holds.holders, key=str)
-        released = [holder for holder in holders if holder == opener or holder.lineage == lineage]
-        if not released and OPENER not in holds.holders:
+        to_release = [holder for holder in holders if holder == opener or holder.lineage == reuser]
+        if not to_release and OPENER not in holds.holders:
             # One live hold is enough to keep the call, and there may be thousands. So look for stale ones only after
             # the opener has let go, and stop at the first live one.
-            released = list(takewhile(self._check_holder_is_stale, holders))
-        if not released:
+            to_release = list(takewhile(self._check_holder_is_stale, holders))
+        if not to_release:
             return holds
-        self._pending.releases.setdefault(call_id, []).extend(released)
+        self._pending.releases.setdefault(call_id, []).extend(to_release)
         return None
 
     def _check_holder_is_stale(self, holder: Holder) -> bool:
@@ -407,16 +406,15 @@ class _PlanBuilder:
             lineage = loaded.lineage
         return lineage is not None and self._get_or_request_undo_started(lineage) is True
 
-    # ---- rule 2: undoing a call releases its nested calls ------------------------------------------------------------
+    # ---- rule 2: undoing a parent rolls back its nested calls --------------------------------------------------------
 
     def _schedule_undo(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         self._ids_to_undo.add(loaded.call.call_id)
         self._set_step(candidate, loaded, blocker=None)
         is_ordered = candidate.is_ordered or self._scope.kind is ScopeKind.ONE_CALL
-        self._release_nested_calls(loaded.lineage, candidate.position, is_ordered=is_ordered)
+        self._roll_back_nested_calls(loaded.lineage, candidate.position, is_ordered=is_ordered)
 
-    def _release_nested_calls(self, lineage: str, position: _EntryOrder, *, is_ordered: bool) -> None:
-        """Release the calls that a parent opened, and queue the keyed calls that it only reused."""
+    def _roll_back_nested_calls(self, lineage: str, position: _EntryOrder, *, is_ordered: bool) -> None:
         nested_calls = self._inputs.nested_calls.get(lineage)
         if nested_calls is None:
             self._pending.ledgers_to_close[lineage] = None
@@ -426,11 +424,11 @@ class _PlanBuilder:
             if loaded is None:
                 continue
             if candidate.listed.is_owned(loaded.call):
-                self._release_nested_call(candidate, loaded, is_ordered=is_ordered)
+                self._roll_back_nested_call(candidate, loaded, is_ordered=is_ordered)
             elif loaded.is_keyed:
                 self._reused_calls.append((loaded, lineage))
 
-    def _release_nested_call(self, candidate: _Candidate, loaded: LoadedCall, *, is_ordered: bool) -> None:
+    def _roll_back_nested_call(self, candidate: _Candidate, loaded: LoadedCall, *, is_ordered: bool) -> None:
         call_id = loaded.call.call_id
         # A call that resumed a suspended one is listed after the nested calls that it inherited. Those may therefore be
         # scheduled already, and lack only their parent.
@@ -443,43 +441,31 @@ class _PlanBuilder:
             candidate = selected._replace(parent_lineage=candidate.parent_lineage)
         if not is_ordered:
             candidate = candidate._replace(group=UNORDERED)
-        self._release_as_opener(candidate, loaded)
+        self._roll_back_as_opener(candidate, loaded)
 
     # ---- rule 3: keyed calls are all or nothing ----------------------------------------------------------------------
 
     def _check_keyed_ancestor(self, loaded: LoadedCall) -> Blocker | _AncestorCheck:
-        """Return a blocker if undoing this call alone would remove a part of a keyed call (rule 3).
-
-        Walk up through the parents. The first of these decides:
-
-            a parent that is not read yet              PENDING
-            the tool that requested the rollback       UNBLOCKED: a tool may undo its own nested calls
-            a keyed parent that is not suspended       blocked
-            an expired parent, in a ROLLBACK           blocked: it may have had a key and holders
-            no parent, or any other missing parent     UNBLOCKED
-        """
+        """Return a blocker if undoing this call alone would remove a part of a keyed call (rule 3)."""
         path = [loaded]
-        blocker = None
-        while blocker is None:
-            parent_id = path[-1].call.labels.get(PARENT_LABEL)
-            # Parent labels can form a cycle.
-            if parent_id is None or any(link.call.call_id == parent_id for link in path):
-                return _AncestorCheck.UNBLOCKED
+        while (parent_id := _get_next_parent_id(path)) is not None:
             parent = self._get_or_request_call(CallListing(parent_id))
             if parent is None:
                 return _AncestorCheck.PENDING
-            if isinstance(parent, LoadedCall):
-                parent = self._inputs.resumed_by.get(parent.lineage, parent)
-                if parent.call.call_id in self._scope.requester_ids:
-                    return _AncestorCheck.UNBLOCKED
-                path.append(parent)
-                if parent.is_keyed and not parent.is_suspended:
-                    blocker = Blocker(NotUndoneReason.PART_OF_KEYED_CALL, parent.call.call_id)
-            elif parent is MissingCall.EXPIRED and self._scope.kind is ScopeKind.ROLLBACK:
-                blocker = Blocker(NotUndoneReason.EXPIRED)
-            else:
-                return _AncestorCheck.UNBLOCKED
-        # If this call or a parent on the path is already being undone, blocking cannot keep the keyed call intact.
+            if parent is MissingCall.EXPIRED and self._scope.kind is ScopeKind.ROLLBACK:  # it may have had a key
+                return self._block_if_intact(path, Blocker(NotUndoneReason.EXPIRED))
+            if not isinstance(parent, LoadedCall):
+                break
+            parent = self._inputs.resumed_by.get(parent.lineage, parent)
+            if parent.call.call_id in self._scope.requester_ids:
+                break  # a running tool may undo its own nested calls
+            path.append(parent)
+            if parent.is_keyed and not parent.is_suspended:
+                return self._block_if_intact(path, Blocker(NotUndoneReason.PART_OF_KEYED_CALL, parent.call.call_id))
+        return _AncestorCheck.UNBLOCKED
+
+    def _block_if_intact(self, path: Sequence[LoadedCall], blocker: Blocker) -> Blocker | _AncestorCheck:
+        """Once the undo of any call on the path has started, blocking can no longer keep the keyed call intact."""
         undos_started = [self._get_or_request_undo_started(link.lineage) for link in path]
         if any(undos_started):
             return _AncestorCheck.UNBLOCKED
@@ -488,7 +474,6 @@ class _PlanBuilder:
     # ---- helpers -----------------------------------------------------------------------------------------------------
 
     def _get_or_request_call(self, listed: CallListing) -> LoadedCall | MissingCall | None:
-        """Return the call if it has been read. Otherwise add it to the pending reads and return None."""
         loaded = self._inputs.calls.get(listed.call_id)
         # Prefer a listing with a timestamp, which lets the loader tell a call in flight from an expired one.
         if loaded is None and (listed.at_ms is not None or listed.call_id not in self._pending.calls):
@@ -510,13 +495,18 @@ class _PlanBuilder:
         return loaded if isinstance(loaded, LoadedCall) else None
 
     def _set_step(self, candidate: _Candidate, loaded: LoadedCall | None, blocker: Blocker | None) -> None:
-        """Add or replace a call's step, preserving a parent that was recorded earlier."""
         call_id = candidate.listed.call_id
         parent_lineage = candidate.parent_lineage
         if parent_lineage is None and call_id in self._steps:
             parent_lineage = self._steps[call_id].parent_lineage
         self._steps[call_id] = UndoStep(candidate.listed, loaded, blocker, parent_lineage, candidate.group)
         self._positions[call_id] = candidate.position
+
+
+def _get_next_parent_id(path: Sequence[LoadedCall]) -> str | None:
+    parent_id = path[-1].call.labels.get(PARENT_LABEL)
+    is_cycle = any(link.call.call_id == parent_id for link in path)
+    return None if is_cycle else parent_id
 
 
 def _find_hold_blocker(holds: HoldState | None) -> Blocker | None:

@@ -113,12 +113,11 @@ def conversation(
     _report_totals(log, time_window, summaries, f"there is no call of the conversation {name!r:.300}", _FIND_HINT)
 
 
-def _report_totals(log: Archive, time_window: TimeRange, summaries: list[Story], message: str, hint: str = "") -> None:
-    """Warn if part of the log is missing, then count the calls by state. If there are none, fail with `message`."""
+def _report_totals(log: Archive, time_window: TimeRange, summaries: list[Story], if_empty: str, hint: str = "") -> None:
     missing_data = describe_missing_data(log, log.partitions, time_window)
     if missing_data:
         notify(f"only a part of the log was searched: {'; '.join(missing_data)}")
     if not summaries:
         scope = "" if time_window == ALL_TIME else " in this range"
-        raise EpochfenceError(f"{message}{scope}{hint}")
+        raise EpochfenceError(f"{if_empty}{scope}{hint}")
     notify(format_state_counts(Counter(summary.state for summary in summaries)))

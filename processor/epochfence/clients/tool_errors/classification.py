@@ -95,13 +95,16 @@ def classify(error: BaseException, *, trust_user_status: bool = False) -> Classi
             continue
         if _follows_lost_request(cause, kind):
             kind = ErrorKind.LOST  # a retry may have failed just because the first attempt succeeded
-        if response is None or _is_from_known_sdk(response) or not is_user_class(type(cause)):
+        if response is None or not _is_user_defined_status(cause, response):
             return Classification(kind, response)
-        # Only a user-defined status is left. Keep looking for better evidence.
         if kind is ErrorKind.REFUSED and not (trust_user_status and may_come_from_backend(cause, response.status)):
             kind = ErrorKind.UNKNOWN
         fallback = Classification(kind, response)
     return fallback
+
+
+def _is_user_defined_status(error: BaseException, response: HttpResponse) -> bool:
+    return not _is_from_known_sdk(response) and is_user_class(type(error))
 
 
 def _is_from_known_sdk(response: HttpResponse) -> bool:
@@ -116,21 +119,23 @@ def indicates_lost_request(error: BaseException, *, is_deliberate: bool) -> bool
     """
     for current in _walk_chain(error, _get_context_or_cause):
         classification = classify(current)
-        response = classification.response
-        is_refused_read = response is not None and response.is_read_request and classification.is_last_request_refused
-        if classification.kind is ErrorKind.LOST and not (is_deliberate and is_refused_read):
+        is_excused = _is_refused_read(classification) and is_deliberate
+        if classification.kind is ErrorKind.LOST and not is_excused:
             return True
-        if classification.is_refusal and classify_single(current) is not ErrorKind.UNKNOWN:
-            # This error is itself the refusal, and `classify` found no lost request before it. Going on would mistake
-            # the TimeoutError inside a connect failure for one.
-            return False
-        if (
-            not classification.is_refusal
-            and not is_user_class(type(current))
-            and responses.hints_at_server_error(current)
-        ):
+        if classification.is_refusal:
+            only_wraps_refusal = classify_single(current) is ErrorKind.UNKNOWN
+            if not only_wraps_refusal:
+                # `classify` found no lost request before this refusal. Going on would mistake the TimeoutError inside
+                # a connect failure for one.
+                return False
+        elif not is_user_class(type(current)) and responses.hints_at_server_error(current):
             return True  # a library's error with a code that looks like 408 or 5xx
     return False
+
+
+def _is_refused_read(classification: Classification) -> bool:
+    response = classification.response
+    return response is not None and response.is_read_request and classification.is_last_request_refused
 
 
 def _get_context_or_cause(error: BaseException) -> BaseException | None:
@@ -149,13 +154,16 @@ def _walk_chain(
 
 
 def _follows_lost_request(error: BaseException, kind: ErrorKind) -> bool:
-    # A connect failure wraps lower-level errors down to a socket error such as TimeoutError. That one looks LOST but
-    # belongs to the same attempt, so it is skipped. Anything beyond it is an earlier, separate request.
+    """Whether the error was raised while handling an earlier request's LOST error.
+
+    A library's ConnectTimeout wraps a socket's TimeoutError, which looks LOST but belongs to the same attempt. So the
+    first socket error is skipped, unless `error` cannot be such a wrapper.
+    """
     has_response = kind is ErrorKind.REFUSED or extract_http_response(error) is not None
-    is_past_socket = has_response or _is_socket_error(error)
+    should_skip_socket_error = not has_response and not _is_socket_error(error)
     for earlier in _walk_chain(_get_context_or_cause(error), _get_context_or_cause):
-        if not is_past_socket and _is_socket_error(earlier):
-            is_past_socket = True
+        if should_skip_socket_error and _is_socket_error(earlier):
+            should_skip_socket_error = False
         elif classify_single(earlier) is ErrorKind.LOST:
             return True
     return False
@@ -166,7 +174,6 @@ def _is_socket_error(error: BaseException) -> bool:
 
 
 def classify_single(error: BaseException) -> ErrorKind:
-    """Classify one exception without walking its chain."""
     if isinstance(error, BaseExceptionGroup):
         # A group is never a refusal, because sibling tasks may have sent requests.
         is_lost = any(classify(member).kind is ErrorKind.LOST for member in error.exceptions)
@@ -191,12 +198,17 @@ def _classify_by_code(error: BaseException) -> ErrorKind | None:
     return table.BY_SQLITE_CODE.get(getattr(error, "sqlite_errorcode", 0) & 0xFF)  # the low byte is the primary code
 
 
-def _classify_response(response: HttpResponse) -> ErrorKind:
+def _classify_status(response: HttpResponse) -> ErrorKind:
     kind = table.BY_SERVICE_CODE.get(response.service_code) or table.BY_HTTP_STATUS.get(response.status, ErrorKind.LOST)
     if kind is ErrorKind.REFUSED and response.retry_after is not None:
         # "Conflict, retry later" suggests that an earlier request with this idempotency key is still running.
         is_key_in_use = response.status == HTTPStatus.CONFLICT
-        kind = ErrorKind.LOST if is_key_in_use else ErrorKind.TRANSIENT
+        return ErrorKind.LOST if is_key_in_use else ErrorKind.TRANSIENT
+    return kind
+
+
+def _classify_response(response: HttpResponse) -> ErrorKind:
+    kind = _classify_status(response)
     if response.may_follow_write or (response.hides_retries and kind is ErrorKind.TRANSIENT):
         return ErrorKind.LOST  # the SDK sent, or may silently have sent, an earlier request that could have run
     is_rate_limit = response.status == HTTPStatus.TOO_MANY_REQUESTS or response.retry_after is not None

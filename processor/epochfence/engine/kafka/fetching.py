@@ -7,12 +7,13 @@ The worker's loop maintains these marks:
 1. `fetch` buffers records, and sets the mark on an end-of-partition (EOF) event. If the process stalled since the last
    fetch, any input may have new records, so it clears the marks and requests fresh EOF events.
 2. `check_ends` clears a mark if the high watermark shows later records. That end is now *suspect*: the records may be
-   about to arrive, or hidden behind an open transaction. If they do not arrive:
+   about to arrive, or stuck behind another producer's open transaction. That must not halt the whole partition, so:
 
-       after 0.1 s   results and compensations get their mark back, provided that the consumer is drained
-       after 1 s     any input gets it back. Only Timeouts go on waiting (engine/timeout_gate.py)
+       after 0.1 s   the *reply* inputs (results and compensations) get their mark back, if the consumer has no backlog
+       after 1 s     any input gets it back
        after 60 s    `_raise_if_overdue` raises, unless an open transaction or an outage explains the delay
 
+   Only Timeouts, which must not overtake a stuck reply, then wait longer (engine/timeout_gate.py).
 3. `apply_backpressure` pauses the inputs whose buffers are full.
 """
 
@@ -47,6 +48,7 @@ _BUFFERED_MAX_BYTES: Final = 256 << 20
 """The limit for all merges of the process together."""
 _REQUEST_TIMEOUT_S: Final = 5.0
 _EOF_WAIT_S: Final = 10.0
+_LONG_AGO_S: Final = -_EOF_WAIT_S
 _PROBE_TIMEOUT_S: Final = 10.0
 
 Tasks = Mapping[int, PartitionTask]
@@ -118,19 +120,20 @@ class Fetcher:
         self._topics = input_topics
         self._index_by_topic = {topic: input_index for input_index, topic in enumerate(input_topics)}
         self._connection_watch = StallDetector()
-        self._paused: set[InputKey] = set()
-        """Inputs paused for backpressure."""
-        self._stopped: set[int] = set()  # partitions halted by a fault
+        self._paused: set[InputKey] = set()  # for backpressure
+        self._faulted_partitions: set[int] = set()
+
+        # Where each input ends. A fresh EOF event is requested after a process stall or an assignment.
         self._eof_offsets: dict[InputKey, int] = {}
         self._high_watermarks: dict[InputKey, int] = {}
-        self._suspect_ends: dict[InputKey, _SuspectEnd] = {}
         self._eof_requested_at_s: dict[InputKey, float] = {}
-        """Inputs that await a fresh EOF event after a process stall or an assignment."""
-        self._missing_since_s: dict[InputKey, float] = {}
-        """Since when the high watermark shows records that do not arrive."""
-        self._hidden: dict[InputKey, HiddenInput] = {}
-        self._drained_at_s = 0.0
-        """When the consumer last had no more records to deliver."""
+
+        # Inputs whose high watermark shows records that do not arrive.
+        self._suspect_ends: dict[InputKey, _SuspectEnd] = {}  # times the return of a cleared mark
+        self._missing_since_s: dict[InputKey, float] = {}  # times the 60 s, also for an input that had no mark
+        self._last_reported: dict[InputKey, HiddenInput] = {}  # by `find_hidden_inputs`
+
+        self._no_backlog_at_s = 0.0
         self._fetched_at_s = time.monotonic()
 
     def fetch(self, tasks: Tasks, timeout_s: float, check_rebalance: Callable[[], bool], may_block: bool = True) -> int:
@@ -140,16 +143,16 @@ class Fetcher:
         are dropped. `may_block` allows the periodic connection check, which takes seconds if a broker is down. Raises
         EpochfenceError for a non-transient error.
         """
-        fetched = self._fetch(tasks, timeout_s, check_rebalance, may_block)
+        fetched = self._poll_batch(tasks, timeout_s, check_rebalance, may_block)
         now_s, previous_s = time.monotonic(), self._fetched_at_s
         self._fetched_at_s = now_s
         if fetched < _BATCH_SIZE:
-            self._drained_at_s = now_s
+            self._no_backlog_at_s = now_s
         if now_s - previous_s > PROCESS_STALL_S:
             self._request_fresh_eofs(tasks)
         return fetched
 
-    def _fetch(self, tasks: Tasks, timeout_s: float, check_rebalance: Callable[[], bool], may_block: bool) -> int:
+    def _poll_batch(self, tasks: Tasks, timeout_s: float, check_rebalance: Callable[[], bool], may_block: bool) -> int:
         message = self._consumer.poll(timeout_s)
         if check_rebalance():
             return 0
@@ -177,7 +180,8 @@ class Fetcher:
         positions = {
             (self._topics[input_index], task.partition_id): self._get_fetched_offset(task, input_index)
             for input_index, task in inputs
-            if (input_index, task.partition_id) not in self._paused and task.partition_id not in self._stopped
+            if (input_index, task.partition_id) not in self._paused
+            and task.partition_id not in self._faulted_partitions
         }
         reason = self._connection_watch.detect_stall(self._consumer, positions, self._reader_config)
         if reason is not None:
@@ -232,9 +236,7 @@ class Fetcher:
     def check_ends(self, task: PartitionTask) -> dict[int, InputEnd]:
         """Update a partition's end marks from the cached high watermarks.
 
-        If Timeouts are buffered, return the marked ends of the reply inputs (results and compensations), from which
-        TimeoutGate judges whether a Timeout would overtake a hidden reply.
-
+        If Timeouts are buffered, return the marked ends of the reply inputs, for TimeoutGate.
         Raises PartitionFaultError if records never arrive, as with a corrupt batch, which must not be skipped.
         """
         now_s = time.monotonic()
@@ -246,15 +248,14 @@ class Fetcher:
                 self._missing_since_s.pop(input_key, None)
                 if not task.merge.is_end_marked(input_index):
                     continue  # it is working through a backlog, so there is no mark to check
-            if now_s - self._eof_requested_at_s.get(input_key, -_EOF_WAIT_S) < _EOF_WAIT_S:
-                # Until a requested EOF arrives, the cached high watermark predates the stall or the assignment.
-                # Without a request, the default makes this condition false.
-                continue
+            is_awaiting_eof = now_s - self._eof_requested_at_s.get(input_key, _LONG_AGO_S) < _EOF_WAIT_S
+            if is_awaiting_eof:
+                continue  # the cached high watermark still predates the stall or the assignment
             high_watermark = self._update_high_watermark(input_key)
             fetched_to = self._get_fetched_offset(task, input_index)
             if high_watermark > fetched_to:
                 self._raise_if_overdue(input_key, fetched_to, now_s)
-                self._handle_suspect_end(task, input_key, now_s)
+                self._clear_or_restore_mark(task, input_key, now_s)
             else:
                 self._missing_since_s.pop(input_key, None)
                 self._suspect_ends.pop(input_key, None)
@@ -273,14 +274,16 @@ class Fetcher:
         highest = self._high_watermarks[input_key] = max(reported, self._high_watermarks.get(input_key, -1))
         return highest
 
-    def _handle_suspect_end(self, task: PartitionTask, input_key: InputKey, now_s: float) -> None:
-        """Clear the end mark, and set it again when the wait expires. The merge waits only once per position."""
+    def _clear_or_restore_mark(self, task: PartitionTask, input_key: InputKey, now_s: float) -> None:
+        """The merge waits only once per position."""
         input_index = input_key[0]
         suspect = self._get_suspect_end(task, input_key)
         if suspect is not None:
-            drained_after_s = self._drained_at_s - suspect.since_s
-            is_hidden_reply = input_index in REPLY_INPUTS and drained_after_s > _SUSPECT_REPLY_WAIT_S
-            if is_hidden_reply or now_s - suspect.since_s > SUSPECT_END_WAIT_S:
+            # The short wait counts only up to the last fetch that emptied the consumer's queue. Since then, the records
+            # may just be queued behind others.
+            waited_s = self._no_backlog_at_s - suspect.since_s
+            is_stuck_reply = input_index in REPLY_INPUTS and waited_s > _SUSPECT_REPLY_WAIT_S
+            if is_stuck_reply or now_s - suspect.since_s > SUSPECT_END_WAIT_S:
                 task.merge.mark_end(input_index)
         elif task.merge.is_end_marked(input_index):
             self._suspect_ends[input_key] = _SuspectEnd(task.merge.get_position(input_index), now_s)
@@ -301,9 +304,9 @@ class Fetcher:
                 continue
             offset = self._get_fetched_offset(task, input_index)
             current = HiddenInput(self._topics[input_index], task.partition_id, offset, time.monotonic())
-            previous = self._hidden.get(input_key, current)
+            previous = self._last_reported.get(input_key, current)
             hidden[input_key] = previous if previous.offset == current.offset else current
-        self._hidden = hidden
+        self._last_reported = hidden
         return list(hidden.values())
 
     def _raise_if_overdue(self, input_key: InputKey, fetched_to: int, now_s: float) -> None:
@@ -409,7 +412,7 @@ class Fetcher:
     def on_assignment(self, partitions: Iterable[int] = ()) -> None:
         """Reset all state and wait for fresh EOF events, because the consumer's cached high watermarks may be stale."""
         self._paused.clear()
-        self._stopped.clear()
+        self._faulted_partitions.clear()
         self._connection_watch = StallDetector()
         self._reset_ends()
         for partition in partitions:
@@ -437,7 +440,7 @@ class Fetcher:
 
     def stop_partition(self, partition: int) -> None:
         self._consumer.pause([TopicPartition(topic, partition) for topic in self._topics])
-        self._stopped.add(partition)
+        self._faulted_partitions.add(partition)
 
     def _to_topic_partition(self, input_key: InputKey) -> TopicPartition:
         return TopicPartition(self._topics[input_key[0]], input_key[1])

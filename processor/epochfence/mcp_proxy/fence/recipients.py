@@ -1,13 +1,15 @@
 """Decides which client should receive the outcome of a call with `in_doubt = "finish"`, and whether it has.
 
 A client stops waiting for `send_email`, but the email goes out. Until the model learns that, the outcome (a `Delivery`)
-is *pending*. `FinishingCoordinator` delivers it:
+is *pending*, and an identical call may be a retry that must not send a second email. `FinishingCoordinator` sends the
+outcome in one of two ways, and then calls `record_sent`:
 
-1. It replies with it to an identical call (`may_be_same_client`), or appends it to another result as a *notice*
-   (`is_notice_due`). Either way, it calls `record_sent`.
-2. A reply counts as received at once. A notice does only after the client has been idle for `TURN_WINDOW_S`, because a
-   model sees no results until all calls in its message have finished, and one of those may still be the repeat.
-3. If the client drops the response within `_CANCEL_RACE_WINDOW_S`, `set_reading` makes the outcome pending again.
+    as                               if                    it stops being pending
+    the reply to an identical call   `may_be_same_client`  at once
+    a *notice* in any other result   `is_notice_due`       once the client has been idle for TURN_WINDOW_S (1 s)
+
+A notice takes longer because a model sees no results until all calls in its message have finished, and one of those may
+still be the retry. If the client drops the response within 5 s, `set_reading` makes the outcome pending again.
 """
 
 import asyncio
@@ -26,18 +28,20 @@ _CANCEL_RACE_WINDOW_S = 5.0
 
 
 def may_be_same_client(session: Session, delivery: Delivery) -> bool:
-    """Whether an identical call from this session could be the original client's repeat."""
-    # An ambiguous repeat is rejected once per account (`environment`). If the model insists, it is a new call.
-    if delivery.age_s > DELIVERY_RETENTION_S or session.account.environment in delivery.refused_for:
+    """Whether an identical call from this session could be a retry. A wrong "no" would repeat the effect."""
+    account = session.account
+    was_rejected_once = account.environment in delivery.refused_for  # if the model insists, it wants a new call
+    if delivery.age_s > DELIVERY_RETENTION_S or was_rejected_once:
         return False
     if delivery.has_client:  # the original client is still connected
         return delivery.client() is session
-    # A new token changes `environment`, but not the weaker fingerprint `lasting`. Calls imported from 0.4.0 lack that.
-    return session.account.owns(delivery.environment) or delivery.lasting in (session.account.stable_name, None)
+    is_same_account = account.owns(delivery.environment)
+    may_differ_only_in_token = delivery.lasting in (account.stable_name, None)  # None: imported from 0.4.0
+    return is_same_account or may_differ_only_in_token
 
 
 def is_recipient(session: Session, delivery: Delivery) -> bool:
-    """Whether the session belongs to the original client, or to its successor after a reconnect."""
+    """Whether this is the original client, perhaps reconnected. A wrong "yes" would reveal another user's outcome."""
     if delivery.client() is session:
         return True
     may_have_reconnected = not delivery.has_client and session.started_at_s > delivery.requested_at_s
@@ -54,18 +58,18 @@ class _UnreadNotice:
 
 
 class RecipientTracker:
-    """Tracks the writes that a daemon's clients have made, and the outcomes that they have read."""
+    """Tracks which outcomes a daemon's clients have read, and their *writes*: calls that have side effects."""
 
     def __init__(self, deliveries: DeliveryTracker) -> None:
         self._deliveries = deliveries
-        self._recently_sent: dict[tuple[Session, str], list[Delivery]] = {}
-        """The outcomes in each response, by session and request id, until the race window closes."""
-        self._dropped_response_ids: WeakKeyDictionary[Delivery, str] = WeakKeyDictionary()
-        """The dropped response that carries each outcome. The client may still fetch it by resuming the stream."""
-        self._sent_as_notice: WeakSet[Delivery] = WeakSet()
         self._unread_notices: dict[Delivery, _UnreadNotice] = {}
         self._last_write: WeakKeyDictionary[Session, tuple[str, float]] = WeakKeyDictionary()
         """The call digest and event loop time of each session's latest write."""
+
+        # For `set_reading`: a client may drop a response, and later fetch it after all by resuming the stream.
+        self._recently_sent: dict[tuple[Session, str], list[Delivery]] = {}  # by (session, request id)
+        self._dropped_response_ids: WeakKeyDictionary[Delivery, str] = WeakKeyDictionary()
+        self._sent_as_notice: WeakSet[Delivery] = WeakSet()
 
     def record_write(self, session: Session, digest: str, running: Iterable[Delivery]) -> None:
         """Record a write, so that in `set(1)`, `set(2)`, `set(1)` the third call is not taken for a retry."""
@@ -84,14 +88,13 @@ class RecipientTracker:
 
     def is_notice_due(self, session: Session, delivery: Delivery) -> bool:
         unread_notice = self._unread_notices.get(delivery)
-        is_sent = unread_notice is not None and unread_notice.status is delivery.status
-        return delivery.status is not EffectStatus.RUNNING and not is_sent and is_recipient(session, delivery)
+        is_status_sent = unread_notice is not None and unread_notice.status is delivery.status
+        return delivery.status is not EffectStatus.RUNNING and not is_status_sent and is_recipient(session, delivery)
 
     def record_sent(self, delivery: Delivery, session: Session, request_id: object, *, as_notice: bool = False) -> None:
-        """Record that the response to `request_id` carries this outcome."""
         self._sent_as_notice.discard(delivery)
         if not session.presence.is_reading(request_id):  # the client has dropped the response stream
-            self._keep_pending(delivery, session, request_id)
+            self._record_dropped(delivery, session, request_id)
             return
         if as_notice:
             self._sent_as_notice.add(delivery)
@@ -99,11 +102,18 @@ class RecipientTracker:
             asyncio.get_running_loop().call_later(TURN_WINDOW_S, self._mark_received_when_idle, delivery, notice)
         else:
             self._mark_received(delivery, session)
+        self._open_race_window(delivery, session, request_id)
+
+    def _open_race_window(self, delivery: Delivery, session: Session, request_id: object) -> None:
         key = session, normalize_id(request_id)
         if key not in self._recently_sent:
             sent = self._recently_sent[key] = []
             asyncio.get_running_loop().call_later(_CANCEL_RACE_WINDOW_S, self._close_race_window, key, sent)
         self._recently_sent[key].append(delivery)
+
+    def _close_race_window(self, key: tuple[Session, str], sent: list[Delivery]) -> None:
+        if self._recently_sent.get(key) is sent:  # a later response may have reused the id
+            del self._recently_sent[key]
 
     def _mark_received_when_idle(self, delivery: Delivery, notice: _UnreadNotice) -> None:
         if self._unread_notices.get(delivery) is not notice:
@@ -128,10 +138,6 @@ class RecipientTracker:
             if session in (notice.session, None):
                 del self._unread_notices[delivery]
 
-    def _close_race_window(self, key: tuple[Session, str], sent: list[Delivery]) -> None:
-        if self._recently_sent.get(key) is sent:  # a later response may have reused the id
-            del self._recently_sent[key]
-
     def record_new_request(self, session: Session, request_id: object) -> None:
         # If the id is being reused, a cancellation now refers to the new request.
         self._recently_sent.pop((session, normalize_id(request_id)), None)
@@ -143,13 +149,13 @@ class RecipientTracker:
         """Record that the client dropped or resumed a response stream. The response may already have been sent."""
         if not is_reading:
             for delivery in self._recently_sent.pop((session, normalize_id(request_id)), []):
-                self._keep_pending(delivery, session, request_id)
+                self._record_dropped(delivery, session, request_id)
             return
         for delivery in list(self._deliveries.pending.values()):
             if delivery.client() is session and self._dropped_response_ids.get(delivery) == normalize_id(request_id):
                 self.record_sent(delivery, session, request_id, as_notice=delivery in self._sent_as_notice)
 
-    def _keep_pending(self, delivery: Delivery, session: Session, request_id: object) -> None:
+    def _record_dropped(self, delivery: Delivery, session: Session, request_id: object) -> None:
         self._unread_notices.pop(delivery, None)
         delivery.client = ref(session)
         self._dropped_response_ids[delivery] = normalize_id(request_id)

@@ -442,7 +442,6 @@ class Session:
         await self.send_to_client(to_line(rpc.build_rpc_error(request_id, code, message)))
 
     async def _handle_task_request(self, request: RpcMessage, line: bytes) -> None:
-        """Respond to `tasks/get` or `tasks/cancel`, or forward the request if the task is not fenced."""
         request_id = request["id"]
         task_id = str(get_object(request, "params").get("taskId"))
         try:
@@ -499,7 +498,6 @@ class Session:
     # ---- from the server ------------------------------------------------------------------------------------------
 
     async def relay(self) -> None:
-        """Route the server's output to the client or to waiting `request` callers, until the server exits."""
         try:
             async for line in self._server.lines():
                 self.handshake_request_id = None
@@ -513,7 +511,7 @@ class Session:
             self._server_requests.close()
 
     def _handle_server_line(self, line: bytes) -> bytes | None:
-        """Process a line from the server. Return the line to send to the client, if any."""
+        """Return the line to send to the client, if any."""
         # Fast path: with nothing to track, forward the line without parsing it.
         is_tracking = self._sent_requests or self._server_requests or self._write_to_client is None
         message = rpc.parse_message(line) if is_tracking or b'"taskId"' in line else None
@@ -556,7 +554,6 @@ class Session:
         return self._fence.add_notices(self, sent.request_id, response.line)
 
     def _handle_server_request(self, request: RpcMessage) -> None:
-        """Track a server-to-client request, or respond on the client's behalf if none is attached."""
         request_id = request["id"]
         if self._write_to_client is not None:
             self._server_requests.add(request_id)
@@ -567,7 +564,7 @@ class Session:
             self._background.spawn(self._server.send(to_line(error)))
 
     def _handle_notification(self, notification: RpcMessage, line: bytes) -> bytes | None:
-        """Process a server notification. Return its line, or None to withhold it from the client."""
+        """Return the line, or None to withhold it from the client."""
         method = notification["method"]
         params = get_object(notification, "params")
         if method == "notifications/cancelled":
@@ -615,7 +612,6 @@ class Session:
             self._drop_request(next(evictable, None))
 
     def _drop_request(self, request_id: object) -> None:
-        """Stop tracking a request. A caller waiting in `request` gets ServerGoneError."""
         sent = self._sent_requests.pop(request_id)
         if sent is not None and sent.response_future is not None and not sent.response_future.done():
             sent.response_future.set_exception(ServerGoneError())
