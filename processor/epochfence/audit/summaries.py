@@ -72,8 +72,7 @@ def _load_parent_states(log: Archive, summaries: list[Story]) -> list[Story]:
     """Set `outer_state` on each successful call that has an ancestor being undone or waiting for an operator.
 
     Such a call's own decisions say only "done", which would hide that it may be about to be undone. `Story.outer` is
-    the parent's id. Each iteration reads one level of ancestors for all summaries at once, and `pending` pairs each
-    summary with the ancestor to check next.
+    the parent's id. Each iteration reads one level of ancestors for all summaries at once.
     """
     pending = [(summary, summary.outer) for summary in summaries if summary.is_success and summary.outer is not None]
     ancestors: list[Story] = []

@@ -1,17 +1,8 @@
-"""Pure rules for whether a request returns an existing outcome or runs the tool again. `lifecycle.py` does the I/O.
+"""Pure rules for whether a repeated request gets an earlier outcome or runs the tool again.
 
 After a crash, an agent repeats its last *step* (one model message), and requests `book` again. The log has each earlier
-*run* of that call under its own call_id. The request visits them in order:
-
-1. If this request started the run's tool, return the outcome, whatever it is.
-2. If the run succeeded (`Committed`) and was not rolled back, return its result.
-3. If the tool never started, or stopped to ask for input, go to the next run.
-4. If the run was redirected to an earlier duplicate call, follow that call.
-5. If the tool refused, go to the next run. Cases 3 to 5 have no effect, and are all logged as `Failed`.
-6. If the run was aborted or rolled back, return that outcome. But with `may_rerun`, wait for the undo, and go to the
-   next run if the effect is gone.
-7. Rules 5 and 6 start no run if the step has since had another effect. If booking hotel A failed and the step booked
-   hotel B instead, repeating the step must not book A too.
+*run* of that call under its own call_id. `lifecycle.py` visits them in order, and asks `choose_action` whether to
+return this run's outcome or go on to the next. The tool runs again only if the request gets past all of them.
 """
 
 from dataclasses import dataclass, replace
@@ -41,14 +32,15 @@ class CompletedRun:
     """The inputs to the rules, for a run whose tool this request did not start."""
 
     outcome: RunOutcome
+    """`Committed` is a success, and `Failed` had no effect. The others are the states of an aborted run."""
     undo: OpenedState | None = None
     """For a success: the state of the call that rolls it back."""
     is_expired: bool = False
     may_rerun: bool = False
-    """True if the call has a deduplication key, or has `in_doubt="finish"` and its work is still wanted."""
+    """Whether an undone run may be followed by another, for example because the undo frees its deduplication key."""
     has_waited_for_undo: bool = False
     has_step_advanced: bool | None = None
-    """Whether the step has had a later effect (rule 7). None until checked."""
+    """Whether the step has had a later effect. None until checked."""
 
     @property
     def effective_state(self) -> CallState:
@@ -66,27 +58,32 @@ class RunAction(Enum):
 
 
 def is_own_outcome(outcome: RunOutcome, *, has_started: bool) -> bool:
-    """Rule 1: return whether the request that opened a run returns this outcome.
-
-    That includes a run aborted before its tool started. Only a failure without a start falls to the other rules.
-    """
+    """Return whether the request that opened a run returns this outcome, without asking `choose_action`."""
     return has_started or not isinstance(outcome, Failed)
 
 
 def choose_action(completed: CompletedRun) -> RunAction:
-    """Apply rules 2 to 7. After WAIT_FOR_UNDO or CHECK_STEP, update `completed` and call this again."""
+    """After WAIT_FOR_UNDO or CHECK_STEP, the caller updates `completed` and calls this again."""
     if completed.is_expired:
         return RunAction.REOPEN_RUN
-    if isinstance(completed.outcome, Committed) and completed.undo is None:  # rule 2
+    if isinstance(completed.outcome, Committed) and completed.undo is None:
         return RunAction.RETURN_OUTCOME
     if isinstance(completed.outcome, Failed):
-        kind = parse_no_effect_reason(completed.outcome.payload).kind
-        if kind is NoEffectKind.DUPLICATE:  # rule 4
-            return RunAction.FOLLOW_DUPLICATE
-        if kind is NoEffectKind.REFUSED:  # rule 5
-            return _rerun_unless_step_advanced(completed)
-        return RunAction.NEXT_RUN  # rule 3
-    # Rule 6. Await no undo if an operator has the call (Escalated) or its result may still be kept (UnderWay).
+        return _choose_after_no_effect(completed, parse_no_effect_reason(completed.outcome.payload).kind)
+    return _choose_after_abort_or_rollback(completed)
+
+
+def _choose_after_no_effect(completed: CompletedRun, kind: NoEffectKind) -> RunAction:
+    if kind is NoEffectKind.DUPLICATE:  # the run was redirected to an earlier, equal call
+        return RunAction.FOLLOW_DUPLICATE
+    if kind is NoEffectKind.REFUSED:
+        return _rerun_unless_step_advanced(completed)
+    return RunAction.NEXT_RUN  # the tool never started, or stopped to ask for input
+
+
+def _choose_after_abort_or_rollback(completed: CompletedRun) -> RunAction:
+    """Run again only once the effect is gone, or it could exist twice."""
+    # No undo is coming if an operator has the call (Escalated), or if a late result would be kept (UnderWay).
     if not completed.may_rerun or isinstance(completed.effective_state, Escalated | UnderWay):
         return RunAction.RETURN_OUTCOME
     if has_no_effect(completed.effective_state):
@@ -95,6 +92,7 @@ def choose_action(completed: CompletedRun) -> RunAction:
 
 
 def _rerun_unless_step_advanced(completed: CompletedRun) -> RunAction:
+    """If booking hotel A failed and the step booked hotel B instead, repeating the step must not book A too."""
     if completed.has_step_advanced is None:
         return RunAction.CHECK_STEP
     return RunAction.RETURN_OUTCOME if completed.has_step_advanced else RunAction.NEXT_RUN

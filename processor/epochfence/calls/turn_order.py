@@ -31,7 +31,6 @@ def validate_turn_id(name: str, value: object) -> str:
 
 
 def hash_turn_id(conversation: str, turn: str) -> str:
-    """Return the digest that represents a turn id in the log."""
     return sha256(f"{conversation}\n{turn}".encode(errors="surrogatepass")).hexdigest()[:16]
 
 
@@ -57,7 +56,7 @@ class TurnOrder:
         self._has_declared_ids = False
         self._has_model_call = False
         self.has_ids_from_start = True
-        """False if a model's call precedes the first turn, or the first declared one. The user may have kept it."""
+        """False if the model made calls before turn ids were in use. Rolling back "all turns" is then ambiguous."""
         for record in records:
             entry = record.entry
             if entry.agent == agent and isinstance(entry, TurnMark):
@@ -69,18 +68,26 @@ class TurnOrder:
 
     def _add_mark(self, position: int, mark: TurnMark) -> None:
         is_new = mark.turn not in self._start_by_turn
-        if mark.previous_turn is not None and mark.previous_turn != mark.turn:
-            # A predecessor from before the use of turn ids has no mark, so place it just before this one.
-            self._start_by_turn.setdefault(mark.previous_turn, position - 1)
-            # A retry may change its predecessor, unless that would create a cycle.
-            if is_new or (not mark.is_end and mark.turn not in self._iter_chain(mark.previous_turn)):
-                self._predecessor_by_turn[mark.turn] = mark.previous_turn
+        self._link_to_predecessor(position, mark, is_new=is_new)
         if not mark.is_end or (is_new and mark.is_declared):  # a declared turn may have only an end mark
             self._start_turn(position, mark.turn, is_declared=mark.is_declared)
         if mark.is_end and mark.turn == self._current_turn:
             self._has_current_ended = True
-        # A retried turn adopts the calls of an earlier attempt without ids, which it has shown to the model.
-        for index, request in enumerate(self._requests if mark.adopted_call_ids else ()):
+        if mark.adopted_call_ids:
+            self._adopt_requests(position, mark)
+
+    def _link_to_predecessor(self, position: int, mark: TurnMark, *, is_new: bool) -> None:
+        if mark.previous_turn is None or mark.previous_turn == mark.turn:
+            return
+        # A predecessor from before the use of turn ids has no mark, so place it just before this one.
+        self._start_by_turn.setdefault(mark.previous_turn, position - 1)
+        # The start of a retry may name another predecessor, unless that would create a cycle.
+        if is_new or (not mark.is_end and mark.turn not in self._iter_chain(mark.previous_turn)):
+            self._predecessor_by_turn[mark.turn] = mark.previous_turn
+
+    def _adopt_requests(self, position: int, mark: TurnMark) -> None:
+        """Give a retried turn the calls of an earlier attempt without ids, since its model was shown them."""
+        for index, request in enumerate(self._requests):
             if request.call_id in mark.adopted_call_ids:
                 self._requests[index] = request._replace(turn=mark.turn, turn_start=position)
 
@@ -114,12 +121,16 @@ class TurnOrder:
             turn = self._predecessor_by_turn.get(turn)
 
     def find_requests_after(self, kept_turn: str | None) -> set[int] | None:
-        """Return the positions of the requests after `kept_turn` (None: of all turns), or None if it is unknown."""
-        if not self._start_by_turn or (kept_turn is not None and kept_turn not in self._start_by_turn):
-            return None
+        """Return the positions to roll back, or None if the turn is unknown. Pass None to keep no turn."""
         if kept_turn is None:
-            first_start = min(self._start_by_turn.values())
-            return {request.position for request in self._requests if request.turn or request.position > first_start}
+            return self._find_in_all_turns() if self._start_by_turn else None
+        return self._find_in_later_turns(kept_turn) if kept_turn in self._start_by_turn else None
+
+    def _find_in_all_turns(self) -> set[int]:
+        first_start = min(self._start_by_turn.values())
+        return {request.position for request in self._requests if request.turn or request.position > first_start}
+
+    def _find_in_later_turns(self, kept_turn: str) -> set[int]:
         kept_turns = set(self._iter_chain(kept_turn))
         kept_start = self._start_by_turn[kept_turn]
         other_turns = self._predecessor_by_turn.keys() - kept_turns
@@ -130,9 +141,9 @@ class TurnOrder:
         for request in reversed(self._requests):
             started_later = request.turn not in kept_turns and request.turn_start > kept_start
             is_later = request.turn in successors or started_later
-            undone_before_kept = request.position < self._rollback_position_by_id.get(request.call_id, 0) < kept_start
+            was_already_undone = request.position < self._rollback_position_by_id.get(request.call_id, 0) < kept_start
             if not is_later:
                 kept_call_ids.add(request.call_id)
-            elif request.call_id not in kept_call_ids and not undone_before_kept:
+            elif request.call_id not in kept_call_ids and not was_already_undone:
                 positions.add(request.position)
         return positions

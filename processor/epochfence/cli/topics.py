@@ -238,6 +238,5 @@ def acls(
 
 
 def _connect(settings: Settings) -> tuple[AdminClient, str]:
-    """Return an admin client and the bootstrap servers it uses."""
     bootstrap = find_cluster(settings)
     return open_admin(settings, bootstrap), bootstrap

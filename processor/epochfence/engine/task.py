@@ -141,7 +141,7 @@ class PartitionTask:
         self._held_body: bytes | None = None
         """The newest decision, not written yet. It lacks its trailer: the decision time and the optional checkpoint."""
         self._held_key = b""
-        self._pending_checkpoint: Checkpoint | None = None
+        self._new_checkpoint: Checkpoint | None = None
         """Set from `seal` until the commit or abort, and only if the transaction has decisions."""
         self._committed_checkpoint: Checkpoint | None = None
 
@@ -149,10 +149,9 @@ class PartitionTask:
         self._table_buffer = TableWriteBuffer()
         self._committed_seq = state.partition.seq
         self._table_seq = state.partition.seq
-        self._backlog_bytes = 0
+        self._bytes_since_table = 0
         """The size of the decisions written after `_table_seq`, including aborted ones."""
-        self._writes_table = False
-        """Whether the last `seal` also wrote the table."""
+        self._seal_writes_table = False
         self._table_changes = TableChanges({}, [])
         """The calls that this transaction changed or expired. Set by `seal`."""
         self._changed_calls: list[ChangedCall] = []
@@ -172,7 +171,7 @@ class PartitionTask:
         """Why the next record cannot be decided yet, or None."""
         self.call_count = state.call_count
         """The number of calls in the table after the last commit."""
-        self._unsealed_bytes = 0  # written since the last checkpoint
+        self._unsealed_bytes = 0
         self._restart_snapshots()
 
     def _restart_snapshots(self) -> None:
@@ -192,7 +191,6 @@ class PartitionTask:
 
     @property
     def seq(self) -> int:
-        """The seq of the last decision."""
         return self._partition.seq
 
     @property
@@ -206,7 +204,7 @@ class PartitionTask:
     @property
     def table_backlog(self) -> TableBacklog:
         """The decisions not reflected in `epoch-table`, including uncommitted ones."""
-        return TableBacklog(self.seq - self._table_seq, self._backlog_bytes)
+        return TableBacklog(self.seq - self._table_seq, self._bytes_since_table)
 
     @property
     def next_offsets(self) -> tuple[int, ...]:
@@ -215,7 +213,6 @@ class PartitionTask:
 
     @property
     def committed_offsets(self) -> tuple[int, ...]:
-        """`next_offsets` as of the last commit."""
         return tuple(self._committed_offsets)
 
     @property
@@ -234,9 +231,9 @@ class PartitionTask:
         trailer = self._encoder.encode_trailer(now_ms, None)  # no checkpoint
         if self._fast_path is not None:
             self._fast_path.begin_batch()
-        byte_limit = self._backlog_bytes + available_bytes
+        byte_limit = self._bytes_since_table + available_bytes
         count = 0
-        while count < len(records) and self._backlog_bytes < byte_limit:
+        while count < len(records) and self._bytes_since_table < byte_limit:
             if not self._decide_one(records[count], trailer, sink):
                 break
             count += 1
@@ -306,7 +303,7 @@ class PartitionTask:
     def _write_held(self, trailer: bytes, sink: Sink) -> None:
         if self._held_body is not None:
             value = self._encoder.build_value(self._held_body, trailer)
-            self._backlog_bytes += len(value)
+            self._bytes_since_table += len(value)
             self._unsealed_bytes += len(value)
             sink.write_decision(self.partition_id, self._held_key, value)
 
@@ -329,31 +326,25 @@ class PartitionTask:
     def seal(self, now_ms: int, sink: Sink, *, with_table: bool = True) -> int:
         """Prepare to commit: expire old calls, and write the last decision with the checkpoint.
 
-        Stream time is capped at `now_ms`, the wall clock. Returns the number of call records written to the table:
-
-        | new decisions | `with_table` | written to the table                                          |
-        |---------------|--------------|---------------------------------------------------------------|
-        | yes           | True         | the buffered and the new changes, with the new checkpoint     |
-        | yes           | False        | nothing; `on_commit` buffers the new changes                  |
-        | no            | True         | if it lags: the buffered changes, with the last checkpoint    |
-        | no            | False        | nothing                                                       |
-
-        New changes are also staged in the store of closed calls, which applies them on every commit. A store on disk
-        survives a restart and must never be ahead of the table, so with one, `with_table` is always taken as True.
+        `with_table` also brings the table up to date, even if nothing new was decided. Otherwise `on_commit` buffers
+        the changes. Returns the number of calls written to the table. Stream time is capped at `now_ms`.
         """
         if self._held_body is not None:
-            self._seal_decisions(now_ms, sink)
-        self._writes_table = with_table or not isinstance(self._closed_store, MemoryTable)
-        checkpoint = self._pending_checkpoint or self._committed_checkpoint
-        has_table_changes = self._pending_checkpoint is not None or self.is_table_behind
-        if self._pending_checkpoint is not None and isinstance(self._closed_store, MemoryTable):
+            self._seal_decisions(now_ms, sink)  # sets `_new_checkpoint`
+
+        # A store of closed calls on disk survives a restart, so it must never get ahead of the table.
+        self._seal_writes_table = with_table or not isinstance(self._closed_store, MemoryTable)
+        checkpoint = self._new_checkpoint or self._committed_checkpoint
+        is_table_stale = self._new_checkpoint is not None or self.is_table_behind
+        # The store applies staged changes on commit. One on disk is staged below, because it reuses the encoded rows.
+        if self._new_checkpoint is not None and isinstance(self._closed_store, MemoryTable):
             self._closed_store.stage_changes(self._changed_calls)
-        if not self._writes_table or not has_table_changes or checkpoint is None:
+        if not self._seal_writes_table or not is_table_stale or checkpoint is None:
             return 0
+
         changes = self._table_buffer.with_changes(self._changed_calls)
         rows: Iterable[KeyValueRow] = iter_table_rows(changes, checkpoint)
-        if self._pending_checkpoint is not None and not isinstance(self._closed_store, MemoryTable):
-            # The store on disk is staged only now, because it reuses the encoded rows.
+        if self._new_checkpoint is not None and not isinstance(self._closed_store, MemoryTable):
             rows = list(rows)
             self._closed_store.stage(self._table_changes, rows)
         for key, value in rows:
@@ -363,8 +354,8 @@ class PartitionTask:
     def _seal_decisions(self, now_ms: int, sink: Sink) -> None:
         self._table_changes = self._partition.end_transaction(now_ms, self._parameters)
         self._changed_calls = to_changed_calls(self._table_changes)
-        self._pending_checkpoint = self._build_checkpoint()
-        self._write_last_decision(self._pending_checkpoint, now_ms, sink)
+        self._new_checkpoint = self._build_checkpoint()
+        self._write_last_decision(self._new_checkpoint, now_ms, sink)
         self._held_body = None
 
     def _write_last_decision(self, checkpoint: Checkpoint, now_ms: int, sink: Sink) -> None:
@@ -383,7 +374,7 @@ class PartitionTask:
         else:
             assert isinstance(sink, SnapshotSink)
             value = self._encoder.build_value(self._held_body, trailer)
-            self._backlog_bytes += len(value)
+            self._bytes_since_table += len(value)
             sink.write_decision_with_snapshot(self.partition_id, self._held_key, value, snapshot)
         self._unsealed_bytes = 0
 
@@ -405,10 +396,10 @@ class PartitionTask:
 
     def on_commit(self) -> CommitResult:
         """Apply the sealed transaction once the log has committed it."""
-        if self._writes_table:
+        if self._seal_writes_table:
             self._table_buffer.clear()
-            self._table_seq, self._backlog_bytes = self.seq, 0
-        elif self._pending_checkpoint is not None:
+            self._table_seq, self._bytes_since_table = self.seq, 0
+        elif self._new_checkpoint is not None:
             self._table_buffer.add(self._changed_calls)
         result = CommitResult(
             self._table_changes,
@@ -420,14 +411,14 @@ class PartitionTask:
             tuple(self._escalated),
         )
         self._begin_transaction()
-        if self._pending_checkpoint is not None:
+        if self._new_checkpoint is not None:
             self._closed_store.commit()  # before the partition drops closed calls from memory
             self._partition.commit()
             self.call_count = len(self._partition.calls) + self._closed_store.closed_count
-            self._chain.commit(self._pending_checkpoint.chain)
+            self._chain.commit(self._new_checkpoint.chain)
             self._committed_offsets = list(self._next_offsets)
-            self._committed_seq = self._pending_checkpoint.seq
-            self._committed_checkpoint, self._pending_checkpoint = self._pending_checkpoint, None
+            self._committed_seq = self._new_checkpoint.seq
+            self._committed_checkpoint, self._new_checkpoint = self._new_checkpoint, None
         return result
 
     def abort(self) -> None:
@@ -438,7 +429,7 @@ class PartitionTask:
         self._chain.roll_back()
         self._next_offsets = list(self._committed_offsets)
         self._held_body = None
-        self._pending_checkpoint = None
+        self._new_checkpoint = None
         self._begin_transaction()
         self.merge.clear(self._next_offsets)
         if has_decided:

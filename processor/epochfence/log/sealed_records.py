@@ -1,8 +1,8 @@
-"""Filter a live stream of `decisions` records down to the valid ones.
+"""Keep consumers of `decisions` from acting on half of a transaction (docs/protocol.md, "The seal").
 
-A decision is valid, or *sealed*, once a checkpoint ends its transaction and continues the previous checkpoint. A
-delayed Kafka commit or abort can expose other, *void* decisions, which no client may act on (docs/protocol.md, "The
-seal"). Decisions are therefore buffered until their checkpoint arrives, normally in the same fetch.
+A delayed Kafka commit can expose decisions 4 and 5 of a processor that then crashes, and whose successor decides them
+differently. So decisions are buffered until they are *sealed*: a checkpoint ends their transaction, and continues the
+previous checkpoint. That normally happens in the same fetch. Those that are never sealed are *void*, and dropped.
 """
 
 from collections.abc import Iterable, Mapping
@@ -22,11 +22,13 @@ _MAX_BUFFERED_BYTES = 64 << 20
 
 
 class SealedBatch(NamedTuple):
+    """Sealed records, and two offsets per partition. They differ if the log ends in half a transaction."""
+
     records: list[CommittedRecord]
     resume_offsets: dict[int, int]
-    """For each partition that advanced, a safe offset for a new reader to resume from."""
+    """Where a new reader can start: before that half."""
     delivered_offsets: dict[int, int]
-    """For each partition, the offset below which all sealed decisions have been returned."""
+    """How far this reader has caught up: past that half, since its checkpoint may never come."""
 
 
 def lost_decisions_error(topic: str, partition: int, seq: int) -> LogError:
@@ -67,12 +69,7 @@ class SealFilter:
             raise lost_decisions_error(self._topic, partition, seal.missing_seq)
         if sealed:
             self._partitions_with_void_tail.discard(partition)
-        if seal.unsealed:
-            starts_transaction = len(seal.unsealed) == 1
-            buffered_bytes = 0 if starts_transaction else self._buffered_bytes.get(partition, 0)
-            self._buffered_bytes[partition] = buffered_bytes + len(record.value or b"")
-        else:
-            self._buffered_bytes.pop(partition, None)
+        self._update_buffered_bytes(record, len(seal.unsealed))
         start = self._start_offsets.get(partition, 0)
         if sealed and sealed[0].offset < start:
             return [sealed_record for sealed_record in sealed if sealed_record.offset >= start]
@@ -93,11 +90,17 @@ class SealFilter:
                 self._buffered_bytes.pop(partition, None)
             if partition in batch.at_end or not self.get_unsealed(partition):
                 delivered_offsets[partition] = offset
-            # Never resume after void or unsealed decisions: stay right after the last valid checkpoint.
             ends_at_checkpoint = partition not in self._partitions_with_void_tail and not self.get_unsealed(partition)
             if ends_at_checkpoint and offset >= self._start_offsets.get(partition, 0):
                 resume_offsets[partition] = offset
         return SealedBatch(records, resume_offsets, delivered_offsets)
+
+    def _update_buffered_bytes(self, record: CommittedRecord, unsealed_count: int) -> None:
+        if unsealed_count:
+            earlier_bytes = self._buffered_bytes.get(record.partition, 0) if unsealed_count > 1 else 0
+            self._buffered_bytes[record.partition] = earlier_bytes + len(record.value or b"")
+        else:
+            self._buffered_bytes.pop(record.partition, None)
 
     def _record_void(self, partition: int, void: list[CommittedRecord]) -> None:
         self._partitions_with_void_tail.add(partition)

@@ -3,8 +3,9 @@
 `Partition` runs them after every event. A violation means a bug in the state machine, and stops the partition before
 the decision is written. Each `find_*` function returns a description of the first violated invariant, or None.
 
-A call advances through numbered *epochs*. Each starts with a *dispatch*: an order to run the tool or its compensation.
-`call_seq` counts a call's decisions from 1, and is 0 for a decision without a call. A ledger is an append-only list.
+Say a booking times out, is undone, and then reports success. Each attempt to run the tool or its undo (compensation)
+has a number, its *epoch*, and starts with a *dispatch*, the order to run it. The late success must not count. So only
+the newest (live) epoch may commit, only one ever does, and the tool is never dispatched again once its undo was.
 """
 
 from epochfence.protocol.decisions import Decision
@@ -40,14 +41,12 @@ def _find_ledger_step_violation(before: CallRecord | None, step: LedgerStep) -> 
 
 
 def find_ledger_violation(before: CallRecord | None, after: CallRecord, seq: int) -> str | None:
-    """Check the change that decision `seq` made to a ledger.
-
-    Ledgers reuse `CallRecord`: `live_epoch` is the entry count, `commit_seq` locates the newest entry, and
-    `settled_epoch` is set once closed. The fields are read directly because `to_ledger_state` is too slow here.
-    """
+    """Check decision `seq` about a ledger: an append-only list, whose state is stored in the fields of a call."""
+    # `to_ledger_state` would name these fields, but is too slow here.
     old_entry_count = 0 if before is None else before.live_epoch
     old_newest_seq = 0 if before is None else before.commit_seq or 0
     was_closed = before is not None and before.settled_epoch is not None
+    # The incarnation is the offset of the event that created the record.
     if after.incarnation is None or (before is not None and after.incarnation != before.incarnation):
         return "the incarnation of a ledger changed"
     if was_closed and (after.live_epoch != old_entry_count or after.settled_epoch is None):
@@ -60,6 +59,7 @@ def find_ledger_violation(before: CallRecord | None, after: CallRecord, seq: int
 
 
 def _find_step_violation(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
+    """`before` and `after` are the call's record, or None if it has none. A change always makes a new object."""
     if after is None:
         if before is not None:
             return "a step removed a record"
@@ -67,6 +67,7 @@ def _find_step_violation(before: CallRecord | None, after: CallRecord | None, de
             return "a decision without a record did more than reject"
         return None
     if before is None:
+        # `call_seq` counts the call's decisions. The first is a FENCE if the timeout arrived before the call itself.
         if decision.call_seq != 1 or decision.verdict not in (Verdict.OPEN, Verdict.FENCE):
             return "a record began with neither OPEN nor FENCE"
     elif after is not before:
@@ -124,6 +125,7 @@ def _find_decision_violation(record: CallRecord, decision: Decision) -> str | No
         return "a dispatch has another fence token than the live one"
     if (dispatch.action is Action.CALL) != (record.kind is Kind.CALL):
         return "the action of a dispatch does not fit the kind of its epoch"
+    # A rejected result that may have left an effect (an orphan) can start another undo.
     if decision.verdict is Verdict.REJECT and not decision.orphaned_effect:
         return "a rejection without an orphan has a dispatch"
     if decision.reason is Reason.DUPLICATE:

@@ -70,7 +70,6 @@ class ProbeResults:
 
     @property
     def failed(self) -> list[ProbeCheck]:
-        """The names of the failed checks."""
         return [finding.check for finding in self.findings]
 
     def add_pass(self, check: ProbeCheck) -> None:
@@ -86,7 +85,6 @@ class ProbeResults:
             self.findings.append(finding)
 
     def add_skip(self, check: ProbeCheck, reason: str) -> None:
-        """Record why a check was skipped, unless it already has a result."""
         if check not in (*self.passed, *self.failed):
             self.skipped.setdefault(check, reason)
 

@@ -1,11 +1,10 @@
-"""Describe a logged call, so that a model whose history lost it, e.g. in a crash, does not repeat it.
+"""Describe a logged call to a model whose chat history has lost it.
 
-1. `to_missed_call` builds a tool result and a *notice*: `book(seat=12, name=…) was done. … (call 1a2b3c4d)`. A notice
-   may be appended to a user message, so it omits the untrusted strings.
-2. To see those, the model passes the tag in parentheses to the recall tool: `find_by_tag`, `format_recalled_call`.
+An agent books a seat, and crashes before its messages are saved. So that the model does not book again:
 
-`logged.state` is `Committed` for a success, even after a rollback, whose state is `logged.undo`.
-`tool` is None if the fence has no such tool.
+1. `to_missed_call` rebuilds the tool result, and a *notice*: `book(seat=12, name=…) was done. … (call 1a2b3c4d)`.
+   A notice may be appended to a user message, so it omits untrusted strings.
+2. To see those, the model passes the tag in parentheses to a tool that runs `find_by_tag` and `format_recalled_call`.
 """
 
 import json
@@ -69,16 +68,17 @@ def format_result(success: Committed) -> str:
 def to_missed_call(logged: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
     """Describe the call for the agent at `depth`: 0 for the main agent, 1 for its sub-agent, and so on."""
     result = error = None
-    if isinstance(logged.state, Committed) and logged.undo is None:
+    is_rolled_back = logged.undo is not None  # the call's own state remains `Committed` (succeeded)
+    if isinstance(logged.state, Committed) and not is_rolled_back:
         result = _decode_result(logged.state, tool)
         advice = _STEP_ADVICE if logged.request.is_step_call else DO_NOT_REPEAT
         outcome = f"was done.{advice}"
     else:
         error = _build_error(logged, tool)
         outcome = f"was called. {error}"
-    model_calls_by_depth = logged.request.path
-    if len(model_calls_by_depth) > depth:
-        _, tool_call_id, name = model_calls_by_depth[depth]
+    model_calls = logged.request.path  # the tool calls that led to this one, one per depth
+    if len(model_calls) > depth:
+        _, tool_call_id, name = model_calls[depth]
     else:  # application code made the call
         tool_call_id, name = logged.request.step_tool_call
     return MissedCall(
@@ -89,35 +89,34 @@ def to_missed_call(logged: Seen, depth: int, tool: FencedTool | None) -> MissedC
         arguments=_decode_arguments(logged, tool),
         answer=result,
         error=error,
-        is_direct=len(model_calls_by_depth) == depth + 1 and logged.request.is_direct,
+        is_direct=len(model_calls) == depth + 1 and logged.request.is_direct,
         note=f"{format_redacted(logged, tool)} {outcome} {format_tag(logged)}",
     )
 
 
 def _decode_result(state: Committed, tool: FencedTool | None) -> Any:
     payload = parse_json_object(state.payload)
-    if tool is None:
+    if tool is None:  # the agent has no tool of that name now
         return payload.get("returned")
     return deserialize_result_for_model(tool, payload, for_framework=True)
 
 
 def _build_error(logged: Seen, tool: FencedTool | None) -> NotDone:
-    """Build the error for a call that was aborted or is being rolled back.
-
-    It omits the exception's message, because notices and restored errors bypass the framework's output hooks.
-    """
-    state = logged.state
-    outcome: Escalated | Compensated | Compensating
-    # A rolled-back success is reported like an aborted call: left to an operator, or being undone (`Compensating`).
-    if isinstance(logged.undo, Escalated):  # or its subclass `Kept`
-        outcome = type(logged.undo)(state.call_id, state.incarnation, state.epoch, reason=TAKEN_BACK)
-    elif logged.undo is not None:
-        outcome = Compensating(state.call_id, state.incarnation, state.epoch, TAKEN_BACK)
-    elif isinstance(state, Escalated | Compensated | Compensating):
-        outcome = state
-    else:
-        outcome = Compensating(state.call_id, state.incarnation, state.epoch, "unknown")
+    outcome = _to_aborted_outcome(logged)
+    # No `show_errors`: the exception's message would bypass the framework's output hooks here.
     return build_aborted_error(_get_tool_name(logged, tool), outcome, replace(logged.facts, is_restored=True))
+
+
+def _to_aborted_outcome(logged: Seen) -> Escalated | Compensated | Compensating:
+    """Classify an aborted or rolled-back call: left to an operator, undone, or being undone."""
+    state, undo = logged.state, logged.undo
+    if isinstance(undo, Escalated):  # its subclass tells whether the operator has kept the effect
+        return type(undo)(state.call_id, state.incarnation, state.epoch, reason=TAKEN_BACK)
+    if undo is not None:
+        return Compensating(state.call_id, state.incarnation, state.epoch, reason=TAKEN_BACK)
+    if isinstance(state, Escalated | Compensated | Compensating):
+        return state
+    return Compensating(state.call_id, state.incarnation, state.epoch, reason="unknown")
 
 
 def _short_id(logged: Seen) -> str:

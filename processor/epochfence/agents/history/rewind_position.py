@@ -11,9 +11,9 @@ and the response to it) is kept. It shows neither call, yet the result must be 1
 `rewinding.fetch_end_bookmark` reads the log and calls `find_history_end`, which works in three steps:
 
 1. `_find_last_matched_position` finds the last call that the history does show. That is a lower bound.
-2. If the end may be later, `_find_candidate_ends` looks for the last kept turn among the logged turns, first by its
-   tool call ids and then by digests of its text.
-3. If there is no candidate, or the candidates would undo different effects, the end is unknown and nothing is undone.
+2. If the end may be later, `_find_possible_ends` looks for the last kept turn among the logged turns: by its tool
+   calls if the history shows any of them, and otherwise by digests of its text.
+3. If no turn fits, or several that would undo different effects, the end is unknown and nothing is undone.
 """
 
 from bisect import bisect_left, bisect_right
@@ -80,7 +80,6 @@ class RetainedHistory:
     """One `Exchange` of digests per turn, comparable with the log's. None if there is no user text to hash.
 
     `request` is the newest turn, which may be unanswered, and `base` is the last answered one before it.
-    `last_retained` is the last kept turn. That is never an unanswered `request`, which is about to be rerun.
     """
     result_counts: Counter[ToolCallKey]
     messages: Sequence[Message[Any]]
@@ -93,6 +92,16 @@ class RetainedHistory:
     @property
     def dialogue(self) -> list[Message[Any]]:
         return [message for message in self.messages if message.kind in _DIALOGUE_KINDS]
+
+    @property
+    def last_kept(self) -> Exchange:
+        """The last kept turn. An unanswered user message at the end does not count: it is about to be rerun."""
+        return self.digests.last_retained if self.digests else Exchange(key="", text="")
+
+    @property
+    def last_turn_messages(self) -> list[Message[Any]]:
+        user_indexes = [index for index, message in enumerate(self.dialogue[:-1]) if message.kind is MessageKind.USER]
+        return self.dialogue[max(user_indexes, default=0) :]
 
     @property
     def ends_mid_turn(self) -> bool:
@@ -138,10 +147,9 @@ def find_history_end(history: RetainedHistory, log: LoggedConversation) -> int |
         return lower_bound
     if log.has_declared_turns:
         return lower_bound if history.has_all_calls else None
-    ends = [max(end, lower_bound) for end in _find_candidate_ends(history, log, lower_bound)]
-    # Several candidates are acceptable as long as they all retain the same effects.
-    retained_effect_counts = {bisect_right(log.effect_positions, end) for end in ends}
-    return max(ends) if len(retained_effect_counts) == 1 else None
+    ends = [max(end, lower_bound) for end in _find_possible_ends(history, log, lower_bound)]
+    kept_effect_counts = {bisect_right(log.effect_positions, end) for end in ends}
+    return max(ends) if len(kept_effect_counts) == 1 else None
 
 
 def _is_lower_bound_exact(history: RetainedHistory) -> bool:
@@ -153,36 +161,31 @@ def _is_lower_bound_exact(history: RetainedHistory) -> bool:
     return MessageKind.MODEL not in later_kinds and later_kinds.count(MessageKind.USER) <= 1
 
 
-def _find_candidate_ends(history: RetainedHistory, log: LoggedConversation, lower_bound: int) -> list[int]:
+def _find_possible_ends(history: RetainedHistory, log: LoggedConversation, lower_bound: int) -> list[int]:
     """Return where the history would end in each logged turn that could be its last. Empty if nothing fits."""
     turns = [turn for turn in _reconstruct_turns(log) if turn.end >= lower_bound]
     if history.digests is None and not history.dialogue:
         return _find_ends_without_dialogue(log, turns)
-
-    last_messages = _slice_last_turn(history.dialogue)
-    last_kept = history.digests.last_retained if history.digests else Exchange(key="", text="")
-    requested = _count_requested_calls(last_messages)
-
-    # Narrow the turns down by tool call, then by reply. Only a single turn that shares a call needs no further proof.
+    requested = _count_requested_calls(history.last_turn_messages)
     turns_sharing_call = [turn for turn in turns if any(call.tool_call_key in requested for call in turn.calls)]
-    candidates = _filter_by_reply(turns_sharing_call or turns, last_kept)
-    is_identified = bool(turns_sharing_call) and len(candidates) == 1
-    matches = candidates if is_identified else _match_by_text(history, candidates, turns)
+    if not turns_sharing_call:
+        return _find_ends_by_text(history, log, turns, lower_bound)
 
-    if not matches:
-        # The turn is unknown. The lower bound is still right if no kept turn can have made a call after it.
-        has_no_hidden_calls = history.has_all_calls or _log_rules_out_calls(history, log, candidates, lower_bound)
-        return [lower_bound] if has_no_hidden_calls and not turns_sharing_call else []
+    matches = _filter_by_reply(turns_sharing_call, history.last_kept)
+    if len(matches) > 1:  # several turns have used the same tool call id
+        matches = _match_by_user_text(history, matches, turns)
     if history.ends_mid_turn:
-        completed = _count_completed_calls(last_messages)
-        return [_find_last_matched_position(turn.calls, completed, turn.start) for turn in matches]
-    ends = [turn.end for turn in matches]
-    if turns_sharing_call:
-        # A logged turn with another reply may include calls of an attempt that the user did not keep. The history may
-        # then end at the last call that it shows, rather than at the turn's end.
-        with_other_reply = [turn for turn in matches if turn.reply != last_kept.reply]
-        ends += [_find_last_matched_position(turn.calls, requested, turn.start) for turn in with_other_reply]
-    return ends
+        return _find_mid_turn_ends(history, matches)
+    # A logged turn with another reply may include calls of an attempt that the user did not keep. The history may
+    # then end at the last call that it shows, rather than at the turn's end.
+    with_other_reply = [turn for turn in matches if turn.reply != history.last_kept.reply]
+    early_ends = [_find_last_matched_position(turn.calls, requested, turn.start) for turn in with_other_reply]
+    return [turn.end for turn in matches] + early_ends
+
+
+def _find_mid_turn_ends(history: RetainedHistory, matches: list[_LoggedTurn]) -> list[int]:
+    completed = _count_completed_calls(history.last_turn_messages)
+    return [_find_last_matched_position(turn.calls, completed, turn.start) for turn in matches]
 
 
 def _find_ends_without_dialogue(log: LoggedConversation, turns: list[_LoggedTurn]) -> list[int]:
@@ -198,6 +201,23 @@ def _find_ends_without_dialogue(log: LoggedConversation, turns: list[_LoggedTurn
 # ---- matching by text ------------------------------------------------------------------------------------------------
 
 
+def _find_ends_by_text(
+    history: RetainedHistory, log: LoggedConversation, turns: list[_LoggedTurn], lower_bound: int
+) -> list[int]:
+    candidates = _filter_by_reply(turns, history.last_kept)
+    if matches := _match_by_user_text(history, candidates, turns):
+        return _find_mid_turn_ends(history, matches) if history.ends_mid_turn else [turn.end for turn in matches]
+
+    # The turn is unknown. The lower bound is still right if no kept turn can have made a call after it.
+    if history.has_all_calls:
+        return [lower_bound]
+    if not lower_bound or history.digests is None:
+        return []
+    if log.receipts:
+        return [lower_bound] if _receipts_rule_out_calls(history.last_kept, log, candidates, lower_bound) else []
+    return [lower_bound] if _turn_keys_rule_out_calls(history.digests, history.result_counts, log, lower_bound) else []
+
+
 def _filter_by_reply(turns: list[_LoggedTurn], exchange: Exchange) -> list[_LoggedTurn]:
     """If some turn's reply matches exactly, exclude the turns that have a different one."""
     if not exchange.reply or all(turn.reply != exchange.reply for turn in turns):
@@ -205,10 +225,10 @@ def _filter_by_reply(turns: list[_LoggedTurn], exchange: Exchange) -> list[_Logg
     return [turn for turn in turns if turn.reply == exchange.reply or (not turn.reply and turn.key == exchange.key)]
 
 
-def _match_by_text(
+def _match_by_user_text(
     history: RetainedHistory, candidates: list[_LoggedTurn], turns: list[_LoggedTurn]
 ) -> list[_LoggedTurn]:
-    """Return the candidates that could be the last kept turn, judging by the user's messages.
+    """Return the candidates that could be the last kept turn.
 
     A turn matches if it has the same turn key, or if the turn after it started from this history.
 
@@ -218,7 +238,7 @@ def _match_by_text(
     digests = history.digests
     if digests is None:
         return []
-    last_kept = digests.last_retained
+    last_kept = history.last_kept
     candidates = [turn for turn in candidates if not turn.has_other_attachments(last_kept)]
     matches = [turn for turn in candidates if turn.key == last_kept.key or _started_from(turn.next_turn, digests)]
     if not matches or _is_unbroken_chain(turns[turns.index(matches[-1]) :]):
@@ -252,22 +272,14 @@ def _have_same_base(first: _LoggedTurn, second: _LoggedTurn) -> bool:
     return first.receipt is not None and second.receipt is not None and first.receipt.base == second.receipt.base
 
 
-def _log_rules_out_calls(
-    history: RetainedHistory, log: LoggedConversation, candidates: list[_LoggedTurn], lower_bound: int
+def _turn_keys_rule_out_calls(
+    digests: TextTurn, result_counts: Counter[ToolCallKey], log: LoggedConversation, lower_bound: int
 ) -> bool:
-    """Return whether the log confirms that the kept turns made no calls after `lower_bound`, when no turn matched."""
-    digests = history.digests
-    if not lower_bound or digests is None:
-        return False
-    if log.receipts:
-        return _receipts_rule_out_calls(digests.last_retained, log, candidates, lower_bound)
-    # No turn's end was recorded, so a turn without calls has left no trace. Had the last kept turn made a call, that
-    # call's turn key would have matched. This holds only if trimming has not changed the history's turn keys, so check
-    # them against the earlier calls. Also, no result in the history may fit a later call that has reused its id.
-    turn_keys = {None, digests.request.key, *(exchange.key for exchange in digests.answered)}
-    later_calls = [call for call in log.calls if call.position > lower_bound]
-    is_id_reused = any(call.tool_call_key in history.result_counts for call in later_calls)
-    return not is_id_reused and all(call.turn_key in turn_keys for call in log.calls if call.position <= lower_bound)
+    """Without receipts, only turns with calls leave a trace. So no match means no calls, if the keys can be trusted."""
+    kept_keys = {None, digests.request.key, *(exchange.key for exchange in digests.answered)}
+    is_untrimmed = all(call.turn_key in kept_keys for call in log.calls if call.position <= lower_bound)
+    may_show_later_call = any(call.tool_call_key in result_counts for call in log.calls if call.position > lower_bound)
+    return is_untrimmed and not may_show_later_call
 
 
 def _receipts_rule_out_calls(
@@ -320,12 +332,6 @@ def _count_completed_calls(dialogue: Sequence[Message[Any]]) -> Counter[ToolCall
     return completed
 
 
-def _slice_last_turn(dialogue: Sequence[Message[Any]]) -> Sequence[Message[Any]]:
-    """Return the messages from the last user message on, not counting a trailing unanswered one as the start."""
-    user_indexes = [index for index, message in enumerate(dialogue[:-1]) if message.kind is MessageKind.USER]
-    return dialogue[max(user_indexes, default=0) :]
-
-
 def _reconstruct_turns(log: LoggedConversation) -> list[_LoggedTurn]:
     """Group calls and receipts into turns. The first turn is an empty sentinel for the conversation's start."""
     receipts = sorted(log.receipts, key=lambda pair: pair[0])
@@ -342,9 +348,10 @@ def _reconstruct_turns(log: LoggedConversation) -> list[_LoggedTurn]:
             turns.append(_LoggedTurn(turns[-1].end, turn_calls[-1].position, key, turn_calls))
         if receipt is None:
             break
-        # If the last group of calls has the receipt's key, merge the two into one finished turn.
-        turn_calls = list(turns.pop().calls) if calls and turns[-1].key == receipt.turn else []
-        turns.append(_LoggedTurn(turns[-1].end, end, receipt.turn, turn_calls, receipt))
+        if calls and turns[-1].key == receipt.turn:
+            turns[-1].end, turns[-1].receipt = end, receipt
+        else:  # a turn without calls
+            turns.append(_LoggedTurn(turns[-1].end, end, receipt.turn, receipt=receipt))
     for earlier, later in pairwise(turns):
         earlier.next_turn = later
     return turns

@@ -12,16 +12,14 @@ skips a real call. So the retry is rejected if the code change could explain the
 1. Equal arguments mean the same call. So does equal input from the model, however the framework converted it.
 2. Otherwise `_diff_arguments` classifies each difference. Only VALUE_CHANGED proves a different call.
    `_HARMLESS_DIFFERENCES` are ignored, and every other kind is ambiguous.
-3. If no difference is proven, a method's `self` is compared too.
-
-`is_code_same` covers the tool's signature and the classes in its annotations. Other classes may still have changed.
+3. If no difference is proven, `_match_instance` compares a method's `self`.
 """
 
 from collections.abc import Callable, Collection, Iterator
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Any
+from typing import Any, TypeGuard
 from uuid import UUID
 
 from epochfence.agents.identity.instance_tags import is_digest_tag, parse_instance_id
@@ -98,10 +96,11 @@ class CallMatcher:
         arguments = self._get_arguments_for(call.tool)
         logged = StoredArguments.parse(call.arguments)
         verdict = match_call(arguments, call)
-        is_code_same = logged.signature == arguments.stored.signature
-        if verdict is not CallMatch.DIFFERENT and not (is_code_same and verdict is CallMatch.TOOL_CHANGED):
-            return []
-        return sorted(_iter_differing_names(arguments, logged, is_code_same))
+        # An ambiguous difference counts too, unless a new signature explains it.
+        is_unexplained = verdict is CallMatch.TOOL_CHANGED and _has_same_signature(arguments, logged)
+        if verdict is CallMatch.DIFFERENT or is_unexplained:
+            return sorted(_iter_differing_names(arguments, logged))
+        return []
 
     def _match(self, call: ToolCall) -> CallMatch:
         if call.tool == self._arguments.name_in_log or call.tool in self._former_names:
@@ -116,18 +115,25 @@ class CallMatcher:
         return self._arguments_by_tool[name]
 
 
-def _iter_differing_names(arguments: CallArguments, logged: StoredArguments, is_code_same: bool) -> Iterator[str]:
+def _has_same_signature(arguments: CallArguments, logged: StoredArguments) -> bool:
+    """Compare the tool's parameters and the classes in their annotations. Other classes may still have changed."""
+    return logged.signature == arguments.stored.signature
+
+
+def _iter_differing_names(arguments: CallArguments, logged: StoredArguments) -> Iterator[str]:
     current = arguments.stored
+    same_signature = _has_same_signature(arguments, logged)
     for name in current.explicit.keys() | logged.explicit.keys():
-        diffs = _diff_parameter(arguments, logged, name, is_code_same)
-        if Difference.VALUE_CHANGED not in diffs and not (is_code_same and diffs - _HARMLESS_DIFFERENCES):
+        diffs = _diff_parameter(arguments, logged, name)
+        relevant_diffs = diffs - _HARMLESS_DIFFERENCES if same_signature else diffs & {Difference.VALUE_CHANGED}
+        if not relevant_diffs:
             continue
         current_json, logged_json = current.json_values.get(name), logged.json_values.get(name)
         if name == arguments.tool.parameters.kwargs_name:
             yield from find_differing_keys(current_json or {}, logged_json or {})
         elif not _are_equivalent(arguments, name, current_json, logged_json):
             yield name
-    if is_code_same and arguments.hidden_names and _secrets_differ(current, logged):
+    if same_signature and arguments.hidden_names and _secrets_differ(current, logged):
         yield " or ".join(arguments.hidden_names)  # they share one digest
 
 
@@ -149,7 +155,6 @@ def _may_be_renamed_tool(arguments: CallArguments, call: ToolCall) -> bool:
 
 
 def _has_equal_values(current: StoredArguments, logged: StoredArguments) -> bool:
-    """Compare the argument values, ignoring parameter names."""
     return sorted(map(repr, logged.explicit.values())) == sorted(map(repr, current.explicit.values()))
 
 
@@ -161,19 +166,23 @@ def match_call(arguments: CallArguments, call: ToolCall) -> CallMatch:
     is_equal = fingerprint_arguments(arguments.tool, logged) == arguments.fingerprint
     if is_equal or _has_equal_model_input(arguments, logged) or is_equal_in_0_2_0(arguments, logged, call):
         return CallMatch.SAME
-    is_code_same = logged.signature == current.signature
-    diffs = set(_diff_arguments(arguments, logged, is_code_same)) - _HARMLESS_DIFFERENCES
-    only_names_differ = not is_code_same and logged.explicit != current.explicit and _has_equal_values(current, logged)
-    if Difference.VALUE_CHANGED in diffs and not only_names_differ:
+    same_signature = _has_same_signature(arguments, logged)
+    diffs = set(_diff_arguments(arguments, logged)) - _HARMLESS_DIFFERENCES
+    only_renamed = not same_signature and logged.explicit != current.explicit and _has_equal_values(current, logged)
+    if Difference.VALUE_CHANGED in diffs and not only_renamed:
         return CallMatch.DIFFERENT
-    # A tag names `self` by its class and id, or else by a digest of its attributes.
-    logged_tag, current_tag = logged.digests.get(INSTANCE_KEY), current.digests.get(INSTANCE_KEY)
-    if logged_tag == current_tag:
-        return CallMatch.TOOL_CHANGED if diffs else CallMatch.SAME
-    if logged_tag is not None and (is_digest_tag(logged_tag) or is_digest_tag(current_tag)):
-        return CallMatch.INSTANCE_UNKNOWN  # a digest of attributes can change while the object stays the same
-    if not is_code_same and parse_instance_id(logged_tag) == parse_instance_id(current_tag):
-        return CallMatch.TOOL_CHANGED  # the class of the object may have a new name
+    self_match = _match_instance(logged.digests.get(INSTANCE_KEY), current.digests.get(INSTANCE_KEY), same_signature)
+    return CallMatch.TOOL_CHANGED if diffs and self_match is CallMatch.SAME else self_match
+
+
+def _match_instance(logged: str | None, current: str | None, same_signature: bool) -> CallMatch:
+    """Compare two objects, each named by its class and id, or else by a digest of its attributes."""
+    if logged == current:
+        return CallMatch.SAME
+    if logged is not None and (is_digest_tag(logged) or is_digest_tag(current)):
+        return CallMatch.INSTANCE_UNKNOWN  # attributes can change while the object stays the same
+    if not same_signature and parse_instance_id(logged) == parse_instance_id(current):
+        return CallMatch.TOOL_CHANGED  # its class may have been renamed
     return CallMatch.DIFFERENT
 
 
@@ -194,16 +203,15 @@ def _has_equal_model_input(arguments: CallArguments, logged: StoredArguments) ->
     return MODEL_ARGUMENTS_KEY not in logged.digests and logged.explicit == arguments.model_json
 
 
-def _diff_arguments(arguments: CallArguments, logged: StoredArguments, is_code_same: bool) -> Iterator[Difference]:
+def _diff_arguments(arguments: CallArguments, logged: StoredArguments) -> Iterator[Difference]:
     for name in arguments.stored.explicit.keys() | logged.explicit.keys():
-        yield from _diff_parameter(arguments, logged, name, is_code_same)
-    if _secrets_differ(arguments.stored, logged):
-        yield Difference.VALUE_CHANGED if is_code_same else Difference.TYPE_CHANGED  # parameter names are hashed too
+        yield from _diff_parameter(arguments, logged, name)
+    if _secrets_differ(arguments.stored, logged):  # their digest also changes if a parameter is renamed
+        yield Difference.VALUE_CHANGED if _has_same_signature(arguments, logged) else Difference.TYPE_CHANGED
 
 
-def _diff_parameter(
-    arguments: CallArguments, logged: StoredArguments, name: str, is_code_same: bool
-) -> set[Difference]:
+def _diff_parameter(arguments: CallArguments, logged: StoredArguments, name: str) -> set[Difference]:
+    same_signature = _has_same_signature(arguments, logged)
     current = arguments.stored
     defaults = arguments.tool.defaults
     is_omitted = name not in current.explicit
@@ -211,33 +219,34 @@ def _diff_parameter(
     if name not in logged.explicit and uses_default:
         return set()
     if name not in logged.json_values or name not in current.json_values:
-        return {Difference.VALUE_CHANGED if is_code_same else Difference.ADDED}
-    diffs = _diff_value(arguments, logged, name, is_code_same)
+        return {Difference.VALUE_CHANGED if same_signature else Difference.ADDED}
+    diffs = _diff_value(arguments, logged, name, same_signature)
     if Difference.VALUE_CHANGED in diffs and _is_explained_by_validation(arguments, logged.json_values[name], name):
         return {Difference.TYPE_CHANGED}
-    if Difference.VALUE_CHANGED in diffs and is_omitted and not is_code_same:
+    if Difference.VALUE_CHANGED in diffs and is_omitted and not same_signature:
         # A framework may have passed the old default explicitly.
         return {Difference.DEFAULT_CHANGED}
     return diffs
 
 
-def _diff_value(arguments: CallArguments, logged: StoredArguments, name: str, is_code_same: bool) -> set[Difference]:
-    """Compare one argument. Its *shape* (type metadata) is a list if it had to be logged with its class names."""
+def _diff_value(arguments: CallArguments, logged: StoredArguments, name: str, same_signature: bool) -> set[Difference]:
+    """Compare one argument by its JSON, its *shape* (the types that JSON loses) and its type tag (their digest)."""
     current = arguments.stored
     value: Any = arguments.tool.with_defaults(arguments.passed)[name]
     logged_shape = logged.shapes.get(name)
     current_shape = current.shapes.get(name)
-    if isinstance(logged_shape, list) and isinstance(current_shape, list):
+    if _has_class_names(logged_shape) and _has_class_names(current_shape):
         # An enum member with the same name (and so the same type tag) may have been given a new value.
         may_be_renumbered = has_enum(value) and logged.type_tags.get(name) == current.type_tags.get(name)
-        return _diff_objects(logged_shape, current_shape, value, is_code_same, may_be_renumbered)
+        return _diff_objects(logged_shape, current_shape, value, same_signature, may_be_renumbered)
 
     diffs = set(iter_differences(logged.json_values[name], current.json_values[name], value))
-    if isinstance(logged_shape, list) or isinstance(current_shape, list):  # only one is of the annotated class
+    if _has_class_names(logged_shape) or _has_class_names(current_shape):
         diffs.add(Difference.TYPE_CHANGED)
-    if is_code_same and arguments.model_arguments is None and diffs and diffs <= _ADDITIONS:
+    is_from_application = arguments.model_arguments is None
+    if same_signature and is_from_application and diffs and diffs <= _ADDITIONS:
         return {Difference.ADDED}  # the application may build this value from a class that gained a field
-    if is_code_same and diffs - {Difference.NUMBER_TYPE}:
+    if same_signature and diffs - {Difference.NUMBER_TYPE}:
         return {Difference.VALUE_CHANGED}  # the tool has not changed, so the caller passed something else
     if diffs and (current_shape == BYTES) != (logged_shape == BYTES):
         return {Difference.TYPE_CHANGED}  # only one is logged as base64, so the strings are not comparable
@@ -245,12 +254,18 @@ def _diff_value(arguments: CallArguments, logged: StoredArguments, name: str, is
     return _rule_out_type_change(diffs) if isinstance(value, _TYPES_LOGGED_AS_TEXT) and has_same_tag else diffs
 
 
+def _has_class_names(shape: object) -> TypeGuard[list[Any]]:
+    """Class names are logged if the annotation cannot restore the value, as for an instance of a subclass."""
+    return isinstance(shape, list)
+
+
 def _diff_objects(
-    logged_shape: list[Any], current_shape: list[Any], value: Any, is_code_same: bool, may_be_renumbered: bool
+    logged_shape: list[Any], current_shape: list[Any], value: Any, same_signature: bool, may_be_renumbered: bool
 ) -> set[Difference]:
     _, logged_json, logged_types = logged_shape
     _, current_json, current_types = current_shape
-    diffs = set(iter_differences(logged_json, current_json, value, is_code_same=is_code_same and not may_be_renumbered))
+    is_code_same = same_signature and not may_be_renumbered
+    diffs = set(iter_differences(logged_json, current_json, value, is_code_same=is_code_same))
     diffs.update(_diff_classes(get_classes_by_path(logged_shape), get_classes_by_path(current_shape)))
     return _rule_out_type_change(diffs) if logged_types == current_types and not may_be_renumbered else diffs
 

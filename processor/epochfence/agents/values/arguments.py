@@ -2,8 +2,8 @@
 
 For `book(ctx, day=date(2030, 1, 2), card=SecretStr(...))`, `FencedCall` creates a `CallArguments`:
 
-1. `_store_values` skips the framework's `ctx`, and stores `day` as JSON (its *form*) with any type metadata (its
-   *shape*). It sets `card` aside as *hidden*, like all Pydantic secrets and the parameters in `unlogged=`.
+1. `_store_values` drops the framework's `ctx`, and stores `day` as JSON with its type. It keeps `card` out of the log
+   as a *hidden* value, like all Pydantic secrets and the parameters in `@fenced(unlogged=...)`.
 2. `_store_digests` adds digests of the hidden values and of what the model sent.
 3. The result is encoded twice: as `body` for the log, and as `fingerprint` for comparison with logged calls.
 """
@@ -48,7 +48,7 @@ class CallbackArguments(FlattenedArguments):
 
 
 def to_json_value(value: Any) -> Any:
-    """Return the value's JSON form, or UNSET if it is not serializable."""
+    """Return the value as JSON, or UNSET if it is not serializable."""
     try:
         return value if type(value) in _JSON_SCALARS else json.loads(as_bytes([value]))[0]
     except NoBodyError:
@@ -59,9 +59,9 @@ def fingerprint_arguments(tool: FencedTool, stored: StoredArguments) -> str:
     """Return a canonical string for the arguments, the same whether defaults were passed or omitted."""
     defaults = tool.defaults
     significant = {
-        name: form
-        for name, form in stored.explicit.items()
-        if name not in defaults or to_json_value(defaults[name]) != form
+        name: as_json
+        for name, as_json in stored.explicit.items()
+        if name not in defaults or to_json_value(defaults[name]) != as_json
     }
     significant |= {name: digest for name, digest in stored.digests.items() if name != MODEL_ARGUMENTS_KEY}
     shapes_with_classes = {name: shape for name, shape in stored.shapes.items() if isinstance(shape, list)}
@@ -80,9 +80,9 @@ def _parse_number(text: str) -> float:
 
 
 def fingerprint_target(tool: FencedTool, arguments: bytes) -> bytes:
-    """Fingerprint the values that the tool received, including defaults that have changed since.
+    """Fingerprint what a logged call acted on. If two calls share it, undoing one may remove the other's effect.
 
-    If two calls share this fingerprint, undoing one may remove the other's effect.
+    A `book()` from when `seat` defaulted to 12 must equal today's `book(seat=12)`, so old defaults count as passed.
     """
     stored = StoredArguments.parse(arguments)
     for name, default in stored.defaults.items():
@@ -161,42 +161,55 @@ class CallArguments:
         stored = self.stored
         for name, value in self.passed.items():
             if name == parameters.kwargs_name and isinstance(value, dict):
-                kwargs = {key: item for key, item in value.items() if not self._set_aside_if_unlogged(key, item)}
-                self._store(name, kwargs)
-            elif not self._set_aside_if_unlogged(name, value):
+                self._store_kwargs(name, value)
+            elif self._is_context(name, value):
+                continue
+            elif self._should_hide(name, value):
+                self._hide(name, value)
+            else:
                 self._store(name, value)
         for name, default in parameters.stored_defaults.items():
             if name not in self.passed:
                 stored.defaults[name] = default
         # Pydantic serializes nested secrets as asterisks. Include their real values in the digest.
-        for name, form in stored.explicit.items():
-            if type(self.passed[name]) not in _JSON_SCALARS and _PYDANTIC_MASK in str(form):
+        for name, as_json in stored.explicit.items():
+            if type(self.passed[name]) not in _JSON_SCALARS and _PYDANTIC_MASK in str(as_json):
                 secrets = list(iter_secrets(self.passed[name]))
                 if secrets:
                     self._hidden[name] = secrets
 
-    def _set_aside_if_unlogged(self, name: str, value: Any) -> bool:
-        """Drop a framework context, or put a hidden value in `_hidden`. Return False for a value to be logged."""
-        is_scalar = type(value) in _JSON_SCALARS
-        if name in self.tool.contexts or (not is_scalar and is_context(value)):
-            return True
-        if name not in self.tool.unlogged and (is_scalar or not is_secret(value)):
-            return False
-        form = to_json_value(value.get_secret_value() if is_secret(value) else value)
+    def _store_kwargs(self, parameter: str, kwargs: dict[str, Any]) -> None:
+        visible = {}
+        for name, value in kwargs.items():
+            if self._is_context(name, value):
+                continue
+            if self._should_hide(name, value):
+                self._hide(name, value)
+            else:
+                visible[name] = value
+        self._store(parameter, visible)
+
+    def _is_context(self, name: str, value: Any) -> bool:
+        return name in self.tool.contexts or (type(value) not in _JSON_SCALARS and is_context(value))
+
+    def _should_hide(self, name: str, value: Any) -> bool:
+        return name in self.tool.unlogged or (type(value) not in _JSON_SCALARS and is_secret(value))
+
+    def _hide(self, name: str, value: Any) -> None:
+        as_json = to_json_value(value.get_secret_value() if is_secret(value) else value)
         # Unserializable objects, such as connections, are not part of the call's identity.
-        if form is not UNSET:
-            self._hidden[name] = [form, *map(to_json_value, iter_secrets(value))]
-        return True
+        if as_json is not UNSET:
+            self._hidden[name] = [as_json, *map(to_json_value, iter_secrets(value))]
 
     def _store(self, name: str, value: Any) -> None:
         parameters = self.tool.parameters
         try:
-            form, shape, type_tag = parameters.codecs.get(name, parameters.untyped_codec).serialize(value)
+            as_json, shape, type_tag = parameters.codecs.get(name, parameters.untyped_codec).serialize(value)
         except NoBodyError:
             if self._is_injected(name) and name in parameters.defaults:
                 return
             raise NoBodyError(value, f"leave it out of the log with @fenced(unlogged={name!r})") from None
-        self.stored.explicit[name] = form
+        self.stored.explicit[name] = as_json
         if shape is not None:
             self.stored.shapes[name] = shape
         if type_tag:
@@ -215,7 +228,7 @@ class CallArguments:
         """
         stored = self.stored
         # Ignore injected values: a token may change with each attempt.
-        hidden = {name: form for name, form in self._hidden.items() if not self._is_injected(name)}
+        hidden = {name: as_json for name, as_json in self._hidden.items() if not self._is_injected(name)}
         model_json = self.model_json
         if model_json is not None:
             model_fingerprint = fingerprint_arguments(self.tool, StoredArguments(model_json))
@@ -239,8 +252,8 @@ class CallArguments:
         """The model's raw arguments, except hidden ones. None if application code made the call."""
         if self.model_arguments is None:
             return None
-        forms = {name: to_json_value(value) for name, value in self.model_arguments.items() if name not in self._hidden}
-        return {name: form for name, form in forms.items() if form is not UNSET}
+        visible = {name: value for name, value in self.model_arguments.items() if name not in self._hidden}
+        return {name: as_json for name, value in visible.items() if (as_json := to_json_value(value)) is not UNSET}
 
     @property
     def model_digest(self) -> str:
@@ -269,16 +282,17 @@ class CallArguments:
         return text
 
     def recover_mutated(self) -> dict[str, Any]:
-        """For a retry, rebuild the arguments that were mutated since the call started. Raises ValueChangedError."""
+        """Rebuild the arguments that the tool mutated, so a retry gets the originals. Raises ValueChangedError."""
         parameters = self.tool.parameters
         originals = {}
-        for name, form in self.stored.explicit.items():
+        for name, as_json in self.stored.explicit.items():
             value = self.passed[name]
             is_kwargs = name == parameters.kwargs_name
             with suppress(NoBodyError):
-                if pack_value({key: value[key] for key in form} if is_kwargs else value)[0] == form:
+                logged_part = {key: value[key] for key in as_json} if is_kwargs else value
+                if pack_value(logged_part)[0] == as_json:
                     continue
-            stored = StoredValue(deepcopy(form), self.stored.shapes.get(name))
+            stored = StoredValue(deepcopy(as_json), self.stored.shapes.get(name))
             rebuilt = parameters.codecs.get(name, parameters.untyped_codec).deserialize_checked(stored)
             originals[name] = value | rebuilt if is_kwargs else rebuilt
         return originals
@@ -292,7 +306,7 @@ class CallArguments:
     @property
     def hidden_texts(self) -> tuple[str, ...]:
         """Strings that must not reach the log, even as part of a key."""
-        texts = (str(form) for forms in self._hidden.values() for form in forms if isinstance(form, str | int))
+        texts = (str(value) for values in self._hidden.values() for value in values if isinstance(value, str | int))
         return tuple(text for text in texts if len(text) >= _MIN_SECRET_LENGTH)
 
     @property

@@ -89,7 +89,6 @@ class ReplayedCalls(Mapping[str, CallRecord]):
         return iter(()) if self._db is None else self._db.execute(statement, values)
 
     def get_record(self, call_id: str) -> CallRecord | None:
-        """Load a closed call from disk, or return None."""
         rows = list(self._execute("SELECT value FROM closed WHERE key = ?", call_id.encode()))
         return self._decoder.decode_record(rows[0][0]) if rows else None
 

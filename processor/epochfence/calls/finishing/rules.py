@@ -50,7 +50,6 @@ class FinishingInputs:
     has_attempted: bool = False
     """This caller has started an attempt."""
     retry_at_ms: int = 0
-    """When the retry backoff ends."""
     next_lookup_ms: int = 0
     last_lookup_ms: int = 0
     """When the latest lookup started, regardless of its outcome."""
@@ -140,27 +139,22 @@ def _schedule_actions(
         schedule[FinishingAction.LOOKUP] = inputs.next_lookup_ms
         if not is_running and inputs.last_lookup_ms < settled_ms:  # the conclusive lookup skips the backoff
             schedule[FinishingAction.LOOKUP] = min(inputs.next_lookup_ms, settled_ms)
-    # A caller that takes over does not wait for the lease to expire, because its holder has most likely died.
-    is_taking_over = not inputs.has_attempted and not inputs.is_running_locally
-    is_key_valid = options.is_idempotent and inputs.now_ms < inputs.opened_ms + KEY_LIFETIME_MS
-    if is_key_valid and inputs.can_retry and (is_taking_over or not is_running):
+    if _can_resend(options, inputs, is_running=is_running):
         schedule[FinishingAction.RETRY] = max(inputs.retry_at_ms, inputs.attempts.retry_after_ms)
-    if is_running and not inputs.is_running_locally:
+    is_running_elsewhere = is_running and not inputs.is_running_locally
+    if is_running_elsewhere:
         schedule[FinishingAction.WAIT] = lease_end_ms(inputs.attempts)
     elif options.is_idempotent and not is_running and inputs.now_ms < settled_ms:
-        # A caller may still repeat the request.
+        # Do not give up yet: a restarted caller may still arrive and resend.
         schedule[FinishingAction.WAIT] = settled_ms
     return schedule
 
 
-def takeover_ms(attempts: Attempts, *, age_ms: int) -> int | None:
-    """For an idempotent tool without forward recovery: return when a repeat may start the next attempt, if ever."""
-    return attempts.lease_until_ms if attempts.outcome is None and age_ms < KEY_LIFETIME_MS else None
-
-
-def deadline_ms(attempts: Attempts, settle_ms: int) -> int:
-    """Return the deadline of the latest such takeover, which has its own timeout, or 0 if there was none."""
-    return attempts.lands_until_ms - settle_ms if attempts.started_count > 1 else 0
+def _can_resend(options: FinishOptions, inputs: FinishingInputs, *, is_running: bool) -> bool:
+    is_key_valid = options.is_idempotent and inputs.now_ms < inputs.opened_ms + KEY_LIFETIME_MS
+    # A new caller does not wait for the lease: its holder has most likely died, and the key makes an overlap safe.
+    is_new_caller = not inputs.has_attempted and not inputs.is_running_locally
+    return is_key_valid and inputs.can_retry and (is_new_caller or not is_running)
 
 
 def lease_end_ms(attempts: Attempts) -> int:
@@ -184,17 +178,17 @@ def reserved_until_ms(options: FinishOptions, retry_at_ms: int) -> int:
 
 
 def effect_may_remain(options: FinishOptions, outcome: AttemptOutcome | None) -> bool:
-    """Whether an aborted call may leave an effect that has not been rolled back, which a repeat would duplicate."""
+    """Whether an aborted call may leave an effect that running the tool again would duplicate."""
     return outcome in (None, AttemptOutcome.KEPT) or (outcome is AttemptOutcome.DROPPED and not options.has_undo)
 
 
 def closes_automatically(options: FinishOptions, outcome: AttemptOutcome | None) -> bool:
-    """Whether a replica will close the call, even if it is escalated now, so that a repeat can run it again."""
+    """Whether a replica will close the call, even if it is escalated now, so that the tool can run again."""
     return can_rerun(options, outcome) and (outcome is AttemptOutcome.NO_EFFECT or options.has_undo)
 
 
 def can_rerun(options: FinishOptions, outcome: AttemptOutcome | None) -> bool:
-    """Whether the work is still wanted, so that a repeat runs again once the call is closed without an effect."""
+    """Whether the work is still wanted, so that a new request runs it once the call is closed without an effect."""
     return outcome is AttemptOutcome.NO_EFFECT or (outcome is AttemptOutcome.DROPPED and options.is_idempotent)
 
 
@@ -247,3 +241,16 @@ def set_outcome(attempts: Attempts, outcome: AttemptOutcome, result_seq: int | N
     if attempts.outcome is not None and not overrides:
         return attempts
     return replace(attempts, outcome=outcome, result_seq=result_seq)
+
+
+# ---- idempotent tools without forward recovery -----------------------------------------------------------------------
+
+
+def takeover_ms(attempts: Attempts, *, age_ms: int) -> int | None:
+    """Return when a new caller may replace a dead process's attempt with its own, if ever."""
+    return attempts.lease_until_ms if attempts.outcome is None and age_ms < KEY_LIFETIME_MS else None
+
+
+def deadline_ms(attempts: Attempts, settle_ms: int) -> int:
+    """Return the latest takeover's deadline, or 0. Each stores its deadline plus `settle_ms` as `lands_until_ms`."""
+    return attempts.lands_until_ms - settle_ms if attempts.started_count > 1 else 0

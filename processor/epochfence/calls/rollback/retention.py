@@ -94,8 +94,6 @@ async def mark_undo_opened(call_log: CallLog, success: CallRef) -> None:
 
 
 class PlanRetention:
-    """Manages one plan's pointers and extends the lifetime of the ledgers that it needs."""
-
     def __init__(self, call_log: CallLog, scope: RollbackScope) -> None:
         self._call_log = call_log
         self._scope = scope
@@ -107,7 +105,6 @@ class PlanRetention:
         self._saved_in_own_ledger: dict[str, int] = {}
         self._saved_in_other_ledgers: dict[str, int] = {}
         self._earlier_pointers: dict[str, int] | None = None
-        """Caches `_read_earlier_pointers`."""
 
         self._already_undone: list[CallRef] = []
         """Calls whose undo is known only from its marker, which `renew` must therefore keep alive."""
@@ -115,7 +112,6 @@ class PlanRetention:
         """Calls known to have no undo call when planning began. This saves the first renewal one query each."""
 
     async def load(self) -> None:
-        """Load the pointers that an earlier run of this rollback stored."""
         is_rollback = self._scope.kind is ScopeKind.ROLLBACK
         if is_rollback and self._pointer_ledger is not None and self._call_log.expires_by_time:
             self._saved_in_own_ledger.update(await _read_pointers(self._pointer_ledger))
@@ -266,7 +262,6 @@ class PlanRetention:
         await _extend_lifetime(self._call_log.ledger(ledgers.nested_calls(lineage)))
 
     async def _store_pointers(self) -> None:
-        """Extend the pointer ledger's lifetime and append any unsaved pointers."""
         stored = self._saved_in_other_ledgers | self._saved_in_own_ledger
         unsaved = {call_id: pointer for call_id, pointer in self.pointers.items() if stored.get(call_id) != pointer}
         if self._pointer_ledger is None or not (unsaved or self._saved_in_own_ledger):

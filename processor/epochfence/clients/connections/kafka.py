@@ -178,7 +178,7 @@ class KafkaConnection(LogConnection):
         return future
 
     def _close_lookup_clients(self) -> None:
-        """Close the Kafka clients used by the lookup thread. Must run in that thread."""
+        """Must run in the lookup thread."""
         self._end_offsets_thread.shutdown(wait=True)
         self._point_lookup.close()
         close_admin(self._admin)

@@ -4,32 +4,14 @@ The worker calls `start` once, then `produce` for each record and `commit` for e
 transaction is aborted and the worker checks its partitions against the log, because a commit without a response may
 still have succeeded.
 
-**Delayed requests.** In version 1 of the transaction protocol, which librdkafka uses, a request can end the wrong
-transaction. Suppose the network delays an EndTxn, and librdkafka resends it and reports success. The first copy then
-arrives with the same producer epoch, and commits half of the next transaction. So `_replace_producer` fences the old
-producer's requests after each abort and whenever one may still be in flight: after a lost connection, a request
-timeout, or a transaction slow enough for a retry. It also runs after a long idle period, because librdkafka does not
-recover if the cluster or a proxy has closed its connections or expired the id.
+The producer is replaced often, for two reasons:
 
-**The steps of `commit`.**
-1. `_send_offsets` sends the input offsets. The broker rejects them if the partitions were reassigned. While they are
-   uncommitted, a new owner blocks at startup, so it cannot write alongside this worker.
-2. `_send_buffered` produces the records, asynchronously. Failures surface in step 4.
-3. If step 1 was over a second ago, it is repeated. A delayed EndTxn may have committed those offsets, and a new owner
-   would then not block.
-4. librdkafka flushes the records and commits.
-
-**Buffering.** A small transaction buffers its records so that the offsets go first. While the broker writes the
-previous transaction's markers, it rejects the first request with CONCURRENT_TRANSACTIONS. librdkafka retries offsets
-after retry.backoff.ms, but records only after 20 ms. A large transaction takes longer than that anyway, so it sends the
-current offsets and then streams its records. Step 1 costs two of a commit's five round trips, so a worker can run it
-early (`begin_with_offsets`) and still include the events that arrive meanwhile.
-
-**Extended timeout.** The transaction timeout is short, because a dead process's open transaction blocks all readers.
-`TransactionPacer` sizes batches to fit, but one that expires many calls or writes a table cannot be split. A producer's
-timeout is fixed, so `_extend_timeout` switches to a new one, until that batch has committed, when:
-- `produce` counts more than _EXTEND_AT_RECORDS records;
-- a broker quota would make the transaction too slow (`_begin`), or it has failed under one (`_abort_and_raise`).
+- To fence delayed requests. Suppose the network delays an EndTxn, and librdkafka resends it and reports success. In
+  version 1 of the transaction protocol, which librdkafka uses, the first copy then commits half of the next
+  transaction. So `_replace_producer` gets a new epoch after each abort, and whenever a request may be in flight.
+- To change the transaction timeout. It is normally short, because a dead process's open transaction blocks all readers,
+  and `TransactionPacer` sizes batches to fit. A batch that is still too large, or too slow under a broker quota, gets a
+  producer with a long timeout until it has committed (`_use_long_timeout`).
 """
 
 import re
@@ -55,8 +37,8 @@ log = Logger()
 
 _POLL_EVERY: Final = 2_000
 _MAX_RECORDS: Final = 40_000
-_EXTEND_AT_RECORDS: Final = 200_000
-"""Larger transactions get the extended timeout. They occur when many calls expire at once after a long idle period."""
+_OVERSIZED_RECORDS: Final = 200_000
+"""Larger transactions occur when many calls expire at once after a long idle period."""
 _MAX_TIMEOUT_MS: Final = 900_000
 """Kafka's default for transaction.max.timeout.ms."""
 _BUFFER_MAX_RECORDS: Final = 2_000
@@ -137,10 +119,9 @@ class Transactions:
         self._hang_guard = hang_guard or HangGuard()
 
         # The transaction timeout and broker quotas. The worker adds a throttle listener and sets `should_stop`.
-        self._is_extended = False
-        """Whether the current producer has the extended transaction timeout."""
-        self._is_extended_for_quota = False
-        self._normal_timeout_ms, self._extended_timeout_ms = transaction_timeout_ms, _MAX_TIMEOUT_MS
+        self._has_long_timeout = False
+        self._is_long_for_quota = False
+        self._normal_timeout_ms, self._long_timeout_ms = transaction_timeout_ms, _MAX_TIMEOUT_MS
         self.pacer = TransactionPacer(transaction_timeout_ms / 1000)
         self.throttle_listeners: list[Callable[[float], None]] = [self.pacer.on_throttle]
         """Called with each throttle time in seconds. They must not reference this object (see `_create_producer`)."""
@@ -150,8 +131,8 @@ class Transactions:
         # The producer. It must not close idle connections: a throttled response may take longer than the idle limit.
         self._config = {name: value for name, value in config.items() if name != "connections.max.idle.ms"}
         self._max_idle_s = (int(config.get("connections.max.idle.ms", 0)) or MAX_IDLE_MS) / 1000
-        self._timeout_s = get_call_timeout_s(transaction_timeout_ms)
-        self._retry_risk_s = _get_request_timeout_s(config, transaction_timeout_ms) / 2
+        self._call_timeout_s = get_call_timeout_s(transaction_timeout_ms)
+        self._may_resend_after_s = _get_request_timeout_s(config, transaction_timeout_ms) / 2
         """If a transaction takes longer, librdkafka may have resent one of its requests."""
         self._create_producer()
         self._deadline: float | None = None
@@ -177,7 +158,6 @@ class Transactions:
 
     @property
     def is_full(self) -> bool:
-        """Whether the transaction should be committed before more is decided."""
         return self.record_count >= _MAX_RECORDS or self.available_bytes <= 0
 
     @property
@@ -186,8 +166,7 @@ class Transactions:
 
     @property
     def can_send_offsets_early(self) -> bool:
-        """Whether the transaction is still fully buffered, has room, and is not throttled."""
-        return not self._is_open and not self._is_extended and not self.is_full and self.pacer.quota_rate is None
+        return not self._is_open and not self._has_long_timeout and not self.is_full and self.pacer.quota_rate is None
 
     def set_deadline(self, timeout_s: float | None) -> None:
         """Limit the total time of all further requests. None removes the limit."""
@@ -195,8 +174,8 @@ class Transactions:
 
     def _get_timeout_s(self) -> float:
         if self._deadline is None:
-            return self._timeout_s
-        return max(0.1, min(self._timeout_s, self._deadline - time.monotonic()))
+            return self._call_timeout_s
+        return max(0.1, min(self._call_timeout_s, self._deadline - time.monotonic()))
 
     def start(self) -> None:
         """Fence the transactional id's old producer and end its open transaction. Raises ClusterError on a timeout."""
@@ -223,7 +202,7 @@ class Transactions:
 
     def _create_producer(self) -> None:
         self._connection_watch = ConnectionWatch()
-        overrides = {"transaction.timeout.ms": self._extended_timeout_ms} if self._is_extended else {}
+        overrides = {"transaction.timeout.ms": self._long_timeout_ms} if self._has_long_timeout else {}
         # Avoid a reference cycle with the producer, or the garbage collector would destroy it in an arbitrary thread.
         on_throttle = partial(_notify_throttle, self.throttle_listeners)
         callbacks = {"logger": self._connection_watch, "throttle_cb": on_throttle}
@@ -243,6 +222,7 @@ class Transactions:
         if self._connection_watch.replace_reason is not None:
             self._replace_producer(self._connection_watch.replace_reason)
         elif idle_s > self._max_idle_s:
+            # librdkafka does not recover if the cluster or a proxy has closed its connections or expired the id.
             self._replace_producer(f"no transaction for {idle_s:.0f} s")
 
     def _poll(self) -> None:
@@ -256,37 +236,42 @@ class Transactions:
 
     def _request_replacement_if_slow(self, started_at: float) -> None:
         elapsed_s = time.monotonic() - started_at
-        if elapsed_s > self._retry_risk_s and not self._is_extended:
+        if elapsed_s > self._may_resend_after_s and not self._has_long_timeout:
             watch = self._connection_watch
             watch.replace_reason = watch.replace_reason or f"a request may have been sent twice in {elapsed_s:.1f} s"
 
-    def _abort_and_extend(self) -> None:
-        """Abort and raise TransactionAbortedError, so that the caller retries with the extended timeout."""
-        self._extend_timeout(self.abort)  # aborting also replaces the producer
-        raise TransactionAbortedError(f"more than {_EXTEND_AT_RECORDS:,} records: it is given more time")
+    def _abort_oversized(self) -> None:
+        """Abort and raise TransactionAbortedError, so that the caller retries with the long timeout."""
+        self._use_long_timeout(self.abort)  # aborting also replaces the producer
+        raise TransactionAbortedError(f"more than {_OVERSIZED_RECORDS:,} records: it is given more time")
 
-    def _extend_timeout(self, replace_producer: Callable[[], None]) -> None:
-        """Switch to a producer with the extended timeout, reducing it while the cluster rejects it (UsageError)."""
-        self._is_extended = True
+    def _use_long_timeout(self, replace_producer: Callable[[], None]) -> None:
+        """Switch to a producer with the long timeout, reducing it while the cluster rejects it (UsageError)."""
+        self._has_long_timeout = True
         while True:
             try:
                 return replace_producer()
             except UsageError as error:
-                if isinstance(error, AccessError) or self._extended_timeout_ms <= self._normal_timeout_ms:
+                if isinstance(error, AccessError) or self._long_timeout_ms <= self._normal_timeout_ms:
                     raise
-                log.warning("the cluster allows no transaction of this length", timeout_ms=self._extended_timeout_ms)
-                self._extended_timeout_ms = max(self._normal_timeout_ms, self._extended_timeout_ms // 4)
+                log.warning("the cluster allows no transaction of this length", timeout_ms=self._long_timeout_ms)
+                self._long_timeout_ms = max(self._normal_timeout_ms, self._long_timeout_ms // 4)
                 replace_producer = partial(self._replace_producer, "with a shorter timeout")
 
     def produce(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes = b"") -> None:
-        """Write a record, with any `snapshot` as a Kafka header. Raises the errors of `commit`."""
+        """Write a record, with any `snapshot` as a Kafka header. Raises the errors of `commit`.
+
+        Records are buffered so that the offsets go first. The broker rejects a transaction's first request while it
+        writes the previous one's markers, and librdkafka retries offsets after retry.backoff.ms, but records only after
+        20 ms. Once the buffer is full, the current offsets are sent, and records are streamed.
+        """
         size = len(key) + len(value or b"") + len(snapshot)
         self.record_count += 1
         self.size_bytes += size
         if size > self._largest_record[0]:
             self._largest_record = size, topic, partition
-        if self.record_count > _EXTEND_AT_RECORDS and not self._is_extended:
-            self._abort_and_extend()
+        if self.record_count > _OVERSIZED_RECORDS and not self._has_long_timeout:
+            self._abort_oversized()
         if self._is_open:
             self._send(topic, partition, key, value, snapshot)
         else:
@@ -300,9 +285,9 @@ class Transactions:
                 self._send_buffered()
 
     def _begin(self) -> None:
-        if not self._is_extended and self.pacer.is_slow_under_quota(self.size_bytes):
-            self._is_extended_for_quota = True
-            self._extend_timeout(partial(self._replace_producer, "a transaction needs more time under the quota"))
+        if not self._has_long_timeout and self.pacer.is_slow_under_quota(self.size_bytes):
+            self._is_long_for_quota = True
+            self._use_long_timeout(partial(self._replace_producer, "a transaction needs more time under the quota"))
         self._replace_producer_if_needed()
         self._started_at = time.monotonic()
         self._is_open = True
@@ -346,9 +331,9 @@ class Transactions:
                 self._producer.poll(0.1)
 
     def begin_with_offsets(self, offsets: list[TopicPartition], group_metadata: Any) -> None:
-        """Send the offsets (step 1) ahead of the commit. Raises the errors of `commit`.
+        """Send the offsets early, as they cost two of a commit's five round trips. Raises the errors of `commit`.
 
-        `offsets` must cover every partition that the transaction will write to.
+        Events that arrive meanwhile can still join the transaction. `offsets` must cover all partitions it writes to.
         """
         self._begin()
         self._offsets_sent_at = self._send_offsets(offsets, group_metadata)
@@ -356,6 +341,9 @@ class Transactions:
 
     def commit(self, offsets: list[TopicPartition], group_metadata: Any, *, offsets_may_lag: bool = False) -> None:
         """Commit with the input offsets. With `offsets_may_lag`, any sent by `begin_with_offsets` are enough.
+
+        The offsets keep two workers from writing to one partition. The broker rejects them if it was reassigned, and
+        while they are uncommitted, a new owner blocks at startup.
 
         What the caller must do on an error:
         - TransactionAbortedError: roll back, and check the partitions against the log, which may still have the commit.
@@ -368,9 +356,10 @@ class Transactions:
         if sent_at is None or not offsets_may_lag:
             sent_at = self._send_offsets(offsets, group_metadata)
         self._send_buffered()
-        if self._is_extended_for_quota:
+        if self._is_long_for_quota:
             self._flush_while_progressing()
         if time.monotonic() - sent_at > _RESEND_OFFSETS_AFTER_S:
+            # A delayed EndTxn may have committed the offsets by now, so that they no longer block a new owner.
             self._send_offsets(offsets, group_metadata)
         try:
             with self._guard("commit"):
@@ -378,10 +367,9 @@ class Transactions:
         except KafkaException as error:
             self._handle_failure("commit", error)
         self._request_replacement_if_slow(self._started_at)
-        # After `_abort_and_extend`, smaller transactions may commit before the large one that needs the extension.
-        if self._is_extended and (self._is_extended_for_quota or self.record_count > _EXTEND_AT_RECORDS):
-            self._is_extended = self._is_extended_for_quota = False
-            # Force a new producer with the normal timeout.
+        # After `_abort_oversized`, smaller transactions may commit before the oversized one is retried.
+        if self._has_long_timeout and (self._is_long_for_quota or self.record_count > _OVERSIZED_RECORDS):
+            self._has_long_timeout = self._is_long_for_quota = False
             self._connection_watch.replace_reason = "the long transaction is over"
         self._reset_transaction()
 
@@ -448,10 +436,10 @@ class Transactions:
         self.abort()
         if self.pacer.quota_rate is not None and fatal_error is None:
             reason = f"{reason}; a quota of the cluster throttles this producer"
-            if not self._is_extended:
-                self._is_extended_for_quota = True
+            if not self._has_long_timeout:
+                self._is_long_for_quota = True
                 replace_reason = "the next transaction gets more time under the quota"
-                self._extend_timeout(partial(self._replace_producer, replace_reason))
+                self._use_long_timeout(partial(self._replace_producer, replace_reason))
         raise fatal_error or TransactionAbortedError(f"{step}: {reason}")
 
     def abort(self) -> None:

@@ -4,7 +4,7 @@ If `write_file` times out, it may have to be undone, even after a restart. So al
 before the server gets the request. `ProxyFence` calls `CallOpener.run`:
 
 1. `run` builds the *body* to log: the arguments with secrets masked, and who sent them.
-2. If the tool has a deduplication `key`, `AccountKey` derives the call's id from it and the client's account.
+2. If the tool has a deduplication `key`, `_submit_keyed` derives the call's id from it and the client's account.
 3. `_submit` hands the request to the runtime, which waits for conflicting calls and logs it. If the tool has a `before`
    reader, the old state (here, the file's content) is logged too.
 4. The runtime calls `_execute`, which forwards the request to the server.
@@ -79,8 +79,7 @@ class CallOpener:
         self._late_outcome_tasks = RunningTasks()
         process_name = secrets.token_hex(4)
         self._request_names = (f"{process_name}-{number}" for number in itertools.count())
-        self._session_by_account: WeakValueDictionary[str, Session] = WeakValueDictionary()
-        """The session that most recently made a keyed call, for each account."""
+        self._last_session_by_account: WeakValueDictionary[str, Session] = WeakValueDictionary()
 
     async def run(self, call: ProxiedCall, tool: PausingTool, server: ServerConfig) -> Ended:
         """Run a call and return its result. Raises PerhapsRepeatedError and the runtime's errors."""
@@ -90,6 +89,7 @@ class CallOpener:
         body |= {"account": account.name, "environment": account.environment}
         if call.tool.unlogged:  # it has secret arguments, which undo and lookup responses could echo
             call.request_state.mask = call.secrets.mask
+        # Through the name in the logged body, an undo can look up whether the request was sent or answered.
         self._undoer.request_states[body["request"]] = call.request_state
         values = {"arguments": call.arguments, "meta": call.meta}
         call.resources = compute_resource_names(server.name, account.name, call.tool, values)
@@ -97,8 +97,12 @@ class CallOpener:
         key = _extract_key(call)
         if key is None:
             return await self._submit(call.identity, call, tool, body)
+        return await self._submit_keyed(key, call, tool, body, server)
 
-        self._session_by_account[account.name] = call.session
+    async def _submit_keyed(
+        self, key: object, call: ProxiedCall, tool: PausingTool, body: CallValues, server: ServerConfig
+    ) -> Ended:
+        self._last_session_by_account[call.session.account.name] = call.session
         is_account_active = partial(self._is_account_active, server)
         schema = call.session.tools.get(call.name, ListedTool(call.name)).input_schema
         read_body = partial(self._decode_and_mask, call)
@@ -128,11 +132,11 @@ class CallOpener:
         await identity.require_same_environment(self._runtime.log, earlier_state)
 
     async def _is_account_active(self, server: ServerConfig, account: str) -> bool:
-        """Whether the account has a connected client with a valid token. Only HTTP servers can reject a token."""
-        session = self._session_by_account.get(account)
+        """Whether the account's token is still in use. If not, a "new" account may be the same user's next token."""
+        session = self._last_session_by_account.get(account)
         if session is None or not session.has_client:
             return False
-        if server.url is None:
+        if server.url is None:  # only an HTTP server can reject a token
             return True
         try:
             response = await session.send_proxy_request("tools/list", {})
@@ -142,12 +146,12 @@ class CallOpener:
 
     async def _submit(self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: CallValues) -> Ended:
         # Calls with the same undo request (target) must not overlap: undoing one would remove the other's effect.
-        bodies = [body, body | {"account": None}]  # a call of version 0.2.0 has no account
-        targets = [runtime_mapping.compute_undo_target(call.tool, variant) for variant in bodies]
+        target = runtime_mapping.compute_undo_target(call.tool, body)
+        legacy_target = runtime_mapping.compute_undo_target(call.tool, body | {"account": None})  # as 0.2.0 logged it
         request = Request(tool, await self._encode_body(call, body), partial(self._execute, call), identity)
         request.resources = call.resources
-        request.alone_on = [target for target in targets if target is not None]
-        call.targets = list(request.alone_on[:1])
+        request.alone_on = [digest for digest in (target, legacy_target) if digest is not None]
+        call.targets = [] if target is None else [target]
         if call.tool.before is not None:
             request.before = partial(self._encode_with_old_state, call, {}, _OLD_STATE_EXPANSION_FACTOR)
         try:
@@ -183,7 +187,10 @@ class CallOpener:
         await wait_for_first(tool_task, call.server_wait_done)
         if tool_task.done() or call.has_tool_finished:
             return await tool_task
-        # The client has cancelled the call, and the proxy has stopped waiting for the server.
+        return await self._handle_cancellation(running, tool_task)
+
+    async def _handle_cancellation(self, running: RunningCall, tool_task: asyncio.Task[bytes]) -> bytes:
+        """The client has cancelled, and the proxy has stopped waiting. The server may still respond."""
         if not running.run.tool.finishes:  # `_legacy_submit` switched it to "undo"
             self._runtime.give_up(running.call_id)
             return await tool_task

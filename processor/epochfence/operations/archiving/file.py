@@ -199,7 +199,6 @@ class FileArchiver:
             response = send_command(archive_commands.TRUNCATE_WAL, encode_command_arguments())
 
     def _sweep(self, send_command: CommandSender) -> None:
-        """Delete the records that earlier runs retained for the table and that it no longer needs."""
         for partition in self._partitions:
             for topic in PACKED_TOPICS:
                 response = ArchiveCommandResult(has_more=self._log.start_offset(topic, partition) > 0)

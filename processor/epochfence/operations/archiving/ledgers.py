@@ -1,14 +1,12 @@
-"""Keep long-lived ledgers from blocking the archiving of a Kafka log.
+"""Keep long-lived ledgers (named, append-only lists in the log) from blocking the archiving of a Kafka log.
 
-A ledger is a named, append-only list stored in the log, and cannot be expired early. To delete its old records, the
-archiver *carries it over* the cut (the truncation point) by appending an entry that readers never look behind:
+Kafka deletes only from the start of a partition, so one year-old entry that is still needed keeps everything after it.
+`ClusterArchiver` passes such ledgers to `BlockingLedgers`, whose `scan` proposes a *carryover*: a new entry that
+makes the older ones unnecessary.
 
-- The ledger of a deduplication key gets a copy of its newest entry, if that entry is old.
-- A conversation's ledger gets an archive mark, once its calls have expired and it has been idle for both the archive
-  age and `retention_ms`.
-
-A ledger's state is stored as a `CallRecord`: `call_id` is its table key, `commit_seq` the seq of its newest entry, and
-`closed_at_ms` the time until which it must be kept.
+- Of a deduplication key's ledger, only the newest entry is needed. So that entry is copied.
+- A conversation's list of calls gets an *archive mark*, which tells readers that earlier entries may be missing. That
+  is safe only if the conversation is idle and its calls have expired.
 """
 
 import json
@@ -29,7 +27,7 @@ _CARRYOVER_PREFIXES = tuple(
 
 
 class LedgerCarryover(NamedTuple):
-    """An entry to append to the ledger `name`, whose epoch table record is `record`."""
+    """An entry to append to the ledger `name`, whose row in the state table is `record`."""
 
     record: CallRecord
     name: str
@@ -37,6 +35,7 @@ class LedgerCarryover(NamedTuple):
 
     def build_request(self, now_ms: int) -> ToolCall:
         """Build the append request. `now_ms` must not be ahead of the brokers' time."""
+        keep_until_ms = self.record.closed_at_ms or 0
         return ledgers.build_ledger_request(
             event_id=f"archive:{now_ms}",
             name=self.name,
@@ -44,63 +43,66 @@ class LedgerCarryover(NamedTuple):
             body=self.body,
             # Compare-and-set, so that this entry cannot hide one that was appended concurrently.
             expect=ledgers.to_ledger_state(self.record).entry_count,
-            # Restate the remaining lifetime: a table rebuilt from the cut sees no earlier request.
-            keep_ms=min(max(0, (self.record.closed_at_ms or 0) - now_ms), ledgers.MAX_KEEP_MS),
+            # Restate the remaining lifetime: the request that set it is about to be deleted.
+            keep_ms=min(max(0, keep_until_ms - now_ms), ledgers.MAX_KEEP_MS),
             source="archive",
             now_ms=now_ms,
         )
 
 
 class BlockingLedgers:
-    """Plans carryovers for the open key and conversation ledgers among the `records` that block a cut."""
+    """`rows` are the rows of the processor's state table that block archiving. Ledgers are stored there like calls."""
 
-    def __init__(self, records: Iterable[CallRecord]) -> None:
-        self._records = {
-            record.call_id: record
-            for record in records
-            if record.call_id.startswith(_CARRYOVER_PREFIXES) and not ledgers.to_ledger_state(record).closed
+    def __init__(self, rows: Iterable[CallRecord]) -> None:
+        self._row_by_key = {
+            row.call_id: row
+            for row in rows
+            if row.call_id.startswith(_CARRYOVER_PREFIXES) and not ledgers.to_ledger_state(row).closed
         }
         self.carryovers: list[LedgerCarryover] = []
         self.mark_seqs: dict[str, int] = {}
-        """The seq of each conversation's newest archive mark, by epoch table key."""
+        """The seq of each conversation's newest archive mark, by table key."""
 
     def scan(
         self, decisions: Iterable[LogRecord], decoder: OutputDecoder, idle_since_ms: int, retained_ids: Container[str]
     ) -> None:
         """Fill `carryovers` and `mark_seqs`. `retained_ids` are the old but unexpired calls of all partitions."""
         ledgers_in_use = set()
-        for record, response, timestamp_ms in self._iter_entries(decisions, decoder):
+        for row, response, timestamp_ms in self._iter_entries(decisions, decoder):
             assert response.body is not None
+            table_key = row.call_id
             if archive_marks.is_archive_mark(response.name, response.body):
-                self.mark_seqs[record.call_id] = response.state.newest_seq
+                self.mark_seqs[table_key] = response.state.newest_seq
             if _parse_call_id(response.body) in retained_ids:
-                ledgers_in_use.add(record.call_id)
-            # Only the ledger's newest entry can trigger a carryover.
-            if response.state.newest_seq != record.commit_seq:
+                ledgers_in_use.add(table_key)
+            is_newest_entry = response.state.newest_seq == row.commit_seq
+            if not is_newest_entry:
                 continue
             if (ledgers.LEDGER_PREFIX + response.name).startswith(archive_marks.KEY_LEDGER_PREFIX):
-                self.carryovers.append(LedgerCarryover(record, response.name, response.body))
-            elif timestamp_ms < idle_since_ms and record.call_id not in ledgers_in_use:
-                self.carryovers.append(LedgerCarryover(record, response.name, archive_marks.ARCHIVE_MARK))
+                self.carryovers.append(LedgerCarryover(row, response.name, response.body))
+            elif timestamp_ms < idle_since_ms and table_key not in ledgers_in_use:
+                self.carryovers.append(LedgerCarryover(row, response.name, archive_marks.ARCHIVE_MARK))
 
     def _iter_entries(
         self, decisions: Iterable[LogRecord], decoder: OutputDecoder
     ) -> Iterator[tuple[CallRecord, LedgerResponse, int]]:
-        """Yield (ledger record, append response, timestamp) for each entry. Stop once every ledger is fully read."""
-        if not self._records:
+        """Yield (ledger row, append response, timestamp) for each entry. Stop once every ledger is fully read."""
+        if not self._row_by_key:
             return
         table_prefix = ledgers.to_table_key("")
-        pending = {key.removeprefix(table_prefix).encode(): record for key, record in self._records.items()}
-        for log_record in decisions:
-            record = pending.get(log_record.key or b"")
-            if record is None:
+        pending = {key.removeprefix(table_prefix).encode(): row for key, row in self._row_by_key.items()}
+        for record in decisions:
+            row = pending.get(record.key or b"")
+            if row is None:
                 continue
-            decision = decoder.decode_decision(log_record.value)
+            decision = decoder.decode_decision(record.value)
             response = ledgers.parse_ledger_response(decision)
-            if response is not None and response.body is not None and response.state.incarnation == record.incarnation:
-                yield record, response, log_record.timestamp_ms
-            if decision.seq == record.commit_seq:
-                del pending[log_record.key or b""]
+            # Another incarnation is an expired ledger of the same name.
+            if response is not None and response.body is not None and response.state.incarnation == row.incarnation:
+                yield row, response, record.timestamp_ms
+            is_newest_entry = decision.seq == row.commit_seq
+            if is_newest_entry:
+                del pending[record.key or b""]
                 if not pending:
                     return
 
