@@ -441,9 +441,7 @@ class _PartitionComparison:
             status, decoded, _ = self._matcher.match(decision)
         if decoded is None and status is not InputStatus.DELETED:
             raise self._build_mismatch_error(decision, "it answers a record that does not exist")
-        if is_marked_erased(decision):
-            return None
-        if decoded is None:  # deleted
+        if is_marked_erased(decision) or decoded is None:
             return None
         is_no_longer_decodable = decoded.event is None and decision.reason is not Reason.UNDECODABLE
         if is_no_longer_decodable and describe_unknown_schema(decoded.record.value, self._log.lookup) is not None:
@@ -495,7 +493,6 @@ class _PartitionComparison:
         return True
 
     def _replay_baseline(self, decision: Decision, decoded: FoldInput) -> None:
-        """Replay the event unchanged. Raises LogError if the result differs from the logged decision."""
         self._baseline.seq = decision.seq - 1
         replayed = decoded.replay(self._baseline, decision)
         if replayed != decision:

@@ -13,9 +13,7 @@ unlock entry: waiters watch the state of the claimant. For each call with resour
 3. `Resources.claim_for_undo`, if the call is undone. It takes the lock again, or raises `PersonNeeded` to hand the call
    to an operator if the undo could overwrite a later write.
 
-To find later writes, each claim has a `position`. Its `previous` links to the last claimant whose effect may still
-exist (B links to A). Its `ancestors` are the enclosing calls that claimed the resource too: a tool may call another
-tool, which then shares its parent's lock.
+A tool may call another tool on the same resource. Both then hold the lock.
 """
 
 import asyncio
@@ -82,14 +80,13 @@ class _LaterEffect(NamedTuple):
 
 
 class Resources:
-    """Waits for and claims resources on behalf of one process's calls and undos."""
+    """Shared by one process's calls and undos."""
 
     def __init__(self, call_log: CallLog) -> None:
         self._call_log = call_log
         self._queues: dict[QueueKey, OrderedDict[asyncio.Event, None]] = {}
         self._succeeded: BoundedDict[tuple[str, int], None] = BoundedDict(_CACHE_SIZE)
         self._waiter_id = new_id()[:12]
-        """Identifies this process in cross-process queues."""
         self._contended_until_s: OrderedDict[str, float] = OrderedDict()
         self._queue_watches: dict[str, Watch] = {}
         """Subscriptions that reveal other processes' tickets for the resources that local calls wait for."""
@@ -116,8 +113,8 @@ class Resources:
             next(iter(queue)).set()
             return
         del self._queues[queue_key]
-        name, group = queue_key
-        if not group and name in self._queue_watches:
+        name, holding_parent_id = queue_key
+        if not holding_parent_id and name in self._queue_watches:
             self.update_contention(name)
             self._queue_watches.pop(name).__exit__(None, None, None)
 
@@ -150,43 +147,52 @@ class Resources:
     async def wait_until_free(
         self, name: str, exempt_ids: Collection[str], deadline_s: float | None
     ) -> FreeResource | None:
-        """Wait until nobody but `exempt_ids` holds the resource. That takes two conditions:
+        """Wait until nobody but `exempt_ids` holds the resource.
 
-        1. The newest claimant, and each parent that shares its lock, has released it (`_has_released`).
-        2. If the claimant is an undo, no process is still running it (`_is_undo_running`).
-
-        After any wait, both are checked again on the newest claim. Raise BusyError at the deadline. If `deadline_s` is
-        None (NO_WAIT), return None instead of waiting.
+        Raise BusyError at the deadline. If that is None (NO_WAIT), return None instead of waiting.
         """
         claims = self._call_log.ledger(ledgers.resource_claims(name))
-        while True:
+        while True:  # another call may claim the resource during any wait, so only a pass without one counts
             head = await claims.require_head(feature="resource=")
             newest = await claims.read_newest_record(head)
             if newest is None:
                 return FreeResource(name, head.count, last_writer=None)
             claim = newest.entry
-            has_waited = False
-            last_writer: CallRef | None = _get_writer(claim)
-            for holder in (claim.call, *claim.position.ancestors):
-                if holder.call_id in exempt_ids or holder in self._succeeded:
-                    continue
-                state = await self._call_log.fetch_state(holder.call_id)
-                if holder is claim.call and has_no_effect(state):
-                    last_writer = claim.position.previous  # it failed or was undone, so the next claim links past it
-                expiry_ms = 0 if is_settled(state) else await _read_claim_expiry_ms(holder, claims, head)
-                if await self._has_released(state, expiry_ms):
-                    continue
-                if deadline_s is None:
-                    return None
-                await self._wait_for_release(holder.call_id, expiry_ms, deadline_s)
-                has_waited = True
-            if has_waited:
-                continue  # another call may have claimed the resource during the wait
-            if claim.call.call_id in exempt_ids or not await self._is_undo_running(claim):
-                return FreeResource(name, head.count, last_writer)
+            was_held, last_writer = await self._wait_for_holders(claim, claims, head, exempt_ids, deadline_s)
+            if not was_held:
+                if claim.call.call_id in exempt_ids or not await self._is_undo_running(claim):
+                    return FreeResource(name, head.count, last_writer)
+                if deadline_s is not None:
+                    await self._wait_for_undo_lease(claim, deadline_s)
             if deadline_s is None:
                 return None
-            await self._wait_for_undo_lease(claim, deadline_s)
+
+    async def _wait_for_holders(
+        self,
+        claim: Claim,
+        claims: TypedLedger[Claim],
+        head: LedgerHead,
+        exempt_ids: Collection[str],
+        deadline_s: float | None,
+    ) -> tuple[bool, CallRef | None]:
+        """Wait for the claimant and the parents that share its lock. Return (one still held it, the last writer)."""
+        was_held = False
+        last_writer: CallRef | None = _get_writer(claim)
+        for holder in (claim.call, *claim.position.ancestors):
+            if holder.call_id in exempt_ids or holder in self._succeeded:
+                continue
+            state = await self._call_log.fetch_state(holder.call_id)
+            if holder is claim.call and has_no_effect(state):
+                last_writer = claim.position.previous  # the claimant failed or was undone
+            if is_settled(state):
+                continue
+            expiry_ms = await _read_claim_expiry_ms(holder, claims, head)
+            if not await self._has_released(state, expiry_ms):
+                was_held = True
+                if deadline_s is None:
+                    break
+                await self._wait_for_release(holder.call_id, expiry_ms, deadline_s)
+        return was_held, last_writer
 
     async def _is_undo_running(self, claim: Claim) -> bool:
         """Whether the claimant is an undo on which some process still has a lease.
@@ -232,7 +238,7 @@ class Resources:
             raise BusyError(call_id)
 
     async def claim(self, run: Run, free_resources: Sequence[FreeResource]) -> dict[str, ClaimPosition] | None:
-        """Claim the resources for an open call. Return its claim positions, or None if it lost a race."""
+        """Claim the resources. Return the call's position in each one's linked list of writers, or None if it lost."""
         ancestors = [] if run.parent is None else run.parent.chain
         # After `quiet_ms`, no request that the tool sent can still reach its backend. Only an undo could write later.
         free_after_ms = run.tool.quiet_ms if run.tool.undo is None else None
@@ -257,7 +263,6 @@ class Resources:
     async def claim_for_undo(
         self, undo: CallRef, call: CallRef, positions: Mapping[str, ClaimPosition], keep_ms: int
     ) -> None:
-        """Claim the resources of `call` for its undo. Raise PersonNeeded if one has changed since."""
         while True:
             free = [await self._wait_until_undoable(name, undo, call, positions[name]) for name in sorted(positions)]
             for resource in free:
@@ -293,7 +298,6 @@ class Resources:
         return resource
 
     async def _wait_for_undo(self, call: CallRef) -> None:
-        """If the call is being rolled back, wait until its undo completes or is escalated."""
         async with aclosing(self._call_log.watch_states(to_undo_id(call.call_id))) as states:
             async for state in states:
                 if not _is_running_or_undoing(state):
@@ -314,7 +318,6 @@ class Resources:
                         break
 
     async def fetch_chain_resources(self, call: CallRef) -> set[str]:
-        """Return the resource names claimed by the call and its ancestors."""
         names: set[str] = set()
         visited = set()
         with suppress(LogError):  # an archived call holds nothing
@@ -372,8 +375,11 @@ class Resources:
         while writer not in (call, position.previous):
             if writer is None:
                 return _LaterEffect(call=None)
-            if writer.call_id not in rollback_ids and await self._call_log.may_have_effect(writer.call_id) is not False:
-                return _LaterEffect(writer)  # `may_have_effect` is None for an expired call
+            if writer.call_id not in rollback_ids:
+                may_have_effect = await self._call_log.may_have_effect(writer.call_id)
+                has_expired = may_have_effect is None
+                if may_have_effect or has_expired:
+                    return _LaterEffect(writer)
             link = (await self.fetch_claim_positions(writer)).get(name)
             if link is None:
                 return _LaterEffect(call=None)
@@ -426,7 +432,7 @@ class ResourceWait:
         ancestors = [] if parent is None else parent.chain
         self._ancestor_ids = {run.call_id for run in ancestors}
         # Nested calls get a separate queue. Queuing behind a call that waits for their parent would deadlock.
-        self._queue_group = next((run.call_id for run in ancestors if run.resources), "")
+        self._holding_parent_id = next((run.call_id for run in ancestors if run.resources), "")
         self._joined_queues: dict[QueueKey, asyncio.Event] = {}
 
     async def join(self, queue_key: QueueKey, deadline_s: float | None) -> bool:
@@ -448,7 +454,7 @@ class ResourceWait:
     async def wait_for_all(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
         """Return the resources once all are free. Raise BusyError at the deadline, or return None with NO_WAIT."""
         for name in self._names:
-            if not await self.join((name, self._queue_group), deadline_s):
+            if not await self.join((name, self._holding_parent_id), deadline_s):
                 return None
         free_resources = []
         for name in self._names:
@@ -459,9 +465,8 @@ class ResourceWait:
         return free_resources
 
     async def _wait_for_resource(self, name: str, call_id: str, deadline_s: float | None) -> FreeResource | None:
-        """Wait for one resource, joining the cross-process queue only if it is held or was recently contended."""
         wait_until_free = partial(self._resources.wait_until_free, name, self._ancestor_ids, deadline_s)
-        if self._queue_group or name in self._tickets:  # a parent holds resources, or the call has queued already
+        if self._holding_parent_id or name in self._tickets:
             return await wait_until_free()
         resource = None
         if not self._resources.update_contention(name):

@@ -9,7 +9,7 @@ The code that runs the tool reports its progress to `Run.apply`, and enforces `d
     time  method       deadline  its upper limit
     0     mark_opened  30        60
     20    heartbeat    50        60
-    25    pause        52        62
+    25    pause (2 s)  52        62
     45    heartbeat    62        62
 """
 
@@ -30,7 +30,7 @@ HEARTBEAT_INTERVAL_MS = 2_000
 
 
 class RunPhase(Enum):
-    """Entries register the call in the log, claims lock its data, and a lookup asks the backend for a lost result."""
+    """Preparing registers the call and locks its data. A *lookup* asks the tool's backend for a lost result."""
 
     PREPARING = "the call is open, and its entries and claims are being made"
     RUNNING = "the tool runs"
@@ -96,7 +96,6 @@ class Run:
         self.lineage = Lineage(call_id, -1)
         self.resources: frozenset[str] = frozenset()
         self.is_later_run = False
-        """Whether this run starts afresh after an earlier run, whose nested calls were undone."""
         self.shares_uuid: bool | None = None
         """Whether an expired call with the same deduplication key may have an effect. None until checked."""
 
@@ -118,8 +117,10 @@ class Run:
         self.cancel_task: asyncio.Task[Any] | None = None
         """Writes the caller's cancellation. The result is sent after it, because the first event in the log wins."""
         self.has_ended = False  # the run stands for a transaction, whose `with` block has exited
-        self.has_lost_caller = False  # an `in_doubt="finish"` call continues without its cancelled caller
-        self.is_closed = False  # the caller of such a call has seen the final outcome
+
+        # Set only for a tool that `finishes`: its calls are completed, not undone, after a timeout or cancellation.
+        self.has_lost_caller = False
+        self.is_closed = False  # the outcome is final
 
         self.deadline_s = self._max_deadline_s = self._last_heartbeat_s = 0.0
         self.paused_s = 0.0
@@ -138,7 +139,6 @@ class Run:
 
     @property
     def is_running(self) -> bool:
-        """Whether the tool's result is still pending."""
         return self.task is None or not self.task.done()
 
     @property
@@ -147,8 +147,9 @@ class Run:
 
     @property
     def is_obsolete(self) -> bool:
-        """Whether it is too late to start the tool or its lookup. `in_doubt="finish"` ignores the deadline."""
-        return self.is_closed or (self.is_aborted if self.tool.finishes else self.is_late)
+        if self.is_closed:
+            return True
+        return self.is_aborted if self.tool.finishes else self.is_late
 
     async def raise_if_obsolete(self) -> None:
         """Raise NoAnswer to stop a lookup that is no longer needed, just before it starts."""
@@ -209,7 +210,8 @@ class Run:
 
     def heartbeat(self) -> None:
         """Restart the timeout, up to the tool's `max_timeout_ms`. Has no effect after the deadline."""
-        if self.tool.longest_ms == self.tool.timeout_ms or self.is_late:
+        has_fixed_timeout = self.tool.longest_ms == self.tool.timeout_ms
+        if has_fixed_timeout or self.is_late:
             return
         now_s = self._loop.time()
         self.deadline_s = min(max(now_s, self._paused_until_s) + self.tool.timeout_ms / 1000, self._max_deadline_s)

@@ -152,7 +152,6 @@ class ToolGateway(DispatchLoop):
         return bool(self._undecided_results)
 
     async def _recover(self) -> None:
-        """Resend undecided results, and report UNKNOWN for interrupted starts that cannot be rerun."""
         for start, result in list(self._undecided_results.values()):
             self._start_background_task(self._send(start, result))
         for key, start in self._interrupted.items():
@@ -257,12 +256,12 @@ class ToolGateway(DispatchLoop):
     # ---- reporting results -------------------------------------------------------------------------------------------
 
     def _record_results(self, results: Sequence[tuple[Start, RecordedAnswer]]) -> list[None]:
-        """Journal a batch of results. The batch writer expects one return value per item."""
+        """The batch writer expects one return value per item."""
         self._start_journal.answer(results)
         return [None] * len(results)
 
     async def _report_outcome(self, start: Start, outcome: Outcome, payload: bytes | None, reason: str = "") -> None:
-        """Journal a result, then send it. `reason` explains an unknown outcome."""
+        """`reason` explains an unknown outcome."""
         result = RecordedAnswer(new_id(reason), outcome, payload)  # the event id carries the reason
         fenced_error: FencedError | None = None
         try:
@@ -276,7 +275,6 @@ class ToolGateway(DispatchLoop):
             raise fenced_error
 
     async def _send(self, start: Start, result: RecordedAnswer) -> None:
-        """Append the result, retrying until it is acknowledged. Drop the payload if it is too large."""
         event = Result(
             event_id=result.event_id,
             call_id=start.call_id,
@@ -306,7 +304,6 @@ class ToolGateway(DispatchLoop):
             await self._report_outcome(start, result.outcome, payload=None)
 
     def _on_decision(self, committed: CommittedDecision) -> None:
-        """Settle a start once its result is decided, or replace the result if it was rejected as oversized."""
         decision = committed.decision
         undecided = self._undecided_results.get(decision.input.event_id)
         if undecided is None or decision.event is not EventType.RESULT:
@@ -323,5 +320,4 @@ class ToolGateway(DispatchLoop):
 
 
 async def _no_such_tool(run: ToolRun) -> None:
-    """The fallback for unregistered tools when `unknown_tools` is "fail"."""
     raise NoEffect(f"no such tool: {run.tool}")

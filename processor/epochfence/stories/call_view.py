@@ -99,7 +99,7 @@ class CallView(CallData):
         self.live_epoch = decision.live_epoch
         self.unsettled = decision.unsettled  # the effect of a rejected result still awaits its undo
         if decision.verdict is Verdict.COMMIT:
-            self.lost_arguments = self.has_arguments and _has_legacy_rules(decision)
+            self.lost_arguments = self.has_arguments and _legacy_drops_arguments(decision)
 
     def _apply_opening(self, decision: Decision, event: Event | None) -> None:
         self.opened_at_ms = decision.input.timestamp_ms
@@ -117,7 +117,7 @@ class CallView(CallData):
         self.is_finishing = reason_codes.parse_event_reason(decision.input.event_id).code == ReasonCode.LATE_RESULT
 
     def _apply_dispatch(self, decision: Decision, dispatch: Dispatch) -> None:
-        """Record the processor's command to run the tool or its undo. The first undo marks the call as given up."""
+        """Record the processor's command to run the tool or its undo. The first undo marks the call as aborted."""
         self.tool = dispatch.tool
         self.timeout_ms = dispatch.timeout_ms
         self.idempotency_key = dispatch.call_idempotency_key or dispatch.idempotency_key
@@ -126,7 +126,7 @@ class CallView(CallData):
             self._store_bodies(dispatch)
         if dispatch.action is not Action.COMPENSATE:
             return
-        self.is_reported = False  # this undo covers the effects reported so far
+        self.is_reported = False  # this undo covers any effect from `_apply_reported_effect`
         self.given_up_why = self.given_up_why or _describe_abort(decision)
         if dispatch.attempt == 1 and decision.verdict is Verdict.FENCE:
             self.given_up_at_ms = decision.input.timestamp_ms
@@ -169,7 +169,6 @@ class CallView(CallData):
             self.is_finished |= self.answer_source is not None and decision.verdict is Verdict.COMMIT
 
     def _adds_information(self, result: Decision) -> bool:
-        """Return whether this result should replace what is known about the tool's outcome."""
         if result.outcome is Outcome.UNKNOWN and self.tool_outcome is Outcome.SUCCESS:
             return False
         if result.verdict is not Verdict.REJECT:
@@ -190,7 +189,7 @@ class CallView(CallData):
         if is_out_of_epochs:
             return
         self.reported_in_epoch = decision.live_epoch
-        self.is_only_flagged = self.lost_arguments or _has_legacy_rules(decision)  # must be undone by hand
+        self.is_only_flagged = self.lost_arguments or _legacy_drops_arguments(decision)  # must be undone by hand
         if decision.outcome is Outcome.SUCCESS and decision.committed_by is CommittedBy.COMPENSATION:
             self.was_not_final = True  # the tool succeeded after its undo
 
@@ -229,20 +228,26 @@ class CallView(CallData):
         resolution = parse_resolution(decision)
         self.resolved_by = resolution.operator_name or None
         self.note = resolution.note or None
-        is_accepted = decision.verdict is not Verdict.REJECT
-        confirms_undo = resolution.closed_by is Closer.PERSON
-        undoes_kept_effect = self.state is State.KEPT
-        if is_accepted or (decision.epoch == decision.live_epoch and (confirms_undo or undoes_kept_effect)):
+        if self._closes_call(decision, resolution.closed_by):
             self.closed_by = resolution.closed_by
         is_sent_by_agent = resolution.closed_by is Closer.FENCE
         self.is_finishing = self.is_finishing and is_sent_by_agent
         self.is_finished = is_sent_by_agent
         self.kept_answer_seq = finishing.parse_kept_result_seq(decision)
-        # SETTLE accepts an OK for a call that had already committed. It clears a reported effect only if its epoch
-        # began after the report, since an older undo may have run before the effect existed.
-        is_after_report = self.reported_in_epoch is not None and decision.live_epoch > self.reported_in_epoch
-        if decision.verdict is Verdict.SETTLE and is_after_report:
+        if self._covers_reported_effect(decision):
             self.reported_in_epoch = None
+
+    def _closes_call(self, ok: Decision, sender: Closer) -> bool:
+        """An OK that lost the race still counts if an operator confirms an undo, or an undo removes a kept effect."""
+        if ok.verdict is not Verdict.REJECT:
+            return True
+        return ok.epoch == ok.live_epoch and (sender is Closer.PERSON or self.state is State.KEPT)
+
+    def _covers_reported_effect(self, ok: Decision) -> bool:
+        """An undo from before the report does not count, since it may have run before the effect existed."""
+        is_accepted_after_commit = ok.verdict is Verdict.SETTLE
+        is_after_report = self.reported_in_epoch is not None and ok.live_epoch > self.reported_in_epoch
+        return is_accepted_after_commit and is_after_report
 
     def _apply_undo_failure(self, decision: Decision, payload: bytes | None) -> None:
         failure = failed_undos.classify_undo_failure(reason_codes.parse_event_reason(decision.input.event_id), payload)
@@ -300,7 +305,6 @@ def _describe_error(decision: Decision) -> str | None:
 
 
 def _describe_refusal(payload: bytes | None) -> str | None:
-    """Explain from a failure's payload why it had no effect."""
     if not payload:
         return None
     reason = parse_no_effect_reason(payload)
@@ -313,6 +317,6 @@ def _describe_refusal(payload: bytes | None) -> str | None:
     return reason_codes.sanitize_detail(reason.text)
 
 
-def _has_legacy_rules(decision: Decision) -> bool:
+def _legacy_drops_arguments(decision: Decision) -> bool:
     """Rules version 1 drops a call's arguments on commit, so it cannot dispatch an undo for a later effect."""
     return decision.rules_version == 1

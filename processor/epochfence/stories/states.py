@@ -1,8 +1,8 @@
 """Maps the protocol's statuses and flags to the seven call states that users see.
 
-Status COMMITTED needs the most care, because a call commits when either its result or its undo is accepted. A late
-result can still report an effect afterwards (`orphaned_effect`). The call is then `unsettled` until a further undo, the
-clean-up, succeeds.
+Only the status COMMITTED is ambiguous, because a call commits when either its result or its undo is accepted, and stays
+COMMITTED whatever follows. A booking may go through after its undo found nothing to cancel. That late effect needs an
+operator or a further undo, the *clean-up*. Each attempt at the tool or an undo has a number, its *epoch*.
 """
 
 from enum import StrEnum
@@ -18,7 +18,7 @@ class State(StrEnum):
     """The user-facing state of a call."""
 
     RUNNING = "running"
-    """The tool has not returned yet, or a fence is still trying to complete the call."""
+    """The tool has not returned yet, or the agent is still trying to complete the call."""
     DONE = "done"
     """The tool succeeded, and its effect remains."""
     FAILED = "failed"
@@ -28,7 +28,7 @@ class State(StrEnum):
     UNDONE = "undone"
     """The undo has succeeded, or an operator has undone the effect."""
     KEPT = "kept"
-    """The call was aborted, but an operator chose to keep its effect, or a fence accepted its late success."""
+    """The call was aborted, but an operator chose to keep its effect, or the agent accepted its late success."""
     NEEDS_A_PERSON = "needs a person"
     """Escalated to an operator: an effect may exist, and the processor will dispatch no further undo."""
 
@@ -58,19 +58,22 @@ def parse_state(name: str) -> State:
 def state_after(decision: Decision) -> State | None:
     """Return the call's state after this decision, or None if it changes nothing or is not about a call.
 
-    A single decision does not show that a fence is completing the call, or a rollback undoing it. `CallView` does.
+    A single decision does not show that the agent is completing the call, or a rollback undoing it. `CallView` does.
     """
     if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
         return None
-    if decision.verdict is Verdict.REJECT and not decision.orphaned_effect:
+    reports_late_effect = decision.orphaned_effect
+    if decision.verdict is Verdict.REJECT and not reports_late_effect:
         return None
     if decision.event is EventType.TIMEOUT and opens_operator_epoch(decision):
         return None  # it only prepares for an operator's resolution, which follows
     if decision.status is not Status.COMMITTED:
         return _STATE_BY_STATUS.get(decision.status, State.NEEDS_A_PERSON)
-    if decision.dispatch is not None:
+    starts_cleanup = decision.dispatch is not None
+    if starts_cleanup:
         return State.BEING_UNDONE
-    if decision.verdict is Verdict.ESCALATE or decision.unsettled or decision.orphaned_effect:
+    effect_may_remain = decision.unsettled or reports_late_effect
+    if decision.verdict is Verdict.ESCALATE or effect_may_remain:
         return State.NEEDS_A_PERSON
     if decision.event is EventType.COMPENSATION:
         return State.KEPT if keeps_effect(decision) else State.UNDONE
@@ -86,18 +89,21 @@ def state_of_record(record: CallRecord) -> State:
         return _STATE_BY_STATUS.get(record.status, State.NEEDS_A_PERSON)
     if record.committed_outcome is Outcome.SUCCESS:
         return State.DONE
-    if is_cleaning_up(record) and record.live_epoch < record.max_epochs:  # each attempt takes one epoch
+    if is_cleaning_up(record) and record.live_epoch < record.max_epochs:
         return State.BEING_UNDONE
-    if record.cleanup_in_flight or record.may_stand or record.has_flagged_effect:
-        return State.NEEDS_A_PERSON  # each of these flags means that an unwanted effect may remain
-    if record.committed_by is CommittedBy.RESULT and record.settled_epoch is None:  # no clean-up has succeeded
+    effect_may_remain = record.cleanup_in_flight or record.may_stand or record.has_flagged_effect
+    if effect_may_remain:
+        return State.NEEDS_A_PERSON
+    was_cleaned_up = record.settled_epoch is not None
+    if record.committed_by is CommittedBy.RESULT and not was_cleaned_up:
         return State.FAILED
     return State.KEPT if was_kept(record) else State.UNDONE
 
 
 def is_cleaning_up(record: CallRecord) -> bool:
-    """Whether a committed call has a pending undo that was dispatched after its latest late effect."""
-    return record.cleanup_in_flight and record.orphan_epoch != record.live_epoch  # the epoch in which it was reported
+    """Whether a clean-up is pending. One that started before the latest effect may miss it, and does not count."""
+    latest_effect_epoch = record.orphan_epoch
+    return record.cleanup_in_flight and latest_effect_epoch != record.live_epoch
 
 
 def state_after_rollback(undo_state: State) -> State:

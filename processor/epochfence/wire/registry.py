@@ -97,7 +97,7 @@ class Registry:
             raise ClusterError(f"{error_prefix} does not answer ({type(error).__name__})") from None
 
     def close(self) -> None:
-        """Close the connections. Safe to call twice."""
+        """Safe to call twice."""
         # close() was added in confluent-kafka 2.16.
         if hasattr(self._client, "close"):
             self._client.close()

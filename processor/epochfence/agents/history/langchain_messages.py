@@ -31,11 +31,7 @@ NO_FENCED_CALL = "epochfence_no_fenced_call"
 """Also set if the tool called no fenced function, for example because the user denied it inside the tool."""
 
 REPLAY_KEY = "epochfence_restored"
-"""Metadata key on a replay message. Its value maps each tool_call_id to a dict:
-
-"in_place", "note" (the call described as text), "success" (the call_id, if it succeeded) and "closed" (the history has
-the call elsewhere, with a result such as "Stopped").
-"""
+"""Metadata key on a replay message. It maps each tool_call_id to a dict, of which only "in_place" is read here."""
 
 
 def get_messages(state: Any) -> Sequence[Any]:
@@ -56,16 +52,16 @@ def add_invalid_call_results(state: Mapping[str, Any], requested: Sequence[BaseM
         return state
     answered = {message.tool_call_id for message in stored if isinstance(message, ToolMessage)}
     results = [message for message in requested if isinstance(message, ToolMessage)]
-    repairs = {result.tool_call_id: result for result in results if result.tool_call_id not in answered}
-    if not repairs:
+    unstored = {result.tool_call_id: result for result in results if result.tool_call_id not in answered}
+    if not unstored:
         return state
     messages = []
     for message in stored:
         messages.append(message)
         for call in getattr(message, "invalid_tool_calls", ()):
-            if repair := repairs.pop(call["id"], None):
-                repair.id = repair.id or str(uuid4())
-                messages.append(repair)
+            if error_result := unstored.pop(call["id"], None):
+                error_result.id = error_result.id or str(uuid4())
+                messages.append(error_result)
     return {**state, "messages": messages}
 
 
@@ -106,14 +102,9 @@ def wrap_messages(messages: Sequence[BaseMessage]) -> list[WrappedMessage]:
         if isinstance(message, AIMessage):
             replayed_calls = message.response_metadata.get(REPLAY_KEY, {})
         if isinstance(message, AIMessage) and replayed_calls:
-            wrapped += _prune_replay_message(message, messages[index + 1 :])
+            wrapped += _wrap_replay_message(message, messages[index + 1 :])
         elif isinstance(message, ToolMessage) and message.tool_call_id in replayed_calls:
-            if not _is_restored_result(message):
-                continue
-            result = _mark_fenced(message)
-            in_place = replayed_calls[message.tool_call_id]["in_place"]
-            restored_kind = restored_ids.classify_restored_id(message.tool_call_id)
-            wrapped.append(_wrap_message(result) if in_place else Message(restored_kind, result))
+            wrapped += _wrap_replay_result(message, replayed_calls[message.tool_call_id])
         else:
             wrapped.append(_wrap_message(message))
     return wrapped
@@ -133,13 +124,13 @@ def _wrap_message(message: BaseMessage) -> WrappedMessage:
     return Message(kind, message, note=text if kind is MessageKind.NOTE else "")
 
 
-def _prune_replay_message(replay_message: AIMessage, following: Sequence[BaseMessage]) -> list[WrappedMessage]:
-    """Drop the calls that got no result or were restored in place. Return [] if none remain."""
+def _wrap_replay_message(replay_message: AIMessage, following: Sequence[BaseMessage]) -> list[WrappedMessage]:
+    """Drop the calls that got no result or were restored in place."""
     answered = set()
     for message in following:
         if isinstance(message, AIMessage):
             break
-        if isinstance(message, ToolMessage) and _is_restored_result(message):
+        if isinstance(message, ToolMessage) and not _is_middleware_error(message):
             answered.add(message.tool_call_id)
     replayed_calls = replay_message.response_metadata[REPLAY_KEY]
     appended_ids = {tool_call_id for tool_call_id, metadata in replayed_calls.items() if not metadata["in_place"]}
@@ -152,9 +143,19 @@ def _prune_replay_message(replay_message: AIMessage, following: Sequence[BaseMes
     return [Message(restored_ids.classify_restored_id(calls[0]["id"]), replay_message)]
 
 
-def _is_restored_result(message: ToolMessage) -> bool:
-    """Exclude errors from other middleware, such as a denial: they say nothing about a call that already ran."""
-    return message.status != "error" or FENCED_RESULT in message.response_metadata
+def _wrap_replay_result(message: ToolMessage, metadata: Mapping[str, Any]) -> list[WrappedMessage]:
+    if _is_middleware_error(message):
+        return []
+    result = _mark_fenced(message)
+    if metadata["in_place"]:
+        return [_wrap_message(result)]  # an ordinary result of the original call
+    current_or_earlier_turn = restored_ids.classify_restored_id(message.tool_call_id)
+    return [Message(current_or_earlier_turn, result)]
+
+
+def _is_middleware_error(message: ToolMessage) -> bool:
+    """Such an error, for example a denial, says nothing about a call that already ran."""
+    return message.status == "error" and FENCED_RESULT not in message.response_metadata
 
 
 def _mark_fenced(result: ToolMessage) -> ToolMessage:

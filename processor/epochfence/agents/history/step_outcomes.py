@@ -1,13 +1,15 @@
-"""Track which results have reached an application that calls its tools itself, inside `with fence.step(...)`.
+"""Track which results have reached their callers, which the log does not show.
 
-If `book()` returns and the application crashes before saving the result, `fence.missed` must report the booking as lost
-after the restart. Without a crash it must not. The log looks the same in both cases, so this process keeps track:
+An application calls `book()` inside `with fence.step(...)`. If it crashes before saving the result, `fence.missed` must
+report the booking as lost after the restart. Without a crash it must not. So this process keeps track:
 
 1. `wait` remembers each success that it returns.
 2. `fence.missed` asks `is_lost` about each new call. It returns a bookmark (a cursor that the application saves) past
    those calls, so `mark_bookmarked` forgets them.
 3. When the fence closes, `record_deliveries` logs the rest for other processes. After an error, `discard_returned`
    runs first.
+
+If an agent framework makes the call, its chat history shows what arrived, so only cancellations are tracked.
 """
 
 from asyncio import CancelledError
@@ -35,12 +37,11 @@ class StepOutcomes:
         self._cancelled_steps: dict[str, None] = BoundedDict(_MAX_TRACKED)
         self._returned: dict[tuple[str, str], Mapping[str, Any]] = BoundedDict(_MAX_TRACKED)
         """Request metadata of returned successes, by (conversation, call_id)."""
-        self._uses_bookmarks = False
+        self._uses_bookmarks = False  # the application calls `fence.missed`
         self.stopped: dict[str, None] = BoundedDict(_MAX_TRACKED)
-        """Site ids of model tool calls whose latest caller was cancelled. Their saved results may be made up."""
+        """Hashed ids of calls for which the history may hold a placeholder, such as "Stopped"."""
 
     async def wait(self, runtime: Calls, started: Started) -> Ended:
-        """Wait for a call, and track whether its caller receives a success or stops waiting."""
         request = started.call.request
         if request.conversation is None or not RequestView(request.note).is_step_call:  # `note` is its metadata
             return await self._wait_for_model_call(runtime, started)
@@ -60,36 +61,37 @@ class StepOutcomes:
         return call_result
 
     async def _wait_for_model_call(self, runtime: Calls, started: Started) -> Ended:
-        path = RequestView(started.call.request.note).path  # the enclosing model tool calls, outermost first
-        if not path:
+        enclosing_calls = RequestView(started.call.request.note).path
+        if not enclosing_calls:
             return await runtime.wait(started)
-        root_site_id = path[0].site_id
-        self.stopped.pop(root_site_id, None)
+        outermost_id = enclosing_calls[0].site_id
+        self.stopped.pop(outermost_id, None)
         try:
             return await runtime.wait(started)
         except CancelledError:
-            self.stopped[root_site_id] = None
+            self.stopped[outermost_id] = None
             raise
 
     def is_lost(
-        self, conversation: str, entry: RequestView, is_known: Callable[[str, str], bool] | None
+        self, conversation: str, request: RequestView, is_in_history: Callable[[str, str], bool] | None
     ) -> bool | None:
         """Return whether the application missed this request's outcome, or None while its caller is waiting.
 
-        `is_known(tool_call_id, tool)` is the application's optional check for a result in its history.
+        The application may supply `is_in_history(tool_call_id, tool)`. Its "no" is final, but its "yes" does not count
+        if the caller was cancelled, since that caller never got the real result.
         """
-        step = entry.step
+        step = request.step
         if step in self._waiters_by_step:
             return None
-        if is_known is not None and not is_known(*entry.step_tool_call):
+        if is_in_history is not None and not is_in_history(*request.step_tool_call):
             return True
-        if step is None or entry.is_awaited:
-            return False  # untracked, or already due for a follow-up in a later turn
-        if (conversation, entry.call_id) in self._returned:
+        if step is None:
+            return False  # untracked
+        is_follow_up_scheduled = request.is_awaited
+        if is_follow_up_scheduled or (conversation, request.call_id) in self._returned:
             return False
-        if is_known is None:
-            return True  # nothing shows that the result arrived
-        return step in self._cancelled_steps  # the history has a result, but a cancelled caller never got the real one
+        is_confirmed_by_history = is_in_history is not None and step not in self._cancelled_steps
+        return not is_confirmed_by_history
 
     def mark_bookmarked(self, conversation: str, call_ids: Iterable[str]) -> None:
         self._uses_bookmarks = True

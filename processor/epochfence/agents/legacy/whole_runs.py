@@ -62,7 +62,7 @@ class FrameworkExecution:
         self._call = call
         self._interrupt_types = interrupt_types
         self._running: RunningCall | None = None
-        self._in_doubt = False  # the function raised an error that does not rule out an effect
+        self._raised_undeclared_error = False
         self._is_closed = False
         self._function_exits: list[futures.Future[None]] = []  # one for each start
         self._start_lock = Lock()
@@ -70,8 +70,16 @@ class FrameworkExecution:
         self.error: BaseException | None = None
         """The function's exception, or else the framework's."""
 
+    @property
+    def _has_started(self) -> bool:
+        return bool(self._function_exits)
+
+    @property
+    def _has_returned(self) -> bool:
+        return self.returned is not UNSET
+
     def build_body(self, execute: Callable[[], Any]) -> Callable[[RunningCall], Any]:
-        """Wrap `execute` for the call runtime. The wrapper waits for a function that the framework left running."""
+        """The wrapper also waits for a function that the framework left running."""
 
         async def async_body(running: RunningCall) -> Any:
             with self._framework_scope(running):
@@ -92,12 +100,12 @@ class FrameworkExecution:
         return async_body if inspect.iscoroutinefunction(execute) else sync_body
 
     @contextmanager
-    def _framework_scope(self, running: RunningCall | None) -> Iterator[None]:
+    def _framework_scope(self, running: RunningCall) -> Iterator[None]:
         self._running, token = running, PENDING_EXECUTION.set(self)
         try:
             yield
         except Exception as error:
-            translated = error if running is None else self._record_and_classify_error(error)
+            translated = self._record_and_classify_error(error)
             if translated is error:
                 raise
             raise translated from error
@@ -106,10 +114,13 @@ class FrameworkExecution:
 
     @contextmanager
     def expect_rejection(self) -> Iterator[None]:
-        """Let the framework reject arguments that yield no key, so the model gets its usual validation message."""
+        """Let the framework reject arguments that yield no deduplication key, with its usual validation message."""
+        token = PENDING_EXECUTION.set(self)  # if it accepts them, `function_scope` raises
         try:
-            with self._framework_scope(running=None):
+            try:
                 yield
+            finally:
+                PENDING_EXECUTION.reset(token)
         except Exception as error:
             if isinstance(error, (EpochfenceError, *self._interrupt_types)):
                 raise
@@ -127,7 +138,8 @@ class FrameworkExecution:
                 yield
         except BaseException as error:
             self.error = error
-            self._in_doubt |= not (isinstance(error, self._interrupt_types) or self.tool.declared_errors.covers(error))
+            proves_no_effect = isinstance(error, self._interrupt_types) or self.tool.declared_errors.covers(error)
+            self._raised_undeclared_error |= not proves_no_effect
             raise
         finally:
             PENDING_EXECUTION.reset(token)
@@ -139,7 +151,7 @@ class FrameworkExecution:
         finished.set_running_or_notify_cancel()  # so it cannot be cancelled
         with self._start_lock:
             is_closed = self._is_closed
-            is_duplicate = bool(self._function_exits) and not self.tool.idempotent
+            is_duplicate = self._has_started and not self.tool.idempotent
             if not is_closed and not is_duplicate:
                 self._function_exits.append(finished)
                 return finished
@@ -175,35 +187,36 @@ class FrameworkExecution:
         return returned
 
     def _build_payload(self, response: Any) -> dict[str, Any]:
-        """Build the payload to log from the framework's response, or raise if the call did not succeed."""
+        """Return the payload of a success. Raise NoEffect if nothing was done, or another error if that is in doubt."""
         if isinstance(response, ErrorAnswer):  # the framework returned a failure instead of raising it
-            if self.returned is not UNSET:
+            if self._has_returned:
                 self.error = AnsweredWithError(str(response.answer))
                 raise self.error
             response = response.answer
-        elif not self._function_exits:
+        elif not self._has_started:
             log.warning(
                 "a fenced tool has an answer, but its function was not called: another function answered",
                 tool=self.tool.name,
                 what_to_do="give the agent the same function as Fence.open",
             )
-        if self.returned is not UNSET:
-            codec = self.tool.forms["return"]
-            stored, _ = serialize_result(codec, self.returned)
-            payload = stored | ({} if response is self.returned else {"answer": response})
-            if self.tool.refused is not None and self.tool.refused(self.returned):
-                raise NoEffect(payload)
-            return payload
-        if self.error is None:  # the framework has refused the call
-            raise NoEffect({"answer": response})
-        raise self._record_and_classify_error(self.error)
+        if not self._has_returned:
+            if self.error is not None:  # the function raised, and the framework caught it
+                raise self._record_and_classify_error(self.error)
+            raise NoEffect({"answer": response})  # it never ran, or returned an interrupt
+        codec = self.tool.forms["return"]
+        stored, _ = serialize_result(codec, self.returned)
+        payload = stored | ({} if response is self.returned else {"answer": response})
+        means_no_effect = self.tool.refused
+        if means_no_effect is not None and means_no_effect(self.returned):
+            raise NoEffect(payload)
+        return payload
 
     def _record_and_classify_error(self, error: BaseException) -> BaseException:
         """Return what to raise to the runtime: NoEffect ends the call, while any other error leaves it in doubt."""
         # Interrupts aside, keep the function's error, because the framework's says nothing about the effect.
         if self.error is None or isinstance(error, self._interrupt_types):
             self.error = error
-        may_have_effect = self._in_doubt or self.returned is not UNSET
+        may_have_effect = self._raised_undeclared_error or self._has_returned
         if may_have_effect:
             return self.error
         if isinstance(self.error, self._interrupt_types):
@@ -223,8 +236,8 @@ class FrameworkExecution:
             return payload["answer"]
         if "returned" in payload:
             return decode_bytes(payload["returned"], payload.get("shape"))
-        # Without a `run`, another request opened the call, and only the stored error is available.
-        cause = deserialize_error(payload, self.tool.no_effect) if call_result.run is None else self.error
+        is_duplicate = call_result.run is None
+        cause = deserialize_error(payload, self.tool.no_effect) if is_duplicate else self.error
         if "asks" in payload and cause is not None:
             raise cause
         raise self._call.results.build_failure(call_result, cause) from cause

@@ -138,7 +138,7 @@ class StepState:
         return self.get_slots(fence).name, occurrence
 
     def get_slots(self, fence: FenceInterface) -> StepSlots:
-        """Return the step's slots for this fence. Raises UsageError if the step has no identity."""
+        """Raises UsageError if the step has no identity."""
         if fence not in self._slots:
             first = self._identity()
             first_id = replace(first, ordinal=0).call_id if first.ordinal else first.call_id
@@ -188,40 +188,38 @@ class RunningModelCall:
 
 
 class CallSite(NamedTuple):
-    """The context that a call inherits from its enclosing blocks, tools and model calls.
-
-    - `model_calls`: the enclosing model tool calls, outermost first. Each sub-agent adds one.
-    - `is_model_call`: the last of them opened this site.
-    - `parent_run`, `parent_fence`: the enclosing tool call or transaction, and its fence.
-    - `running_tool`, `tool_depth`: the enclosing fenced tool, and `len(model_calls)` when it started.
-    - `salt`: set if the parent was undone and runs again. Without it, its steps would find their old, undone calls.
-    - `transaction`: set if `parent_run` is a transaction.
-    - `blocks`: the enclosing steps and transactions inside the current tool, outermost first.
-    - `abort_callbacks`: one per open call, in a step with `on_cancel="undo"`.
-    - `tool_call_id`: from the innermost `fence.step`.
-    """
+    """What a call inherits from the code around it."""
 
     fence: FenceInterface
     step: StepState
     conversation: Callable[[], str | None]
-    model_calls: tuple[RunningModelCall, ...] = ()
-    is_model_call: bool = False
+
+    # Set by a model's tool call.
+    model_calls: tuple[RunningModelCall, ...] = ()  # outermost first. Each sub-agent adds one
+    is_model_call: bool = False  # not inherited
+
+    # Set by a fenced tool or a transaction, which is the parent of the calls inside it.
     parent_run: Run | None = None
     parent_fence: FenceInterface | None = None
     running_tool: RunningCall | None = None
-    tool_depth: int = 0
+    tool_depth: int = 0  # how many of `model_calls` enclose `running_tool`
     salt: str = ""
-    transaction: Transaction | None = None
+    transaction: Transaction | None = None  # None if the parent is a tool
+
     blocks: "tuple[OpenBlock, ...]" = ()
-    abort_callbacks: set[Callable[[], None]] | None = None
+    """The `with` blocks that `get_current_site` must check: those opened in the current tool, outermost first."""
+
+    # Set by a step.
+    abort_callbacks: set[Callable[[], None]] | None = None  # one per open call, with `on_cancel="undo"`
     tool_call_id: str | None = None
 
     @property
     def exclusive_run(self) -> ExclusiveRun | None:
         """The agent run that must still be its conversation's newest for a call to start here, if any."""
-        is_in_started_tool = self.tool_depth > 0  # it may always finish, with its nested calls
-        if not self.model_calls or is_in_started_tool:
+        if not self.model_calls:
             return None
+        if self.tool_depth > 0:
+            return None  # inside a tool that the agent has already started, which may finish with its nested calls
         return self.model_calls[0].call.exclusive_run
 
     def register_request(self, tool: str, *, is_direct: bool) -> dict[str, Any]:
@@ -238,18 +236,21 @@ class CallSite(NamedTuple):
         return {}
 
     def apply_salt(self, identity: CallIdentity) -> CallIdentity:
+        """Change the id if the parent was undone and runs again. Its steps would otherwise find their undone calls."""
         return replace(identity, step=f"{identity.step} {self.salt}") if self.salt else identity
 
     @property
     def path(self) -> list[ModelCallRef]:
         path = []
         for model_call in self.model_calls:
-            site_id = ""
+            hashed_call_id = ""
             with suppress(UsageError):
-                site_id = short_hash(model_call.call.identity().call_id)
-            path.append(ModelCallRef(site_id, model_call.call.tool_call_id, model_call.call.name))
+                hashed_call_id = short_hash(model_call.call.identity().call_id)
+            path.append(ModelCallRef(hashed_call_id, model_call.call.tool_call_id, model_call.call.name))
         return path
 
+
+# ---- finding the current site ----------------------------------------------------------------------------------------
 
 CURRENT_SITE: ContextVar[CallSite | None] = ContextVar("epochfence_place", default=None)
 
@@ -298,8 +299,7 @@ class OpenBlock:
         if self.block.generator is not None:
             _GENERATOR_BLOCKS.remove(self)
         self.block.end(is_same_context=is_same_context)
-        # Break the reference cycle.
-        self.site = None
+        self.site = None  # breaks the reference cycle
 
 
 _GENERATOR_BLOCKS: list[OpenBlock] = []
@@ -388,6 +388,9 @@ def enter_fallback_site(fence: FenceInterface) -> AbstractContextManager[None]:
     return nullcontext() if site is None else enter_site(site)
 
 
+# ---- creating and using sites ----------------------------------------------------------------------------------------
+
+
 def _derive_site(
     parent_site: CallSite | None,
     fence: FenceInterface,
@@ -461,7 +464,7 @@ def create_tool_site(
 
 
 def create_transaction_site(fence: FenceInterface, transaction: Transaction, parent_site: CallSite | None) -> CallSite:
-    run = transaction.outer  # the transaction's own call, the parent of those in its block
+    run = transaction.outer  # a transaction is logged as a call too
     assert run is not None
     conversation = (None if parent_site is None else parent_site.conversation()) or transaction.name
     site = _create_nested_site(fence, run, "transaction", conversation, parent_site, is_rerun=transaction.number > 0)
@@ -471,7 +474,7 @@ def create_transaction_site(fence: FenceInterface, transaction: Transaction, par
 def _create_nested_site(
     fence: FenceInterface, run: Run, name: str, conversation: str | None, parent: CallSite | None, *, is_rerun: bool
 ) -> CallSite:
-    # `run.lineage` identifies the parent call or, if that resumes after asking for user input, the call that asked.
+    # A tool that asks for user input resumes as a new call. Both share a `lineage`, so its nested calls keep their ids.
     step = StepState(lambda: CallIdentity(run.lineage.call_id, name, "inside"), deduplicate=False)
     site = _derive_site(parent, fence, step, lambda: conversation, parent_run=run, parent_fence=fence)
     return site._replace(salt=short_hash(str(run.lineage))) if is_rerun else site

@@ -1,8 +1,11 @@
 """Compares the epoch table with the state that `audit verify` gets by replaying the log.
 
-The epoch table is a compacted topic with one record per call, plus a checkpoint with the seq of the last decision that
-it reflects. The verifier loads it first and calls `compare` when the replay reaches that seq. Reading the table before
-the decisions guarantees that they include this seq, even while a processor is running.
+The epoch table is a compacted topic with one record per call. It lags behind the decisions, and its checkpoint has the
+sequence number of the last one that it reflects. The verifier loads the table first, so that the decisions include that
+one even while a processor is running. It then replays them:
+
+    base_seq ----------- checkpoint_seq ----------- last_seq
+    the replay starts    `compare`                  `is_behind`
 """
 
 from collections.abc import Callable, Mapping, MutableMapping
@@ -25,13 +28,15 @@ MismatchCallback = Callable[[str | None, str, str | None, object, object], None]
 """Called with (call_id, detail, field, value in the table, replayed value). None where one does not apply."""
 
 
-def is_table_truncated(history: PartitionHistory, topic: str, end_offset: int, table_seq: int, last_seq: int) -> bool:
+def is_table_truncated(
+    history: PartitionHistory, topic: str, end_offset: int, checkpoint_seq: int, last_seq: int
+) -> bool:
     """Whether the table lags further behind the decisions than a processor ever lets it.
 
-    The table had `table_seq` when it was read up to `end_offset`. A newer checkpoint since then means that the
+    The table had `checkpoint_seq` when it was read up to `end_offset`. A newer checkpoint since then means that the
     processor has merely moved on, and nothing was lost.
     """
-    if last_seq - table_seq < TABLE_MAX_LAG:
+    if last_seq - checkpoint_seq < TABLE_MAX_LAG:
         return False
     records = history.read(topic, end_offset, history.bounds(topic).high_watermark)
     return not any(record.key == CHECKPOINT_KEY for record in records)
@@ -44,7 +49,7 @@ class TableChecker:
         self._report = report
         self._decoder = OutputDecoder(log.lookup)
         self.exists = log.partitions[partition].has_table
-        self._min_seq = log.partitions[partition].table_seq  # the seq that the table must have. None for a live log
+        self._seq_in_export_manifest = log.partitions[partition].table_seq  # None for a live log
         self._history = log.partition(partition)
         self._topic = log.facts.table_topic
         bounds = self._history.bounds(self._topic)
@@ -72,11 +77,10 @@ class TableChecker:
         return None if self._checkpoint is None else self._checkpoint.seq
 
     def is_behind(self, last_seq: int) -> bool:
-        """Whether the table is further behind `last_seq` than allowed."""
         if self.checkpoint_seq is None or self.checkpoint_seq >= last_seq:
             return False
-        if self._min_seq is not None:
-            return self.checkpoint_seq < self._min_seq
+        if self._seq_in_export_manifest is not None:
+            return self.checkpoint_seq < self._seq_in_export_manifest
         return is_table_truncated(self._history, self._topic, self._end_offset, self.checkpoint_seq, last_seq)
 
     def compare(
@@ -88,8 +92,7 @@ class TableChecker:
     ) -> int:
         """Report each difference from the replayed calls, and return the number of calls compared.
 
-        `expected_checkpoint` is that of the decision with the same seq, or None if it is itself faulty. Calls last
-        changed at or before `base_seq` predate the replay and are skipped.
+        `expected_checkpoint` is that of the decision with the same seq, or None if it is itself faulty.
         """
         self.compared = True
         if expected_checkpoint is not None and self._checkpoint != expected_checkpoint:
@@ -101,7 +104,7 @@ class TableChecker:
             if should_skip(call_id):
                 continue
             is_compared = self._compare_record(call_id, value, replayed_calls.get(call_id), base_seq)
-            if is_compared and not is_ledger_row(key):  # the table also stores ledgers, which are not calls
+            if is_compared and not is_ledger_row(key):  # a ledger is a list that clients store, not a call
                 compared_count += 1
         for call_id in replayed_calls:
             if call_id.encode() not in self._value_by_key and not should_skip(call_id):
@@ -116,9 +119,11 @@ class TableChecker:
         except DecodeError as error:
             self._report(call_id, f"its record cannot be read: {error}", None, None, None)
             return True
-        # Skip records that predate the replay, and ledgers that were rebuilt without their archived beginning.
-        if (replayed is None and record.seq <= base_seq) or is_reconstructed(record):
+        predates_replay = replayed is None and record.seq <= base_seq
+        if predates_replay:
             return False
+        if is_reconstructed(record):
+            return False  # it was rebuilt from a partly archived history, so it cannot match a full replay
         if replayed is None:
             self._report(call_id, "the table has a call that the fold does not have", "call_id", call_id, None)
         elif record != replayed:

@@ -20,7 +20,15 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
 
-from epochfence.calls.call_log import CallLog, CallState, LedgerRecord, has_no_effect, is_settled, to_call_ref
+from epochfence.calls.call_log import (
+    CallLog,
+    CallState,
+    LedgerRecord,
+    OpenedState,
+    has_no_effect,
+    is_settled,
+    to_call_ref,
+)
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, lease_end_ms
@@ -65,7 +73,7 @@ class Delivery:
     lasting: str | None
     """A weaker fingerprint that survives token rotation. Clients with the same value may use the same account."""
     timeout_ms: int = 0
-    has_write_after: bool = False  # the account has made a different call since, so a repeat is no retry
+    has_write_after: bool = False  # the account has made a different call since
     refused_for: list[str] = field(default_factory=list)
     """The environments whose repeat of this call has already been rejected once."""
     status: EffectStatus = EffectStatus.RUNNING
@@ -95,8 +103,22 @@ class Delivery:
             self.outcome_ready.set_result(None)
 
 
+def _parse_delivery(call_id: str, tool: str, requested_at_s: float, stored: DeliveryView) -> Delivery:
+    return Delivery(
+        call_id,
+        tool,
+        requested_at_s,
+        digest=stored.digest,
+        environment=stored.environment,
+        lasting=stored.stable_name,
+        timeout_ms=stored.timeout_ms,
+        has_write_after=stored.has_write_after,
+        refused_for=stored.refused_for,
+    )
+
+
 class DeliveryTracker:
-    """One replica's view of an agent's deliveries. If the log does not support ledgers, it sees only its own."""
+    """One replica's view of an agent's deliveries. Under an older processor without ledgers, it sees only its own."""
 
     def __init__(self) -> None:
         self.pending: dict[str, Delivery] = {}
@@ -129,13 +151,12 @@ class DeliveryTracker:
     # ---- writing ----------------------------------------------------------------------------------------------------
 
     async def record_request(self, delivery: Delivery) -> None:
-        """Record a call before its tool starts, and catch up on the preceding entries."""
         entry = CallRequested(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
         head = await self._ledger.append(entry, keep_ms=DELIVERY_RETENTION_S * 1000)
         await self._read_up_to(head)
         self.record_client_write(delivery.environment, delivery.digest)
-        delivery.entry_number = 0 if head is None else head.count  # no head: the log does not support ledgers
-        # Rewrite pending calls that are halfway out of the read window.
+        delivery.entry_number = 0 if head is None else head.count  # no head: no ledgers
+        # Append old pending calls again, or a replica that starts later would not find them in its read window.
         for pending in list(self.pending.values()):
             if pending.entry_number < self._read_position - _READ_WINDOW // 2:
                 self.mark_pending(pending)
@@ -156,7 +177,7 @@ class DeliveryTracker:
             self._append_in_background(entry)
 
     def record_client_write(self, environment: str, digest: str) -> None:
-        """Record an account's tool call. After the calls X, Y, a second X may be deliberate, so it is no retry."""
+        """Flag the account's previous call if it differs: after `set(1)`, `set(2)`, another `set(1)` is no retry."""
         newest = self._latest_by_environment.pop(environment, None)
         if newest is not None and newest.digest != digest and newest.call_id in self._peer_requests:
             newest.has_write_after = True
@@ -224,25 +245,18 @@ class DeliveryTracker:
             self.pending.pop(entry.call_id, None)
             return
         at_s = asyncio.get_running_loop().time() - (self._call_log.now_ms() - stored.requested_at_ms) / 1000
-        delivery = existing or Delivery(
-            entry.call_id,
-            entry.tool,
-            requested_at_s=at_s,
-            digest=stored.digest,
-            environment=stored.environment,
-            lasting=stored.stable_name,
-            timeout_ms=stored.timeout_ms,
-            has_write_after=stored.has_write_after,
-            refused_for=stored.refused_for,
-        )
+        delivery = existing or _parse_delivery(entry.call_id, entry.tool, at_s, stored)
         delivery.entry_number = record.number
         if isinstance(entry, CallUnreported):
             delivery.has_write_after = stored.has_write_after
             delivery.refused_for = stored.refused_for
             self.pending[entry.call_id] = delivery
-            return
+        else:
+            self._add_peer_request(entry.call_id, delivery)
+
+    def _add_peer_request(self, call_id: str, delivery: Delivery) -> None:
         self.record_client_write(delivery.environment, delivery.digest)
-        self._peer_requests[entry.call_id] = self._latest_by_environment[delivery.environment] = delivery
+        self._peer_requests[call_id] = self._latest_by_environment[delivery.environment] = delivery
         if len(self._peer_requests) > _READ_WINDOW:
             evicted = self._peer_requests.pop(next(iter(self._peer_requests)))
             if self._latest_by_environment.get(evicted.environment) is evicted:
@@ -260,7 +274,8 @@ class DeliveryTracker:
         """
         duplicates = [other for other in self._peer_requests.values() if other.digest == delivery.digest]
         for other in reversed(duplicates):
-            if other.entry_number > delivery.entry_number or other.lasting != delivery.lasting:
+            may_share_account = other.lasting == delivery.lasting
+            if other.entry_number > delivery.entry_number or not may_share_account:
                 continue
             await self.read_outcome(other)
             if other.status is EffectStatus.RUNNING:
@@ -327,18 +342,22 @@ class DeliveryTracker:
         elif has_no_effect(state):
             self.resolve(delivery, EffectStatus.FAILED, state.payload if isinstance(state, Failed) else None)
         elif delivery.status is EffectStatus.RUNNING:
-            initial = initial_attempts(tool_call.occurred_at_ms, delivery.timeout_ms)
-            attempts, _ = await AttemptLedger(self._call_log, to_call_ref(state), initial).read()
-            # A result can come while a replica holds the attempt's lease, or a sent request can still take effect.
-            result_due_ms = max(lease_end_ms(attempts), attempts.lands_until_ms + LEASE_MARGIN_MS)
-            remaining_ms = result_due_ms - self._call_log.now_ms()
-            # The call is open or has timed out, and is still being retried (None) or has a late result (KEPT).
-            may_succeed = isinstance(state, Permit | Compensating) and attempts.outcome in (None, AttemptOutcome.KEPT)
-            if may_succeed and remaining_ms > 0:
+            remaining_ms = await self._fetch_time_to_succeed_ms(state, tool_call.occurred_at_ms, delivery.timeout_ms)
+            if remaining_ms > 0:
                 return remaining_ms / 1000
             if delivery.status is EffectStatus.RUNNING:  # another task may have resolved it during the read
                 delivery.set_outcome(EffectStatus.UNKNOWN)
         return 0
+
+    async def _fetch_time_to_succeed_ms(self, state: OpenedState, opened_at_ms: int, timeout_ms: int) -> int:
+        """A success can still come while a replica has a lease on the call, or a sent request can take effect."""
+        initial = initial_attempts(opened_at_ms, timeout_ms)
+        attempts, _ = await AttemptLedger(self._call_log, to_call_ref(state), initial).read()
+        result_due_ms = max(lease_end_ms(attempts), attempts.lands_until_ms + LEASE_MARGIN_MS)
+        remaining_ms = result_due_ms - self._call_log.now_ms()
+        is_open_or_timed_out = isinstance(state, Permit | Compensating)
+        is_result_wanted = attempts.outcome in (None, AttemptOutcome.KEPT)
+        return remaining_ms if is_open_or_timed_out and is_result_wanted else 0
 
     def resolve(self, delivery: Delivery, status: EffectStatus, payload: bytes | None) -> None:
         """Set the outcome. If this replica already reported a different one, the call becomes pending again."""

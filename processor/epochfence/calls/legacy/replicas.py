@@ -6,7 +6,7 @@
 2. A stale result. Version 0.2.0 answers a repeated request from the call's record, even after a rollback. A rollback
    is logged as a separate *undo call*, and leaves that record unchanged. See `_check_repeated_call`.
 3. An unwanted undo. A call with `in_doubt="finish"` is to be completed, and a log entry (the *undo barrier*) forbids
-   undoing it. Version 0.2.0 ignores the entry, and 0.3.0 may start before it is written. See `_report_unwanted_undo`.
+   undoing it. Version 0.2.0 ignores the entry, and 0.3.0 may start before it is written. See `_report_if_old_undo`.
 
 The last two cannot be repaired, so every replica that detects one logs an error.
 """
@@ -29,7 +29,7 @@ from epochfence.logger import Logger
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.relations import get_block_kind, is_undo, to_undo_id
 from epochfence.protocol.conventions.resolutions import Closer, parse_resolution
-from epochfence.protocol.decisions import Decision
+from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Verdict
 from epochfence.system.bounded_dict import BoundedDict
@@ -40,7 +40,7 @@ FollowUp = Coroutine[Any, Any, None]
 
 _CLOCK_SKEW_MS = 500
 _REPORT_WINDOW_MS = 24 * 3_600_000
-"""Only problems this recent are reported, because a process without a journal rereads the whole log at startup."""
+"""Only problems this recent are reported, because a process may reread the whole log at startup."""
 _MAX_UNDO_CALLS = 10_000
 
 
@@ -72,7 +72,7 @@ class LegacyReplicaMonitor:
             return self._request_another_undo(call, local_run)
         is_effect_wanted = call.is_finishing and not call.is_cancelled
         if is_effect_wanted and self._is_recent(committed):
-            return self._report_unwanted_undo(call)
+            return self._report_if_old_undo(call)
         return None
 
     def _is_recent(self, committed: CommittedDecision) -> bool:
@@ -85,17 +85,17 @@ class LegacyReplicaMonitor:
             call_id=call.call_id,
             what_to_do="upgrade or end the replicas of epochfence 0.2.0, and give all replicas the same settle",
         )
-        if call.undo_decision is not None and call.undo_decision.decision.dispatch is not None:
-            # Make repeats of the call wait, or that undo could remove their effect.
-            target = compute_target(call.tool, call.undo_decision.decision.dispatch.arguments)
-            self._open_calls.add_target(call.call_id, target)
+        if (undo := _get_undo_dispatch(call)) is not None:
+            # Make new calls that target the same data wait, or the second undo could remove their effect.
+            self._open_calls.add_target(call.call_id, compute_target(call.tool, undo.arguments))
         call_log = self._call_log
         await asyncio.sleep((_final_undo_due_ms(call) - call_log.now_ms()) / 1000)
         now_ms = call_log.connection.now_ms()
+        epoch = 1  # the one in which the tool ran
         event = Result(
-            new_id(), call.call_id, 1, run.incarnation, new_id(), Outcome.UNKNOWN, None, call_log.source, now_ms
+            new_id(), call.call_id, epoch, run.incarnation, new_id(), Outcome.UNKNOWN, None, call_log.source, now_ms
         )
-        await retry(lambda: call_log.connection.append(event))  # a late result for epoch 1, in which the tool ran
+        await retry(lambda: call_log.connection.append(event))
 
     def _record_rollback_start(self, committed: CommittedDecision) -> None:
         """A rollback starts by timing out its undo call, which makes the processor dispatch the undo."""
@@ -104,7 +104,6 @@ class LegacyReplicaMonitor:
             self._rollback_ms_by_undo_id.setdefault(call_id, committed.timestamp_ms)
 
     def _check_repeated_call(self, committed: CommittedDecision) -> FollowUp | None:
-        """Check whether a repeated ToolCall was given the result of a call that has been rolled back."""
         decision = committed.decision
         rolled_back_ms = self._rollback_ms_by_undo_id.get(to_undo_id(decision.call_id))
         if rolled_back_ms is None or committed.timestamp_ms < rolled_back_ms or not self._is_recent(committed):
@@ -112,11 +111,11 @@ class LegacyReplicaMonitor:
         kind = parse_call_kind(decision.call_id)  # what the id is derived from: a business key, or a model's step
         # Without a key, 0.2.0 accepts the stored result only for an identical request (DUPLICATE).
         if kind == "key" or (kind == "step" and decision.reason is Reason.DUPLICATE):
-            return self._report_stale_result(decision)
+            return self._report_if_old_request(decision)
         return None
 
-    async def _report_stale_result(self, decision: Decision) -> None:
-        """Log an error if the request has no labels, which identifies 0.2.0. Later versions check for a rollback."""
+    async def _report_if_old_request(self, decision: Decision) -> None:
+        """Only 0.2.0 sends a request without labels. Later versions check for a rollback themselves."""
         with suppress(EpochfenceError):
             tool_call = await self._call_log.fetch_tool_call(decision.call_id, decision.input.offset)
             if not tool_call.labels:
@@ -126,14 +125,14 @@ class LegacyReplicaMonitor:
                     what_to_do="end the replicas of 0.2.0, and make the call again if its caller relies on it",
                 )
 
-    async def _report_unwanted_undo(self, call: UnfinishedCall) -> None:
-        """Log an error unless the undo came from this version, which writes the barrier and an outcome first."""
+    async def _report_if_old_undo(self, call: UnfinishedCall) -> None:
+        """This version logs the barrier and an outcome before it undoes such a call. Older ones do not."""
         ref = CallRef(call.call_id, call.token.incarnation)
         with suppress(EpochfenceError):
             has_outcome = await read_attempt_outcome(self._call_log, ref) is not None
             if has_outcome and await has_undo_barrier(self._call_log, ref):
                 return
-            if self._call_log.is_within_retention(call.opened_at_ms):
+            if self._call_log.is_within_retention(call.opened_at_ms):  # otherwise those entries may just have expired
                 log.error(
                     "an older replica has undone a call that was to be finished",
                     call_id=call.call_id,
@@ -147,6 +146,10 @@ def _is_closed_by_undo(decision: Decision) -> bool:
     return parse_resolution(decision).closed_by is Closer.UNDO  # not by an operator or the fence itself
 
 
+def _get_undo_dispatch(call: UnfinishedCall) -> Dispatch | None:
+    return None if call.undo_decision is None else call.undo_decision.decision.dispatch
+
+
 def _has_ended_without_result(run: Run) -> bool:
     return run.phase is RunPhase.IN_DOUBT
 
@@ -157,9 +160,12 @@ def _is_closed_early(call: UnfinishedCall, closing: CommittedDecision) -> bool:
 
 def _must_wait_for_final_undo(call: UnfinishedCall) -> bool:
     """Whether `_final_undo_due_ms` is the earliest time at which this version would close the call."""
-    dispatch = None if call.undo_decision is None else call.undo_decision.decision.dispatch
-    if dispatch is None or dispatch.evidence is not None or call.had_no_effect:
-        return False  # no undo was dispatched, or the tool's outcome became known, which can end the wait early
+    undo = _get_undo_dispatch(call)
+    if undo is None:
+        return False
+    has_late_result = undo.evidence is not None
+    if has_late_result or call.had_no_effect:
+        return False  # a known outcome can end the wait early
     if get_block_kind(call.call_id, call.tool.name) is not None:
         return False  # a transaction sends no request of its own
     return call.tool.undo is not None and call.tool.in_doubt != "finish"

@@ -101,7 +101,7 @@ def next_step(inputs: UndoInputs) -> NextUndoStep:
 
 
 def _should_poll_lookup(inputs: UndoInputs) -> bool:
-    """Whether the result is missing, and finding it during the wait would change the next step."""
+    """Whether finding the result during the wait would change the next step."""
     if not inputs.has_lookup or inputs.has_result:
         return False
     return inputs.completed_stage == UndoStage.IMMEDIATE or not inputs.has_undo
@@ -109,26 +109,29 @@ def _should_poll_lookup(inputs: UndoInputs) -> bool:
 
 def schedule_stages(inputs: UndoInputs) -> dict[UndoStage, int]:
     """Return the due time of each stage. 0 means immediately, with no head start for any process."""
-    schedule = {}
     lands_until_ms = max(inputs.deadline_ms, inputs.tool_ended_ms or 0) + inputs.settle_ms
     if inputs.has_result:
         # Normally nothing can land after a result. FINAL is then due at once too, and the undo runs only once.
-        schedule[UndoStage.IMMEDIATE] = 0
         result_lands_ms = lands_until_ms if inputs.settles_after_result else 0
-        schedule[UndoStage.FINAL] = max(inputs.other_attempts_land_ms, result_lands_ms)
+        schedule = {UndoStage.IMMEDIATE: 0, UndoStage.FINAL: max(inputs.other_attempts_land_ms, result_lands_ms)}
     else:
-        first_undo_ms = inputs.linger_until_ms if inputs.tool_ended_ms is None else 0
-        schedule[UndoStage.FINAL] = max(lands_until_ms, inputs.other_attempts_land_ms, first_undo_ms)
-        if inputs.has_undo:
-            schedule[UndoStage.IMMEDIATE] = first_undo_ms
-        if inputs.has_undo and inputs.is_effect_found:
-            schedule[UndoStage.INTERMEDIATE] = 0
-        elif inputs.has_undo and inputs.tool_ended_ms is not None:
-            settled_ms = inputs.tool_ended_ms + inputs.settle_ms
-            is_well_before_final = settled_ms + _MIN_STAGE_GAP_MS < schedule[UndoStage.FINAL]
-            if is_well_before_final:
-                schedule[UndoStage.INTERMEDIATE] = settled_ms
+        schedule = _schedule_without_result(inputs, lands_until_ms)
     return {stage: at_ms + inputs.head_start_ms if at_ms else 0 for stage, at_ms in schedule.items()}
+
+
+def _schedule_without_result(inputs: UndoInputs, lands_until_ms: int) -> dict[UndoStage, int]:
+    first_undo_ms = inputs.linger_until_ms if inputs.tool_ended_ms is None else 0
+    final_ms = max(lands_until_ms, inputs.other_attempts_land_ms, first_undo_ms)
+    if not inputs.has_undo:
+        return {UndoStage.FINAL: final_ms}
+    schedule = {UndoStage.FINAL: final_ms, UndoStage.IMMEDIATE: first_undo_ms}
+    if inputs.is_effect_found:
+        schedule[UndoStage.INTERMEDIATE] = 0
+    elif inputs.tool_ended_ms is not None:
+        settled_ms = inputs.tool_ended_ms + inputs.settle_ms
+        if settled_ms + _MIN_STAGE_GAP_MS < final_ms:
+            schedule[UndoStage.INTERMEDIATE] = settled_ms
+    return schedule
 
 
 class LeaseState(Enum):

@@ -1,12 +1,11 @@
 """Counts a partition's calls by state, for the Prometheus gauges.
 
 The counts start from the restored table. `on_commit` applies only committed changes, so an abort needs no rollback.
-A call is *standing* if it is escalated, or has a reported effect that is unwanted and not undone. The counts overlap,
-as for this booking with `orphans = COMPENSATE`:
+The counts overlap, as for this booking, whose late effects are configured to be undone automatically:
 
     it runs, times out and is being undone     open
-    its success arrives late                   open, unsettled, standing
-    the last undo attempt fails                escalated, unsettled, standing, needing an operator
+    its success arrives late                   open, unsettled, unwanted effect
+    the last undo attempt fails                escalated, unsettled, unwanted effect, needing an operator
 """
 
 from collections import Counter
@@ -29,16 +28,16 @@ class CallCounts:
 
     def __init__(self, records: Iterable[CallRecord]) -> None:
         self._open_since_ms: dict[str, int] = {}
-        """When the live epoch of each open call began (broker time, ms)."""
+        """When each open call's current attempt (its *live epoch*) began, in broker time."""
         self._unsettled: set[str] = set()
         self._escalated: set[str] = set()
-        self._tool_by_standing_call: dict[str, str] = {}
+        self._tool_by_unwanted_call: dict[str, str] = {}
         self._operator_call_ids: set[str] = set()
-        """The standing calls that need an operator. The others are being undone."""
+        """The calls with an unwanted effect that is not being undone."""
         self._escalated_epochs: dict[str, int] = {}
         """By call_id, the epoch of the last ESCALATE decision. After a restore, the live epoch is assumed."""
         self._seen_tools: set[str] = set()
-        """Tools that ever had a standing call. They keep being reported, as 0, so that alerts resolve."""
+        """Tools that ever had an unwanted effect. They keep being reported, as 0, so that alerts resolve."""
         self._observe(records, is_restored=True)
 
     def on_commit(self, table_changes: TableChanges, escalated: Iterable[tuple[str, int]] = ()) -> None:
@@ -46,22 +45,25 @@ class CallCounts:
         self._escalated_epochs.update(escalated)
         self._observe(table_changes.changed.values(), is_restored=False)
         for call_id in table_changes.expired:
-            self._tool_by_standing_call.pop(call_id, None)  # a closed call is in no other count
+            self._tool_by_unwanted_call.pop(call_id, None)  # a closed call is in no other count
             self._operator_call_ids.discard(call_id)
             self._escalated_epochs.pop(call_id, None)
 
     def _observe(self, records: Iterable[CallRecord], is_restored: bool) -> None:
         for record in records:
             call_id = record.call_id
-            if record.may_stand or record.has_flagged_effect:  # the latter can only be undone by hand
-                self._tool_by_standing_call[call_id] = record.tool
+            # First, the counts by tool. Either flag means that an unwanted effect may exist, even in a closed call.
+            if record.may_stand or record.has_flagged_effect:
+                self._tool_by_unwanted_call[call_id] = record.tool
                 if is_restored:
                     self._escalated_epochs[call_id] = record.live_epoch
                 _set_membership(self._operator_call_ids, call_id, self._needs_operator(record))
                 if len(self._seen_tools) < MAX_TOOL_LABELS:
                     self._seen_tools.add(record.tool)
-            elif self._tool_by_standing_call and self._tool_by_standing_call.pop(call_id, None) is not None:
+            elif self._tool_by_unwanted_call and self._tool_by_unwanted_call.pop(call_id, None) is not None:
                 self._operator_call_ids.discard(call_id)
+
+            # Then the open, unsettled and escalated calls.
             if record.closed_at_ms is not None and record.closed:  # the cheap test first
                 if self._escalated_epochs:
                     self._escalated_epochs.pop(call_id, None)
@@ -99,17 +101,17 @@ class CallCounts:
 
     @property
     def escalated(self) -> int:
-        """Calls that wait for an operator."""
+        """Calls that went to an operator without a final outcome. One that has an outcome may need an operator too."""
         return len(self._escalated)
 
     def count_standing_by_tool(self) -> Counter[str]:
         counts = Counter(dict.fromkeys(self._seen_tools, 0))
-        counts.update(self._tool_by_standing_call.values())
+        counts.update(self._tool_by_unwanted_call.values())
         return counts
 
     def count_needing_operator_by_tool(self) -> Counter[str]:
         counts = Counter(dict.fromkeys(self._seen_tools, 0))
-        counts.update(self._tool_by_standing_call[call_id] for call_id in self._operator_call_ids)
+        counts.update(self._tool_by_unwanted_call[call_id] for call_id in self._operator_call_ids)
         return counts
 
     def find_oldest_open_ms(self) -> int | None:

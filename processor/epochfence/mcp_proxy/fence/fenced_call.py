@@ -4,7 +4,7 @@ If the server reports success after the deadline, the effect may already be gett
 relay the server's *response*. Its *reply* to the client follows the outcome in the log:
 
 1. `CallOpener` submits the call to the call runtime, which logs it.
-2. The runtime invokes `read_old_state` if the tool has `before`, then `execute`, which forwards the request.
+2. The runtime invokes `read_old_state` if the undo will need that, then `execute`, which forwards the request.
 3. Once the log has decided, the proxy calls `build_reply` and `send_reply`.
 
 The subclasses differ in what happens when the client stops waiting: an `UndoableCall` is aborted and undone, while a
@@ -62,19 +62,19 @@ class ProxiedCall(ABC):
         self.meta = get_object(request["params"], "_meta")
         self.identity = Identity()
         """Used unless the tool has a deduplication key."""
-        self.request_state = LocalRequestState(session)  # tells the undo and the lookup how far the request got
+        self.request_state = LocalRequestState(session)  # tells the undo how far the request got
         loop = asyncio.get_running_loop()
         self.reply: asyncio.Future[bytes | None] = loop.create_future()
         """Resolves to the line for the client, or to None if the fence has nothing to send."""
         self.server_wait_done: asyncio.Future[None] = loop.create_future()
         """Resolves when the proxy stops waiting for the response, after which the server may be shut down."""
-        self.is_cancelled = False  # set by `cancel`
+        self.is_cancelled = False
 
         # Set by `CallOpener`.
         self.runtime_call: Call | None = None
         self.resources: list[str] = []
         self.targets: list[bytes] = []
-        """Digests of the undo request. Calls that share one, or a resource, do not run concurrently."""
+        """Calls with the same undo must not overlap, since undoing one would remove the other's effect."""
         self.bodies: list[bytes] = []
         """The arguments, then the old state (if any), encoded for the log."""
 
@@ -99,7 +99,7 @@ class ProxiedCall(ABC):
 
     @cached_property
     def secrets(self) -> SecretMasker:
-        """The masker for this call's secrets. Access it only after the session has loaded the tool's schema."""
+        """Access this only after the session has loaded the tool's schema."""
         return SecretMasker(self.server, self.tool, self.session.tools.get(self.name), self.arguments)
 
     @abstractmethod
@@ -141,14 +141,17 @@ class ProxiedCall(ABC):
             self.payload = None if error is None else error.encode(errors="replace")
             raise NoEffect(self.payload)
         if error is not None:
-            # If the backend may still be working, one undo is not enough. `doubtful` is a regex for such errors.
-            is_rpc_error = "error" in self.response.message
-            may_be_running = is_rpc_error or matches(self.tool.doubtful, error, if_slow=True)
-            may_be_running = may_be_running or server_errors.is_timeout(self.response, self.arguments)
-            self.request_state.has_final_error = not may_be_running
+            self.request_state.has_final_error = not self._may_still_be_running(self.response, error)
             raise ToolError
         self.payload = await body_store.encode(masked_response.result)
         return self.payload
+
+    def _may_still_be_running(self, response: ServerResponse, error: str) -> bool:
+        """Whether the backend may act even after this error, so that an immediate undo is not enough."""
+        is_rpc_error = "error" in response.message
+        if is_rpc_error or matches(self.tool.doubtful, error, if_slow=True):
+            return True
+        return server_errors.is_timeout(response, self.arguments)
 
     def _stop_waiting_for_server(self) -> None:
         self.request_state.is_awaited = False
@@ -178,7 +181,7 @@ class ProxiedCall(ABC):
             select_undo(self.tool, {"arguments": self.arguments, **self._old_state})
         except NeedsPersonError:
             return False
-        # An undo may need a value from the result, such as an id. Only a lookup can recover a lost one.
+        # An undo may need a value from the result, such as an id. Only a `lookup` tool can fetch a lost one.
         is_result_lost = self.has_tool_finished and not self.has_succeeded
         return not (is_result_lost and self.tool.needs_result and self.tool.lookup is None)
 
@@ -193,13 +196,13 @@ class ProxiedCall(ABC):
         return reply
 
     def encode_response(self, response: RpcMessage) -> bytes:
-        """Encode another request's response, or a task's result, under this request's id."""
+        """Encode another response under this request's id."""
         if "result" in response:
             return model_messages.encode_result_response(self.request, response["result"], self.session.sender_meta)
         return to_line(build_response(self.request["id"], error=response.get("error")))
 
     def encode_server_response(self) -> bytes:
-        """Return the server's original line. A task's result has no id, so it is re-encoded with this request's."""
+        """Return the server's original line. The result of a polled MCP task has no id, so it gets this request's."""
         assert self.response is not None
         return self.response.line if "id" in self.response.message else self.encode_response(self.response.message)
 
@@ -218,9 +221,14 @@ class ProxiedCall(ABC):
         if self.had_no_effect:
             return self.encode_server_response()
         is_duplicate = call_result.run is None
-        if isinstance(outcome, Failed | Cancelled) or not (is_duplicate or self.is_sent):
+        may_have_run = self.is_sent or is_duplicate
+        if isinstance(outcome, Failed | Cancelled) or not may_have_run:
             return model_messages.format_not_started(self.name, "it was given up before it began")
-        # The call was aborted after its tool may have run. Tell the model whether it can retry.
+        return model_messages.format_aborted(
+            self.name, outcome, self._build_retry_advice(), self._describe_abort_cause()
+        )
+
+    def _build_retry_advice(self) -> AdviceInputs:
         advice_inputs = replace(
             AdviceInputs() if self.runtime_call is None else self.runtime_call.advice_inputs,
             can_undo=self.can_be_undone,
@@ -229,7 +237,7 @@ class ProxiedCall(ABC):
         # The server deduplicates identical calls, so a retry is safe.
         if self.is_idempotent and self.tool.key is None:
             advice_inputs = replace(advice_inputs, deduplicates_repeats=True, reruns_if_no_effect=True)
-        return model_messages.format_aborted(self.name, outcome, advice_inputs, self._describe_abort_cause())
+        return advice_inputs
 
     def _describe_abort_cause(self) -> str:
         if not self.is_sent:

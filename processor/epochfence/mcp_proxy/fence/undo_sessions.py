@@ -68,7 +68,7 @@ class UndoSessionPool:
         self._tasks = RunningTasks()
 
     def register_client(self, server: ServerConfig, logged_digest: str, handshake: Handshake, session: Session) -> None:
-        """Store a new client's credentials under each digest that an undo may request, and adopt its server config."""
+        """Store the credentials under each digest that an undo may request."""
         self._config = server
         legacy_digest = session.account.legacy_environment  # in calls logged by releases up to 0.4.0
         exact_digest = session.account.full_environment or None  # of all variables, for calls still in memory
