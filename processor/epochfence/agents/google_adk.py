@@ -10,6 +10,9 @@ logs each call, and *restores* from the log what the session lacks. ADK calls it
 4. `before_tool_callback` routes the call through `Fence.around`, which logs it. Steps 3 and 4 repeat.
 5. `after_run_callback` logs that the user's message has its final reply, which ends the turn.
 
+Agents can share a session, and ADK quotes one agent's events to the others as user text. Restored tool output must not
+gain that authority, so `_append_event` hides it as a "thought", and the others get only a notice without it.
+
 Example:
 
     from google.adk import Agent, apps
@@ -59,7 +62,6 @@ _ABORTED_ERROR_CODE = "INVOCATION_ABORTED"
 _CONFIRMATION_TOOL = "adk_request_confirmation"
 _IS_NOTICE_KEY = "epochfence_note"
 _FOR_OTHER_AGENTS_KEY = "epochfence_for_other_agents"
-"""Event metadata: the event reports a restored call to the session's other agents."""
 _SUCCESSES_KEY = "epochfence_successes"
 """Event metadata: the call_ids of the successful calls whose results the event fills in."""
 _EXCLUSIVE_RUN_KEY = "epochfence_run"
@@ -93,7 +95,7 @@ class FencePlugin(BasePlugin):
         manager = invocation_context.plugin_manager
         for name in _HOOKS_RAISING_SUPERSEDED:
             hook = getattr(manager, name)
-            if getattr(hook, "func", None) is not _unwrap_superseded:
+            if not _is_patched(hook, _unwrap_superseded):
                 setattr(manager, name, partial(_unwrap_superseded, hook))
 
     async def before_tool_callback(self, *, tool: BaseTool, tool_args: dict[str, Any], tool_context: Context) -> None:
@@ -102,14 +104,13 @@ class FencePlugin(BasePlugin):
         ADK has no hook that wraps a tool, and returning a result from this one would skip the agent's own callbacks.
         """
         vars(tool_context)["_fence"] = self._fence
-        if getattr(tool.run_async, "func", None) is not _run_fenced:
+        if not _is_patched(tool.run_async, _run_fenced):
             vars(tool)["run_async"] = partial(_run_fenced, tool, tool.run_async)
 
     async def before_agent_callback(self, *, agent: BaseAgent, callback_context: Context) -> None:
         """Fill in lost results for the agent's last message, if the user has sent a message since.
 
-        They must be stored before ADK builds the model request, since it then moves each result next to its call. If a
-        result were the last event, ADK would drop the user's message. The notice for other agents prevents that.
+        They must be stored before ADK builds the model request, since it then moves each result next to its call.
         """
         context = callback_context
         if self._restore != "calls" or not isinstance(agent, LlmAgent) or agent.include_contents == "none":
@@ -133,14 +134,11 @@ class FencePlugin(BasePlugin):
             parts.append(_build_result_part(model_call.tool_call_id, model_call.name, result))
         successes = [call.call_id for call in logged_calls if call.error is None]
         await _append_event(Content(role="user", parts=parts), context, {_SUCCESSES_KEY: successes})
+        # Needed even with a single agent: if a result were the last event, ADK would drop the user's message.
         await _notify_other_agents(logged_calls, context)
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
-        """Append missing calls and notices to the session, and insert them in the request in the right order.
-
-        Events are immutable, so a notice is a separate event. It is stored as an agent message, because history
-        trimming would mistake a user message for the start of a new turn.
-        """
+        """Add missing calls and notices to the session and the request."""
         context = callback_context
         llm_request.contents = _prepare_agent_contents(llm_request.contents, context.session)
         events = _drop_rewound(context.session.events)
@@ -148,30 +146,7 @@ class FencePlugin(BasePlugin):
         additions = await restoring.restored(self._fence, history, self._restore)
         if self._restore == "nothing":
             return
-
-        # A filler model message, which some providers require between a tool result and a user message.
-        bridge = _build_text_content("model", history_rules.BRIDGE)
-        new_contents = []
-        notice = _build_text_content("model", additions.note)
-        notice_texts = {additions.note, *_list_tagged_texts(context.session, _IS_NOTICE_KEY)} - {""}
-        to_message = partial(_to_message, notices=notice_texts)
-        if ordering.needs_bridge(map(to_message, llm_request.contents)):
-            new_contents.append(bridge)
-        if additions.note:
-            new_contents.append(notice)
-        for call in additions.calls:
-            result = await _restore_result(call, additions, context, llm_request.tools_dict)
-            new_contents += _build_call_contents(call, result)
-
-        for content in new_contents:
-            await _append_event(content, context, {_IS_NOTICE_KEY: True} if content is notice else None)
-        current_turn_calls = [call for call in additions.calls if not call.is_earlier]
-        await _notify_other_agents(current_turn_calls, context)
-
-        # ADK has already built this request, so it lacks the events that were just appended.
-        messages = map(to_message, [*llm_request.contents, *new_contents])
-        arranged = ordering.arrange_messages(messages, to_message(bridge), _build_text_content)
-        llm_request.contents = [_to_content(message) for message in arranged]
+        await _add_to_session_and_request(additions, context, llm_request)
         # An AgentTool copies its sub-agent's state to the parent session, which would overwrite the parent's bookmark.
         is_sub_agent = current_model_call() is not None
         if not is_sub_agent:
@@ -256,6 +231,10 @@ def conversation_of(session: Session) -> str:
     """Return a session's conversation id. It includes the app and user, since session ids alone are not unique."""
     parts = (session.app_name, session.user_id, session.id)
     return "/".join(part.replace("%", "%25").replace("/", "%2F") for part in parts)
+
+
+def _is_patched(method: object, wrapper: object) -> bool:
+    return getattr(method, "func", None) is wrapper
 
 
 async def _unwrap_superseded(hook: Callable[..., Awaitable[Any]], **arguments: Any) -> Any:
@@ -415,19 +394,24 @@ def _list_results(events: Sequence[Event]) -> list[FunctionResponse]:
     return [result for result in results if result.response != {"error": history_rules.get_placeholder_result()}]
 
 
+def _find_last_model_message(events: Sequence[Event], context: Context) -> int | None:
+    invocation = context.get_invocation_context()
+    origin = (context.agent_name, invocation.branch, invocation.isolation_scope, "model")
+    for index, event in reversed(list(enumerate(events))):
+        if event.content and (event.author, event.branch, event.isolation_scope, event.content.role) == origin:
+            return index
+    return None
+
+
 def _find_unanswered_calls(events: Sequence[Event], context: Context) -> list[AskedCall]:
     """Return the calls without a result in the agent's last message, if the user has sent a message since.
 
     Otherwise the run is resuming, and ADK retries these calls itself. Long-running calls may still be pending.
     """
-    invocation = context.get_invocation_context()
-    origin = (context.agent_name, invocation.branch, invocation.isolation_scope, "model")
-    for index, event in reversed(list(enumerate(events))):
-        if event.content and (event.author, event.branch, event.isolation_scope, event.content.role) == origin:
-            later_events = events[index + 1 :]
-            break
-    else:
+    index = _find_last_model_message(events, context)
+    if index is None:
         return []
+    event, *later_events = events[index:]
     user_events = [later for later in later_events if later.author == "user"]
     if not any(later.content and not later.get_function_responses() for later in user_events):
         return []
@@ -436,8 +420,32 @@ def _find_unanswered_calls(events: Sequence[Event], context: Context) -> list[As
     return [AskedCall(call.id or "", call.name or "", call.args or {}) for call in calls]
 
 
+async def _add_to_session_and_request(additions: Restored, context: Context, request: LlmRequest) -> None:
+    # Some providers require a model message between a tool result and a user message.
+    filler = _build_text_content("model", history_rules.BRIDGE)
+    # History trimming would mistake a stored user message for the start of a turn.
+    notice = _build_text_content("model", additions.note)
+    notice_texts = {additions.note, *_list_tagged_texts(context.session, _IS_NOTICE_KEY)} - {""}
+    to_message = partial(_to_message, notices=notice_texts)
+    new_contents = [filler] if ordering.needs_bridge(map(to_message, request.contents)) else []
+    if additions.note:
+        new_contents.append(notice)
+    for call in additions.calls:
+        result = await _restore_result(call, additions, context, request.tools_dict)
+        new_contents += _build_call_contents(call, result)
+
+    for content in new_contents:
+        await _append_event(content, context, {_IS_NOTICE_KEY: True} if content is notice else None)
+    current_turn_calls = [call for call in additions.calls if not call.is_earlier]
+    await _notify_other_agents(current_turn_calls, context)
+
+    # ADK has already built this request, so it lacks the events that were just appended.
+    messages = map(to_message, [*request.contents, *new_contents])
+    arranged = ordering.arrange_messages(messages, to_message(filler), _build_text_content)
+    request.contents = [_to_content(message) for message in arranged]
+
+
 async def _append_event(content: Content, context: Context, metadata: dict[str, Any] | None) -> None:
-    """Append an agent event. Mark calls and results as thoughts, or ADK shows them to other agents as user text."""
     stored = content.model_copy(deep=True)
     for part in stored.parts or ():
         if part.function_call or part.function_response:
@@ -453,7 +461,6 @@ async def _append_event(content: Content, context: Context, metadata: dict[str, 
 
 
 async def _notify_other_agents(calls: Sequence[MissedCall], context: Context) -> None:
-    """Store a notice about restored calls. It contains no tool output, so it is safe for ADK to quote."""
     if calls:
         notice = history_rules.build_notice([call.note for call in calls])
         await _append_event(_build_text_content("model", notice), context, {_FOR_OTHER_AGENTS_KEY: True})

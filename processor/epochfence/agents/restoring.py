@@ -6,7 +6,7 @@ may book again. Likewise, it must learn that a booking which it sees has been un
 1. Calls `restored` before each model request. That reads the log from the history's *bookmark*, the position up to
    which it is known to be current. `_build_additions` turns what was missed into tool calls and a text notice.
 2. Adds those to the history, with the new bookmark.
-3. Calls `end_turn` after the model's final reply.
+3. Calls `end_turn` after the model's final reply to a user message, which ends that *turn*.
 
 `rollback_to` does the reverse: when the user returns to an earlier message, it undoes the calls made since.
 
@@ -215,17 +215,16 @@ def _prepare_turn_start(fence: Fence, history: History) -> Callable[[], Any] | N
     turn_log = _create_turn_log(fence, history, history.bookmark)
     if turn_log is None or turn is None or not turn.is_declared:
         return None
-    if turn.run is not None:  # an exclusive agent run, which a newer one can supersede
-        turn.run.raise_if_superseded()
-    must_begin_run = turn.run is not None and turn.run.conversation is None  # it has none until it has begun
-    if not turn.is_unanswered and not must_begin_run:  # the model has replied, so the turn started earlier
-        return None
+    exclusive_run = turn.run
+    if exclusive_run is not None:
+        exclusive_run.raise_if_superseded()
+    is_new_run = exclusive_run is not None and exclusive_run.conversation is None  # set when it begins
 
     async def begin() -> Missed:
         await turn_log.begin()
         return Missed(history.bookmark)
 
-    return begin
+    return begin if turn.is_unanswered or is_new_run else None
 
 
 async def end_turn(fence: Fence, history: History, bookmark: str | None, *, reply: str | None = None) -> None:
@@ -361,10 +360,12 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
         builder.add_missing_call(call)
     for update in missed.news:
         builder.add_state_change(update)
-    return _add_earlier_attempts(builder.build(), missed.of_earlier_tries, history, restore)
+    return _repeat_for_resent_message(builder.build(), missed.of_earlier_tries, history, restore)
 
 
 class _AdditionsBuilder:
+    """Restores each call in the best form possible: a result filled in, else a whole call, else a notice line."""
+
     def __init__(self, missed: Missed, history: History, restore: Restore) -> None:
         self._history = history
         self._restores_calls = restore == "calls"
@@ -377,7 +378,6 @@ class _AdditionsBuilder:
         self._lines: list[tuple[str | None, str]] = []  # of the notice: (tool_call_id that it refers to, text)
 
     def add_missing_call(self, call: MissedCall) -> None:
-        """Fill in the result if the history has the call without one. Otherwise add the whole call."""
         history = self._history
         has_other_result = call.is_closed  # such as "Stopped"
         if _is_already_reported(call.note, self._history_text) or (has_other_result and _has_success(history, call)):
@@ -405,17 +405,18 @@ class _AdditionsBuilder:
             self._add_call_or_notice(success, success_id, existing_id)
 
     def _add_call_or_notice(self, call: MissedCall, new_id: str | None, existing_id: str | None) -> None:
-        if call.is_earlier:
+        is_from_earlier_turn, has_other_result = call.is_earlier, call.is_closed
+        if is_from_earlier_turn:
             call = replace(call, note=notice_lines.format_earlier_turn_line(call.note))
-            new_id = new_id and restored_ids.to_earlier_turn_id(new_id)
+            new_id = new_id and restored_ids.to_earlier_turn_id(new_id)  # None if it was restored before
         if new_id is None or not self._restores_calls or not _can_insert_call(self._history, call):
             self._lines.append((existing_id, call.note))
             return
         self._used_ids.add(new_id)
         self._additions.calls.append(replace(call, tool_call_id=new_id))
-        if call.is_closed:  # the history now has this call twice, so a notice links the two
+        if has_other_result:  # the history now has this call twice, so a notice links the two
             self._lines.append((existing_id, call.note))
-        elif call.is_earlier:  # it goes before the user's message, where trimming may drop it
+        elif is_from_earlier_turn:  # it goes before the user's message, where trimming may drop it
             self._lines.append((None, call.note))
 
     def build(self) -> Restored:
@@ -427,10 +428,10 @@ class _AdditionsBuilder:
         return self._additions.with_lines(lines)
 
 
-def _add_earlier_attempts(
+def _repeat_for_resent_message(
     additions: Restored, calls: Sequence[MissedCall], history: History, restore: Restore
 ) -> Restored:
-    """Repeat a retried turn's calls after the resent user message. An append-only store has them only before it."""
+    """If the user resends "book it", an append-only history has the booking only before that message. Add it after."""
     restored_call_ids = {call.call_id for call in additions.calls}
     copies = []
     lines = []
@@ -455,8 +456,9 @@ def _is_already_reported(sentence: str, history_text: str) -> bool:
 
 
 def _can_insert_call(history: History, call: MissedCall) -> bool:
-    can_insert = history.inserts_earlier_calls and history.turn is not None and history.turn.is_unanswered
-    return _is_callable_by_model(history, call) and (can_insert or not call.is_earlier)
+    can_precede_user_message = history.inserts_earlier_calls and history.turn is not None and history.turn.is_unanswered
+    is_from_current_turn = not call.is_earlier
+    return _is_callable_by_model(history, call) and (is_from_current_turn or can_precede_user_message)
 
 
 def _is_callable_by_model(history: History, call: MissedCall) -> bool:
@@ -485,7 +487,7 @@ def _find_id_in_history(update: PendingUpdate, history: History) -> str | None:
 
 
 def _needs_update(update: PendingUpdate, history_text: str, *, has_call: bool) -> bool:
-    # `mark` is a tag such as "(call 1a2b3c4d)". A history that contains it has an earlier notice about the call.
-    if update.audience is Audience.EVERY or update.mark in history_text:
+    call_tag = update.mark  # such as "(call 1a2b3c4d)", which an earlier notice would contain
+    if update.audience is Audience.EVERY or call_tag in history_text:
         return True
     return update.audience is Audience.HAS_CALL and has_call

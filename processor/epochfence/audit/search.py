@@ -52,6 +52,11 @@ class SearchResult(NamedTuple):
     """The number of calls omitted because they contain the text only inside a longer word or number."""
 
 
+class _MatchingCalls(NamedTuple):
+    total: int
+    whole_word: bool
+
+
 def find_calls(
     log: Archive,
     text: str = "",
@@ -69,24 +74,18 @@ def find_calls(
     uuid = parse_call_uuid(text)
     uuid_matches = [] if uuid is None else list(_scan_for_uuid(log, uuid, within))
     with CallIndex() as index:
-        match_count = whole_word_count = 0
+        omitted_count = 0
         if text:
             matches = chain(_scan_for_text(log, _TextMatcher(text), within), uuid_matches)
             match_count, whole_word_count = index.add_matches(matches)
-        whole_word = whole_word_count > 0 and not anywhere
-        eligible_count = whole_word_count if whole_word else match_count
-        if text and eligible_count <= _MAX_DIRECT_READS:
-            # Take every match, since the filter may yet reject the newest ones.
-            candidates = index.find_newest_matches(max(limit, _MAX_DIRECT_READS), whole_word=whole_word)
-        elif text and call_filter == _NO_FILTER:
-            candidates = index.find_newest_matches(limit, whole_word=whole_word)
-        elif text:
-            # Too many to read, so filter in SQL. A matching call may have reached its state after the range ended.
-            _index_call_states(index, log, TimeRange(within.since_ms))
-            candidates, eligible_count = index.find_newest(call_filter, limit, whole_word=whole_word)
+            whole_word = whole_word_count > 0 and not anywhere
+            if whole_word:
+                omitted_count = match_count - whole_word_count
+            matching = _MatchingCalls(match_count - omitted_count, whole_word)
+            candidates, total = _pick_newest_matches(index, log, matching, call_filter, within, limit)
         else:
             _index_call_states(index, log, within)
-            candidates, eligible_count = index.find_newest(call_filter, limit, whole_word=None)  # ignore the text
+            candidates, total = index.find_newest(call_filter, limit, whole_word=None)  # ignore the text
     since_ms = max(0, min((timestamp_ms for _, timestamp_ms in candidates), default=0) - MAX_CLOCK_SKEW_MS)
     summaries = list(filter(call_filter.matches, read_summaries(log, [call_id for call_id, _ in candidates], since_ms)))
     uuid_call_ids = {call_id for call_id, _, _ in uuid_matches}
@@ -94,9 +93,23 @@ def find_calls(
     summaries = [summary for summary in summaries if summary.call_id not in uuid_call_ids or summary.uuid == uuid]
     if not summaries and call_filter.tool is not None:
         require_known_tool(call_filter.tool, read_tool_names(log))
-    has_read_all = len(candidates) == eligible_count
-    total = len(summaries) if has_read_all else eligible_count
-    return SearchResult(summaries[-limit:], total, partial_matches=match_count - whole_word_count if whole_word else 0)
+    if len(candidates) == total:  # all were read, so count only those that passed the filter
+        total = len(summaries)
+    return SearchResult(summaries[-limit:], total, partial_matches=omitted_count)
+
+
+def _pick_newest_matches(
+    index: CallIndex, log: Archive, matching: _MatchingCalls, call_filter: OutcomeFilter, within: TimeRange, limit: int
+) -> tuple[list[tuple[str, int]], int]:
+    """Return (call_id, timestamp_ms) of the calls to read, and how many they were picked from."""
+    total, whole_word = matching
+    if total <= _MAX_DIRECT_READS:  # take all, since the filter may yet reject the newest ones
+        return index.find_newest_matches(max(limit, _MAX_DIRECT_READS), whole_word=whole_word), total
+    if call_filter == _NO_FILTER:
+        return index.find_newest_matches(limit, whole_word=whole_word), total
+    # Too many to read, so filter in SQL. A matching call may have reached its state after the range ended.
+    _index_call_states(index, log, TimeRange(within.since_ms))
+    return index.find_newest(call_filter, limit, whole_word=whole_word)
 
 
 def _index_call_states(index: CallIndex, log: Archive, within: TimeRange) -> None:

@@ -6,13 +6,12 @@ book again. But the log keeps its own list of the conversation's requests, the *
 
 1. `read_pending_records` reads the new entries, and the older ones that the bookmark says to revisit.
 2. `_collect_lost` reports each call whose result is missing from the history, like that booking.
-3. `_collect_awaited` follows up on each call for which the model got only an interim result, such as "in progress".
+3. `_collect_outcome` follows up on each call for which the model got only an interim result, such as "in progress".
 4. `_collect_rolled_back` reports each success that is being undone: when the undo starts, and when it completes.
 
 The caller then tells the model, and `record_reported` lists any interim results, for step 3 to follow up later.
 
-A call's state is a `Permit` while it is open, `Committed` after a success, and `Cancelled` if it never opened. `Seen`
-is a call with its state, and `Unseen` holds the updates.
+A call's state is a `Permit` while it is open, `Committed` after a success, and `Cancelled` if it never opened.
 """
 
 import asyncio
@@ -72,8 +71,8 @@ IsMissing = Callable[[dict[str, Any]], bool | None]
 
 _Record = LedgerRecord[ConversationEntry]
 _RequestRecord = LedgerRecord[CallRequested]
-_AwaitedRecord = LedgerRecord[CallUnreported]
-"""Written when a caller gets only an interim result. The call's outcome is then *awaited*."""
+_InterimRecord = LedgerRecord[CallUnreported]  # written when a caller gets only an interim result
+_RollbackRecord = LedgerRecord[CallRolledBack | CallUnreported]
 
 _OPEN_TIMEOUT_MS = 60_000
 _REQUERY_INTERVAL_S = 30
@@ -181,11 +180,7 @@ async def read_pending_records(
 
 
 class _UpdateCollector:
-    """Builds the updates and the new bookmark, so that each change is reported once.
-
-    The bookmark moves past all entries, but lists those to revisit: in `unreported` if there was nothing to say yet,
-    and in `awaiting_outcome` if the model knows that an undo has started or that the call was escalated to an operator.
-    """
+    """Builds the updates and the new bookmark, so that each change is reported once."""
 
     def __init__(
         self,
@@ -206,35 +201,50 @@ class _UpdateCollector:
         self._exclusive_run = exclusive_run
         self._new_bookmark = Bookmark(head.count)
         self._updates = Unseen(bookmark=None)
-        self._lost_ids: set[str] = set()
+        self._handled_ids: set[str] = set()
         """The calls that `_collect_lost` has dealt with, which the later steps must not report again."""
-        self._undo_by_lost_id: dict[str, OpenedState | None] = {}
+        self._undo_by_handled_id: dict[str, OpenedState | None] = {}
 
     async def collect(self, records: list[_Record], agent: str, is_missing: IsMissing) -> Unseen:
         delivered_ids = _find_delivered_ids([record.entry for record in records], is_missing)
         requests = find_first_requests(records, agent)
-        awaited_ids = {record.entry.call_id for record in records if isinstance(record.entry, CallUnreported)}
+        interim_ids = {record.entry.call_id for record in records if isinstance(record.entry, CallUnreported)}
         lost_requests = []
 
         def is_request_missing(request: CallRequested) -> bool | None:
-            return is_missing(request.to_request_dict(is_awaited=request.call_id in awaited_ids))
+            return is_missing(request.to_request_dict(is_awaited=request.call_id in interim_ids))
 
         for request in requests:
             is_result_missing = is_request_missing(request.entry)
             if is_result_missing is None:
-                self._new_bookmark.unreported.append(request.number)
+                self._revisit_next_time(request)
             elif is_result_missing and request.entry.call_id not in delivered_ids:
                 await self._collect_lost(request)
                 lost_requests.append(request)
         await self._unmark_known_shared_calls(lost_requests, is_request_missing)
-        await self._collect_follow_ups(records, requests, delivered_ids)
+        rollback_by_id = _index_rollbacks(records)
+        await self._follow_up_interim_results(records, delivered_ids, rollback_by_id)
+        for ended in self._updates.ends:
+            if not ended.may_stand and await self._was_retried(ended, requests):
+                self._updates.made_again.add(ended.call.call_id)
+        for rollback in rollback_by_id.values():
+            await self._collect_rolled_back(rollback)
         self._updates.bookmark = self._new_bookmark.format(self._head)
         return self._updates
+
+    def _revisit_next_time(self, record: LedgerRecord[Any]) -> None:
+        self._new_bookmark.unreported.append(record.number)
+
+    def _report_again_when_final(self, record: LedgerRecord[Any]) -> None:
+        self._new_bookmark.awaiting_outcome.append(record.number)
+
+    def _was_reported_unfinished(self, record: LedgerRecord[Any]) -> bool:
+        return record.number in self._old_bookmark.awaiting_outcome
 
     async def _unmark_known_shared_calls(
         self, lost_requests: list[_RequestRecord], is_request_missing: Callable[[CallRequested], bool | None]
     ) -> None:
-        """Remove from `_lost_ids` the calls that the model knows through another request.
+        """Remove from `_handled_ids` the calls that the model knows through another request.
 
         Requests with the same business key, such as an order id, share one call. If the model saw the first succeed
         and only the second is missing, it must still hear of an undo. Calls in `_updates.lost` are reported anyway.
@@ -252,46 +262,36 @@ class _UpdateCollector:
                 is_other_request = record.number != position_by_id[entry.call_id]
                 was_reported = record.number <= bookmark.seen_count and record.number not in bookmark.unreported
                 if is_other_request and (was_reported or is_request_missing(entry) is False):
-                    self._lost_ids.discard(entry.call_id)
+                    self._handled_ids.discard(entry.call_id)
         undone = self._updates.lost_and_undone
-        self._updates.lost_and_undone = [lost for lost in undone if lost.call.call_id in self._lost_ids]
+        self._updates.lost_and_undone = [lost for lost in undone if lost.call.call_id in self._handled_ids]
 
-    async def _collect_follow_ups(
-        self, records: list[_Record], requests: list[_RequestRecord], delivered_ids: set[str]
+    async def _follow_up_interim_results(
+        self, records: list[_Record], delivered_ids: set[str], rollback_by_id: dict[str, _RollbackRecord]
     ) -> None:
-        """Report what has become of the calls that the model knows: first the awaited ones, then the rollbacks."""
-        rollback_by_id: dict[str, LedgerRecord[CallRolledBack | CallUnreported]] = {}
-        for record in records:
-            if isinstance(record.entry, CallRolledBack):
-                rollback_by_id[record.entry.call_id] = LedgerRecord(record.number, record.at_ms, record.entry)
+        """Report each call's outcome, or add it to `rollback_by_id` if another conversation is undoing it."""
         escalated_ids = self._find_reported_escalations(records)
-        awaited_by_id = _index_awaited_calls(records)
-        for call_id, awaited in awaited_by_id.items():
-            if call_id in delivered_ids or self._is_handled_as_lost(awaited):
+        for call_id, interim in _index_interim_results(records).items():
+            if call_id in delivered_ids or self._is_handled_as_lost(interim):
                 continue
             state = await self._call_log.fetch_state(call_id)
-            if awaited.entry.expects_undo and call_id not in escalated_ids and has_no_effect(state):
+            if interim.entry.expects_undo and call_id not in escalated_ids and has_no_effect(state):
                 continue  # it was reported as not done, which is now true
             if isinstance(state, Committed) and await self._is_shared_by_other_conversation(state):
                 # That conversation may roll the call back. Register, so that this ledger then gets an entry too.
                 reuse = await record_reuse(self._call_log, state, self._conversation, parent=None)
-                if reuse.is_withheld:  # too late: the rollback has started, so act as if its entry were here
-                    rollback_by_id.setdefault(call_id, LedgerRecord(awaited.number, self._head.now_ms, awaited.entry))
+                if reuse.is_withheld:  # too late: the rollback has started
+                    rollback_by_id.setdefault(call_id, LedgerRecord(interim.number, self._head.now_ms, interim.entry))
                     continue
-            await self._collect_awaited(awaited, state, is_escalation_reported=call_id in escalated_ids)
-        for update in self._updates.ends:
-            if not update.may_stand and await self._was_retried(update, requests):
-                self._updates.made_again.add(update.call.call_id)
-        for rollback in rollback_by_id.values():
-            await self._collect_rolled_back(rollback)
+            await self._collect_outcome(interim, state, is_escalation_reported=call_id in escalated_ids)
 
     def _find_reported_escalations(self, records: list[_Record]) -> set[str]:
-        """Return the ids of the calls whose escalation the model has been told about, or told to expect."""
+        """Return the calls that, as the model was told, have gone or may go to an operator."""
         return {
             record.entry.call_id
             for record in records
             if isinstance(record.entry, CallUnreported)
-            and (record.entry.expects_escalation or record.number in self._old_bookmark.awaiting_outcome)
+            and (record.entry.expects_escalation or self._was_reported_unfinished(record))
         }
 
     async def _is_shared_by_other_conversation(self, state: Committed) -> bool:
@@ -303,28 +303,27 @@ class _UpdateCollector:
         return self._head.now_ms - entry_ms < _OPEN_TIMEOUT_MS
 
     async def _collect_lost(self, request: _RequestRecord) -> None:
-        """Report a lost call in its current state, or revisit it next time if it is open or may yet open."""
         call_log = self._call_log
         call_id = request.entry.call_id
-        self._lost_ids.add(call_id)
+        self._handled_ids.add(call_id)
         if self._exclusive_run is not None and request.entry.run_id not in (None, self._exclusive_run.id):
             await self._wait_for_superseded_call(request)
         parent = await _find_unsettled_parent(call_log, request.entry.parent_id, self._parent_ids, self._deadline_s)
         if isinstance(parent, Permit):  # the enclosing call may still fail, which would undo this one
-            self._new_bookmark.unreported.append(request.number)
+            self._revisit_next_time(request)
             return
         state: CallState | None = await _wait_while_open(call_log, call_id, self._deadline_s)
         if isinstance(state, Compensating | Compensated | Escalated) and not has_no_effect(state):
             state = await self._resolve_aborted_state(state)
         if isinstance(state, Permit) or (state is None and self._may_still_open(request.at_ms)):
-            self._new_bookmark.unreported.append(request.number)
+            self._revisit_next_time(request)
             return
         lost = await _load_call(call_log, request, self._conversation, state)
         if lost is None:
-            # Another conversation may have opened it under the same key. Leave it to `_collect_follow_ups`.
-            self._lost_ids.remove(call_id)
+            # Another conversation may have opened it under the same key. Leave it to the later steps.
+            self._handled_ids.remove(call_id)
             return
-        self._undo_by_lost_id[call_id] = lost.undo
+        self._undo_by_handled_id[call_id] = lost.undo
         self._updates.add_lost(lost, parent)
 
     async def _wait_for_superseded_call(self, request: _RequestRecord) -> None:
@@ -367,19 +366,17 @@ class _UpdateCollector:
         assert isinstance(state, Compensating), "the wait has ended"
         return UnderWay(state.call_id, state.incarnation, state.epoch, state.reason)
 
-    def _is_handled_as_lost(self, awaited: _AwaitedRecord) -> bool:
-        """Return whether `_collect_lost` has made a follow-up on this interim result unnecessary."""
-        call_id = awaited.entry.call_id
-        if awaited.number > self._old_bookmark.seen_count:
+    def _is_handled_as_lost(self, interim: _InterimRecord) -> bool:
+        call_id = interim.entry.call_id
+        if interim.number > self._old_bookmark.seen_count:
             # The interim result is newer than the saved bookmark. If the call was lost, it was lost too.
-            return call_id in self._lost_ids
+            return call_id in self._handled_ids
         # The history has the interim result, which needs an update unless the call is being reported anyway.
         return any(lost.call.call_id == call_id for lost in self._updates.lost)
 
-    async def _collect_awaited(
-        self, awaited: _AwaitedRecord, state: CallState | None, *, is_escalation_reported: bool
+    async def _collect_outcome(
+        self, interim: _InterimRecord, state: CallState | None, *, is_escalation_reported: bool
     ) -> None:
-        """Report a final outcome or a new escalation, and bookmark the call if it is still incomplete."""
         state, undo = await self._call_log.fetch_with_undo(state)
         if state is None or isinstance(state, Cancelled) or undo is not None:
             return  # a rollback has its own entry, for `_collect_rolled_back`
@@ -390,13 +387,13 @@ class _UpdateCollector:
         is_new_escalation = isinstance(state, Escalated) and not is_escalation_reported
         if has_ended or is_new_escalation:
             call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
-            self._updates.ends.append(Seen(awaited.entry.to_fields(), call, state, undo=None, number=awaited.number))
+            self._updates.ends.append(Seen(interim.entry.to_fields(), call, state, undo=None, number=interim.number))
         if has_ended:
             return
         if is_escalation_reported or is_new_escalation:
-            self._new_bookmark.awaiting_outcome.append(awaited.number)
+            self._report_again_when_final(interim)
         else:
-            self._new_bookmark.unreported.append(awaited.number)
+            self._revisit_next_time(interim)
 
     async def _was_retried(self, original: Seen, requests: list[_RequestRecord]) -> bool:
         """Return whether a later, equal request may have an effect. If so, the model must not be told to retry."""
@@ -408,36 +405,43 @@ class _UpdateCollector:
                     return True
         return False
 
-    async def _collect_rolled_back(self, record: LedgerRecord[CallRolledBack | CallUnreported]) -> None:
+    async def _collect_rolled_back(self, record: _RollbackRecord) -> None:
         """Report the start or the end of a rollback, and revisit it until its undo is settled (has no work left)."""
         call_id = record.entry.call_id
-        if call_id in self._lost_ids:
-            undo = self._undo_by_lost_id.get(call_id)
+        if call_id in self._handled_ids:
+            undo = self._undo_by_handled_id.get(call_id)
         else:
             state, undo = await self._call_log.fetch_with_undo(await self._call_log.fetch_state(call_id))
             if not isinstance(state, Committed) or undo is None:
                 # The entry is written before the undo opens, so the undo may be yet to come.
                 if state is not None and self._may_still_open(record.at_ms):
-                    self._new_bookmark.unreported.append(record.number)
+                    self._revisit_next_time(record)
                 return
-            was_start_reported = record.number in self._old_bookmark.awaiting_outcome
-            if is_settled(undo) or not was_start_reported:
+            if is_settled(undo) or not self._was_reported_unfinished(record):
                 call = await self._call_log.fetch_tool_call(call_id, state.incarnation)
                 self._updates.taken_back.append(Seen(record.entry.to_fields(), call, state, undo))
         if undo is not None and not is_settled(undo):
-            self._new_bookmark.awaiting_outcome.append(record.number)
+            self._report_again_when_final(record)
 
 
-def _index_awaited_calls(records: list[_Record]) -> dict[str, _AwaitedRecord]:
-    """Return each call's first `CallUnreported` record, preferring one whose caller needs the final outcome."""
-    awaited_by_id: dict[str, _AwaitedRecord] = {}
+def _index_rollbacks(records: list[_Record]) -> dict[str, _RollbackRecord]:
+    rollback_by_id: dict[str, _RollbackRecord] = {}
+    for record in records:
+        if isinstance(record.entry, CallRolledBack):
+            rollback_by_id[record.entry.call_id] = LedgerRecord(record.number, record.at_ms, record.entry)
+    return rollback_by_id
+
+
+def _index_interim_results(records: list[_Record]) -> dict[str, _InterimRecord]:
+    """Return each call's first interim result, preferring one whose caller needs the final outcome."""
+    interim_by_id: dict[str, _InterimRecord] = {}
     for record in records:
         if isinstance(entry := record.entry, CallUnreported):
-            first = awaited_by_id.get(entry.call_id)
+            first = interim_by_id.get(entry.call_id)
             # `expects_undo`: the caller was told "not done", so a successful undo is no news to it.
             if first is None or (first.entry.expects_undo and not entry.expects_undo):
-                awaited_by_id[entry.call_id] = LedgerRecord(record.number, record.at_ms, entry)
-    return awaited_by_id
+                interim_by_id[entry.call_id] = LedgerRecord(record.number, record.at_ms, entry)
+    return interim_by_id
 
 
 def _find_delivered_ids(entries: list[ConversationEntry], is_missing: IsMissing) -> set[str]:
@@ -447,10 +451,10 @@ def _find_delivered_ids(entries: list[ConversationEntry], is_missing: IsMissing)
     repeat was nested deeper, inside another tool, only that tool got the result, and the model is still waiting.
     """
     min_depth_by_id: dict[str, float] = {}
-    for awaited in entries:
-        if isinstance(awaited, CallUnreported):
-            depth = _get_nesting_depth(awaited.metadata)
-            min_depth_by_id[awaited.call_id] = min(depth, min_depth_by_id.get(awaited.call_id, math.inf))
+    for interim in entries:
+        if isinstance(interim, CallUnreported):
+            depth = _get_nesting_depth(interim.metadata)
+            min_depth_by_id[interim.call_id] = min(depth, min_depth_by_id.get(interim.call_id, math.inf))
     delivered_ids = set()
     for entry in entries:
         # Without metadata, a later turn reported the outcome. With it, a repeated request received it.
@@ -479,10 +483,10 @@ async def record_reported(call_log: CallLog, agent: str, conversation: str, repo
         elif not isinstance(state, Permit) and not is_final(state):
             request = ledgers.conversation(conversation).parse(reported.entry)
             assert isinstance(request, CallRequested), "only a missing call is reported in an interim state"
-            awaited = CallUnreported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
+            interim = CallUnreported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
             effect = classify_effect(state, reported.facts) if isinstance(state, AbortedState) else None
             is_escalated = effect is ReportedEffect.ESCALATED
-            await ledger.append(replace(awaited, expects_escalation=is_escalated, expects_undo=effect in NOT_DONE))
+            await ledger.append(replace(interim, expects_escalation=is_escalated, expects_undo=effect in NOT_DONE))
 
 
 async def fetch_calls(
@@ -501,7 +505,6 @@ async def fetch_calls(
 
 
 async def fetch_call_ids_before(call_log: CallLog, agent: str, conversation: str, bookmark: str) -> set[str]:
-    """Return the ids of the calls first requested before the bookmark."""
     ledger = call_log.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head("a receipt")
     openings = await read_opening_records(call_log, await ledger.read_records(head), agent, head.now_ms)
@@ -533,10 +536,13 @@ async def _find_unsettled_parent(
     """Walk up the parents, starting at `call_id`, and return the first state that is open or being undone."""
     while call_id is not None and call_id not in exempt_ids:
         state, undo = await call_log.fetch_with_undo(await _wait_while_open(call_log, call_id, deadline_s))
-        if state is None or isinstance(state, Cancelled) or isinstance(undo or state, Kept):
-            break  # `Kept`: aborted, but its effect is not undone
-        if not is_settled(undo or state):
-            return undo or state
+        if state is None or isinstance(state, Cancelled):
+            break
+        latest = undo or state
+        if isinstance(latest, Kept):  # aborted, but its effect is not undone
+            break
+        if not is_settled(latest):
+            return latest
         call_id = (await call_log.fetch_tool_call(call_id, state.incarnation)).labels.get(PARENT_LABEL)
     return None
 

@@ -11,6 +11,9 @@ In each replica, a `Compensator` reads the processor's decisions and runs the un
 3. `backoff_ms` delays each undo attempt. The attempt itself (`calls.undoing`) then uses `wait_for_change` and the
    `require_*` checks. They raise `NoAnswer` to end it without reporting success or failure.
 4. `before_stopping`, `on_stopping` and `close` shut down. Undos that are due too late are left to another process.
+
+Each failed undo uses up one of the call's limited epochs. After the last, the processor *escalates* to an operator, and
+requests no more undos, even for a result that arrives later. The sweep then asks for an extra epoch.
 """
 
 import asyncio
@@ -59,10 +62,9 @@ OVERDUE_GRACE_MS = 2_000
 """How long after a deadline the call's own process has to act before other replicas do."""
 SHUTDOWN_GRACE_MS = 60_000
 """The maximum time spent on undos at shutdown."""
-_LOCAL_SHUTDOWN_GRACE_MS = SHUTDOWN_GRACE_MS - 5_000
-"""How long shutdown waits for a local call's final undo to become due. The remainder is for running it."""
+# An undo runs a last time once the tool's request can no longer take effect. Shutdown waits this long for that moment:
+_LOCAL_SHUTDOWN_GRACE_MS = SHUTDOWN_GRACE_MS - 5_000  # leaves time to run it
 _REMOTE_SHUTDOWN_GRACE_MS = 12_000
-"""How long shutdown waits for the final undo of another process's call."""
 _MIN_LOGGED_WAIT_S = 2
 _SWEEP_INTERVAL_S = 0.5
 _TIMER_SLACK_MS = 100
@@ -104,7 +106,6 @@ class CallRecovery(RecoveryPolicy):
         self._skipped_calls = SkippedCalls(call_log.connection, open_calls.tools)
         self._agent = agent
         self.observers: list[Callable[[Decision], None]] = []
-        """Callbacks that receive each decision before it is applied to the open calls."""
 
         # The sweep.
         self._first_caught_up_ms = 0
@@ -117,7 +118,6 @@ class CallRecovery(RecoveryPolicy):
         self._shutdown_started_ms: int | None = None
         self._shutdown_deadline_ms = math.inf
         self._deferred_ids: set[str] = set()
-        """Calls whose final undo is due after shutdown, and is left to another replica or the next start."""
         self._has_logged_shutdown_wait = False
 
     def also_alerts_for(self, tool: str) -> bool:
@@ -151,21 +151,18 @@ class CallRecovery(RecoveryPolicy):
             message = f"the log could not be read to its end {within}: it is away, or this replica lags"
             raise ClusterError(message) from None
 
-    async def fetch_duplicates_since(self, run: CompensationRun, target: Target, since_ms: int) -> list[str]:
+    async def fetch_duplicates_since(self, attempt: CompensationRun, target: Target, since_ms: int) -> list[str]:
         """Return the calls on the same backend object since `since_ms`, whose effects this undo could remove."""
         await self.wait_until_current()
-        call = self.require_live_call(run)
-        was_closed = call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
-        was_reopened = was_closed or call.reopened_by is not None
+        call = self.require_live_call(attempt)
         # A late result can reopen a call from before this replica's start offset. Its duplicates are then not in memory
         # either, so search the skipped part of the log.
-        may_be_skipped = was_reopened and self.compensator.has_skipped and since_ms < self._first_caught_up_ms
+        may_be_skipped = _was_reopened(call) and self.compensator.has_skipped and since_ms < self._first_caught_up_ms
         skipped = await self._skipped_calls.find_duplicates(target, since_ms) if may_be_skipped else []
         skipped_duplicates = [call_id for call_id in skipped if call_id != call.call_id]
         return self._open_calls.find_duplicates_since(call.call_id, target, since_ms) + skipped_duplicates
 
     def on_caught_up(self) -> None:
-        """Start the sweep for abandoned calls, which runs while any call is unfinished."""
         self._first_caught_up_ms = self._first_caught_up_ms or self._call_log.now_ms()
         self.caught_up.set()
         if self._open_calls.calls and self._sweep_task is None:
@@ -181,16 +178,13 @@ class CallRecovery(RecoveryPolicy):
         call = self._open_calls.apply(committed)
         decision = committed.decision
         is_last_failure = decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION
-        if call is not None and is_last_failure and not call.awaits_epoch:  # else see `_fence_for_late_result`
+        if call is not None and is_last_failure and not _wants_extra_epoch(call):
             self._retry_or_drop_escalated(call)
         if self._adopted_ids and decision.call_id not in self._open_calls.calls:
             self._adopted_ids.discard(decision.call_id)
 
     def _retry_or_drop_escalated(self, call: UnfinishedCall) -> None:
-        """Each failed undo uses up an epoch. After the last, the processor escalates to an operator and stops asking.
-
-        The backend may only be down, so retry locally, unless the undo has refused (reported that retries cannot help).
-        """
+        """The backend may only be down, so retry, unless the undo has refused (reported that retries cannot help)."""
         has_nothing_to_retry = call.tool.undo is None and call.tool.lookup is None
         if call.is_undo_refused or has_nothing_to_retry or call.undo_decision is None:
             self._open_calls.drop(call)
@@ -247,8 +241,9 @@ class CallRecovery(RecoveryPolicy):
             await _gather_best_effort([self._fence(call) for call in self._open_calls if self._should_fence(call)])
 
     def _should_fence(self, call: UnfinishedCall) -> bool:
-        if call.needs_epoch:  # a result arrived with no epochs left, so no undo was requested for it
-            return call.awaits_epoch  # whether another epoch would help: the result can be undone or kept
+        return _wants_extra_epoch(call) if _has_unhandled_result(call) else self._is_overdue(call)
+
+    def _is_overdue(self, call: UnfinishedCall) -> bool:
         if call.aborted_at_ms is not None or call.call_id in self._open_calls.followed:
             return False
         if call.runner not in (self._call_log.source, NO_RUNNER):  # the call names another program as its runner
@@ -258,10 +253,9 @@ class CallRecovery(RecoveryPolicy):
         return self._call_log.now_ms() >= max(overdue_at_ms, call.next_check_ms)
 
     async def _fence(self, call: UnfinishedCall) -> None:
-        """Request a new epoch, either for a late result or because the call's process shows no sign of life."""
-        if call.needs_epoch:
-            await self._fence_for_late_result(call)
-            return
+        await (self._request_extra_epoch(call) if _has_unhandled_result(call) else self._fence_unless_alive(call))
+
+    async def _fence_unless_alive(self, call: UnfinishedCall) -> None:
         # Fetching also syncs the log's clock, so local clock skew cannot abort another process's call.
         fetch_deadline = self._fetch_finishing_deadline_ms if call.is_finishing else self._fetch_heartbeat_deadline_ms
         alive_until_ms = await fetch_deadline(call)
@@ -269,18 +263,17 @@ class CallRecovery(RecoveryPolicy):
             alive_until_ms = max(alive_until_ms, await self._fetch_retry_deadline_ms(call))
         call.next_check_ms = alive_until_ms + OVERDUE_GRACE_MS
         # Check again: the deadline may have moved, and decisions may have arrived during the fetch.
-        if self._should_fence(call) and not call.needs_epoch:
+        if not _has_unhandled_result(call) and self._is_overdue(call):
             await self._send_timeout(call, Cause.WATCHDOG)
 
-    async def _fence_for_late_result(self, call: UnfinishedCall) -> None:
+    async def _request_extra_epoch(self, call: UnfinishedCall) -> None:
         """Send an operator Timeout, the only event that can raise the epoch beyond `max_epochs`.
 
         Send none if an operator chose to keep the effect, since the late result probably reports that same effect.
-        `needs_epoch` is cleared only after the log responds, so an outage merely delays the request.
         """
         late_decision = call.reopened_by if call.undo_decision is None else None  # the decision on the late result
         may_be_kept = late_decision is not None and await may_be_kept_by_operator(self._connection, late_decision)
-        if not call.needs_epoch or self._open_calls.calls.get(call.call_id) is not call:
+        if not _has_unhandled_result(call) or self._open_calls.calls.get(call.call_id) is not call:
             return  # another replica or an operator was first
         if may_be_kept:
             self._open_calls.drop(call)
@@ -288,7 +281,7 @@ class CallRecovery(RecoveryPolicy):
         token = call.token
         await self._send_timeout(call, Cause.OPERATOR, ReasonCode.LATE_RESULT.value if call.is_finishing else "")
         if call.token == token:  # still the same (incarnation, epoch)
-            call.needs_epoch = False
+            call.needs_epoch = False  # only now, so that an outage merely delays the request
 
     async def _send_timeout(self, call: UnfinishedCall, cause: Cause, reason_code: str = "") -> None:
         self._adopted_ids.add(call.call_id)
@@ -340,12 +333,12 @@ class CallRecovery(RecoveryPolicy):
         delay_ms = retry_delay_ms(call, call.timeout_in_log_ms)
         return max(0, min(delay_ms, call.last_failed_at_ms + delay_ms - self._connection.now_ms()))
 
-    def require_due(self, run: CompensationRun) -> UnfinishedCall:
+    def require_due(self, attempt: CompensationRun) -> UnfinishedCall:
         """Like `require_live_call`, but postpone and raise NoAnswer during a backoff started by any replica."""
-        call = self.require_live_call(run)
+        call = self.require_live_call(attempt)
         is_retried = call.is_escalated and not call.is_undo_refused and self._shutdown_started_ms is None
         if is_retried and self._remaining_backoff_ms(call) > _TIMER_SLACK_MS:
-            self.compensator.postpone(run)
+            self.compensator.postpone(attempt)
             raise NoAnswer
         return call
 
@@ -355,45 +348,44 @@ class CallRecovery(RecoveryPolicy):
         inherit_abandonment(task)
         return task
 
-    def require_live_call(self, run: CompensationRun) -> UnfinishedCall:
+    def require_live_call(self, attempt: CompensationRun) -> UnfinishedCall:
         """Return the undo attempt's call. Raise NoAnswer if it has finished or moved to a newer epoch."""
-        call = self._open_calls.calls.get(run.call_id)
-        if call is None or call.token != run.token:
+        call = self._open_calls.calls.get(attempt.call_id)
+        if call is None or call.token != attempt.token:
             raise NoAnswer
         return call
 
-    def require_undo_needed(self, run: CompensationRun) -> None:
+    def require_undo_needed(self, attempt: CompensationRun) -> None:
         """Like `require_live_call`, but accept a newer epoch from the watchdog, which requests the same undo."""
-        call = self._open_calls.calls.get(run.call_id)
+        call = self._open_calls.calls.get(attempt.call_id)
         undo_decision = None if call is None else call.undo_decision
-        if undo_decision is None or undo_decision.decision.incarnation != run.token.incarnation:
+        if undo_decision is None or undo_decision.decision.incarnation != attempt.token.incarnation:
             raise NoAnswer
         if undo_decision.decision.cause is not Cause.WATCHDOG:
-            self.require_live_call(run)
+            self.require_live_call(attempt)
 
-    def leave_to_operator(self, run: CompensationRun) -> NoReturn:
+    def leave_to_operator(self, attempt: CompensationRun) -> NoReturn:
         """Stop retrying a refused undo. Callers may now rely on the effect, so a retry needs an explicit request."""
-        call = self.require_live_call(run)
-        if not call.awaits_epoch:
+        call = self.require_live_call(attempt)
+        if not _wants_extra_epoch(call):
             self._open_calls.drop(call)
-        self.compensator.abandon(run)
+        self.compensator.abandon(attempt)
         raise NoAnswer
 
-    async def wait_for_change(self, run: CompensationRun, until_ms: float, needed_until_ms: float = 0) -> None:
+    async def wait_for_change(self, attempt: CompensationRun, until_ms: float, needed_until_ms: float = 0) -> None:
         """Wait until `until_ms` (log time) or the next decision about the call.
 
         Raise NoAnswer if the attempt is stale, or if shutdown cannot wait for both `until_ms` and `needed_until_ms`.
         """
-        call = self.require_live_call(run)
-        self._defer_if_after_shutdown(run.call_id, max(until_ms, needed_until_ms))
+        call = self.require_live_call(attempt)
+        self._defer_if_after_shutdown(attempt.call_id, max(until_ms, needed_until_ms))
         call.changed.clear()
         with suppress(TimeoutError):
             async with timeout(None if until_ms == math.inf else (until_ms - self._call_log.now_ms() + 1) / 1000):
                 await call.changed.wait()
-        self.require_live_call(run)
+        self.require_live_call(attempt)
 
     def _defer_if_after_shutdown(self, call_id: str, due_ms: float) -> None:
-        """During shutdown, raise NoAnswer for an undo that is due too late. Otherwise warn once about the delay."""
         if self._shutdown_started_ms is None:
             return
         grace_ms = _LOCAL_SHUTDOWN_GRACE_MS if self.is_local(call_id) else _REMOTE_SHUTDOWN_GRACE_MS
@@ -409,7 +401,6 @@ class CallRecovery(RecoveryPolicy):
     # ---- shutdown ----------------------------------------------------------------------------------------------------
 
     def plan_close(self, within_ms: int) -> None:
-        """Set the shutdown deadline. Undos due after it are left to other processes."""
         self._shutdown_deadline_ms = self._call_log.now_ms() + within_ms
 
     async def before_stopping(self) -> None:
@@ -436,6 +427,19 @@ class CallRecovery(RecoveryPolicy):
                 calls=len(deferred_ids),
                 first=deferred_ids[0],
             )
+
+
+def _has_unhandled_result(call: UnfinishedCall) -> bool:
+    return call.needs_epoch  # it arrived with no epochs left
+
+
+def _wants_extra_epoch(call: UnfinishedCall) -> bool:
+    return call.awaits_epoch  # it has an unhandled result, which its tool can undo or keep
+
+
+def _was_reopened(call: UnfinishedCall) -> bool:
+    is_undo_after_commit = call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
+    return is_undo_after_commit or call.reopened_by is not None
 
 
 async def _gather_best_effort(coroutines: list[Coroutine[Any, Any, None]]) -> None:

@@ -1,7 +1,4 @@
-"""`epochfence simulate`: runs event traces through the protocol and through a last-writer-wins baseline.
-
-A *control* is a negative control: it breaks one protocol rule, to show that the property checks then fail.
-"""
+"""`epochfence simulate`: runs event traces through the protocol and through a last-writer-wins baseline."""
 
 import json
 import sys

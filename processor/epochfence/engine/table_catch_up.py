@@ -52,7 +52,7 @@ class TableReplayer:
         target: Checkpoint,
         archived_to: Checkpoint | None = None,
     ) -> None:
-        self._archive_end_offset = None if archived_to is None else archived_to.inputs[0].next_offset  # `tool-calls`
+        self._archive_end = None if archived_to is None else archived_to.inputs[0].next_offset  # in `tool-calls`
         self._partition_id = partition_id
         self._decisions_topic = topic_metadata.decisions_topic
         self._output_decoder = output_decoder
@@ -84,8 +84,8 @@ class TableReplayer:
             assert record.decision is not None
             self._replay_decision(record.decision, checkpoint)
             self._state.chain.add_decision(self._output_decoder.extract_chain_bytes(record.value, record.decision))
-        # A decision skipped by `_restore_or_skip` may have advanced the stream time.
-        if self._archive_end_offset is not None:
+        # A decision skipped by `_skip_unless_restorable` may have advanced the stream time.
+        if self._archive_end is not None:
             partition.stream_time_ms = max(partition.stream_time_ms, checkpoint.stream_time_ms)
         # The processor capped the stream time at its wall clock. The checkpoint stands in for that clock here.
         table_changes = partition.end_transaction(checkpoint.stream_time_ms, parameters)
@@ -111,29 +111,28 @@ class TableReplayer:
             self._replay_repair(logged, checkpoint)
             return
         fold_input = self._read_input(logged)
-        if self._archive_end_offset is not None and self._restore_or_skip(logged, fold_input, self._archive_end_offset):
+        if self._archive_end is not None and self._skip_unless_restorable(logged, fold_input, self._archive_end):
             partition.seq = logged.seq
         else:
             self._require_equal(fold_input.replay(partition, logged), logged)
         record = fold_input.record
         self._state.chain.add_input(logged.input.topic.encode(), record.offset, record.key, record.value)
 
-    def _restore_or_skip(self, logged: Decision, fold_input: FoldInput, archive_end: int) -> bool:
-        """Handle a decision that may depend on archived state, which the table lacks. Return True to skip it.
+    def _skip_unless_restorable(self, logged: Decision, fold_input: FoldInput, archive_end: int) -> bool:
+        """Return True to skip a decision whose table row is missing, because it was created in the archived part.
 
-        - A call that opened in the archived part has expired since. Skip its decisions.
-        - A ledger (an append-only list) created there may still be in use. Skip until its next append, which holds
-          enough to restore it.
+        Such a call has expired since, so its row is not needed. But a ledger (an append-only list) may still be in use.
+        Its next append holds enough to restore the row, and is replayed like everything after it.
         """
-        partition, response = self._state.partition, parse_ledger_response(logged)
-        if response is None:  # about a call: skip if that is unknown, although this is not its first decision
+        partition, ledger_response = self._state.partition, parse_ledger_response(logged)
+        if ledger_response is None:  # a call, whose first decision creates its row
             return logged.call_seq > 1 and partition.get_record(logged.call_id) is None
-        key, created_offset = to_table_key(logged.call_id), response.state.incarnation
+        key, created_offset = to_table_key(logged.call_id), ledger_response.state.incarnation
         if created_offset is None or created_offset >= archive_end or partition.get_record(key) is not None:
-            return False
-        if response.body is None or fold_input.event is None:  # nothing was appended
+            return False  # no row is missing
+        if ledger_response.body is None or fold_input.event is None:  # nothing was appended
             return True
-        partition.restore_ledger(reconstruct_ledger_record(response, fold_input.event, logged.input))
+        partition.restore_ledger(reconstruct_ledger_record(ledger_response, fold_input.event, logged.input))
         return False
 
     def _replay_repair(self, logged: Decision, checkpoint: Checkpoint) -> None:
@@ -157,14 +156,14 @@ class TableReplayer:
     def _read_input(self, logged: Decision) -> FoldInput:
         """Read the decision's input record, which must be the next one in its topic."""
         source = logged.input
-        input_status, fold_input, skipped = self._matcher.match(logged)
-        if fold_input is None or skipped is not None or fold_input.record.timestamp_ms != source.timestamp_ms:
+        input_status, fold_input, gap = self._matcher.match(logged)
+        if fold_input is None or gap is not None or fold_input.record.timestamp_ms != source.timestamp_ms:
             if fold_input is None:
                 actual = _MISSING_INPUT_TEXTS[input_status]
-            elif skipped is None:
+            elif gap is None:
                 actual = f"offset {source.offset} at {fold_input.record.timestamp_ms} ms"
             else:
-                actual = f"{skipped.record_count} records without a decision before it"
+                actual = f"{gap.record_count} records without a decision before it"
             expected = f"{source.topic}@{source.offset} at {source.timestamp_ms} ms"
             raise self._divergence_error(logged, f"it answers {expected}, where the log has {actual}")
         if logged.reason is Reason.UNDECODABLE:

@@ -19,7 +19,7 @@ _OVERHEAD_BYTES = 500
 
 
 class RecentRecords:
-    """Caches the contiguous tail of each `decisions` partition, plus search results. Not thread-safe."""
+    """The connection appends every decision that it reads, so each partition's tail has no gaps. Not thread-safe."""
 
     def __init__(self, decode: Callable[[CommittedRecord], CommittedDecision]) -> None:
         self._decode = decode
@@ -78,11 +78,14 @@ class RecentRecords:
         Stops after the first one that satisfies `stop_at`.
         """
         earlier: list[CommittedDecision] = []
+        next_call_seq = 1
         for committed in self._iter_same_call(later):
-            if committed.offset < later.offset and committed.decision.call_seq == len(earlier) + 1:
-                earlier.append(committed)
-                if stop_at(committed) or len(earlier) + 1 >= later.decision.call_seq:
-                    return earlier
+            if committed.offset >= later.offset or committed.decision.call_seq != next_call_seq:
+                continue  # too new, already taken from the other cache, or after a gap
+            earlier.append(committed)
+            next_call_seq += 1
+            if stop_at(committed) or next_call_seq >= later.decision.call_seq:
+                return earlier
         return None
 
     def _iter_same_call(self, later: CommittedDecision) -> Iterator[CommittedDecision]:

@@ -39,8 +39,6 @@ class DaemonInfo(NamedTuple):
 
 
 class DaemonFiles:
-    """The paths in one daemon's state directory."""
-
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.shared_directory = directory.with_suffix("")

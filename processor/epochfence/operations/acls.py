@@ -52,7 +52,6 @@ class Grant(NamedTuple):
 
 
 def parse_roles(names: Sequence[str]) -> list[Role]:
-    """Return the named roles, or all roles if `names` is empty. Raises UsageError for an unknown name."""
     unknown = [name for name in names if name not in ROLES]
     if unknown:
         raise UsageError(f"there is no role {', '.join(unknown)}. Roles: {', '.join(ROLES)}")

@@ -410,7 +410,6 @@ RULES: tuple[PropertyCheck, ...] = (
     _check_compensation_key,
     _check_double_compensation,
 )
-"""Applied to every decision after a call's first, in reporting order."""
 
 
 # ---- state updates ---------------------------------------------------------------------------------------------------

@@ -6,7 +6,8 @@ been undone. `missed_reader` finds such calls in the log (each is a `Seen`), and
 1. `draft_updates` chooses which to report, and the wording.
 2. The reader fetches each call's *path*: the model's tool calls that led to it. If the main agent calls the sub-agent
    `travel`, which calls `book`, that is (travel, book). The main agent has depth 0, and `travel` depth 1.
-3. `build_updates` renders those that concern one agent.
+3. `build_updates` renders those that concern one agent. An update's `Audience` says which chat histories get it: EVERY
+   one, those that mention the call at all (HAS_CALL), or those with an earlier notice about it (HAS_NOTE).
 """
 
 from collections.abc import Callable, Mapping
@@ -50,28 +51,32 @@ def draft_updates(unseen: Unseen, depth: int) -> list[_UpdateDraft]:
 def build_updates(
     drafts: list[_UpdateDraft], tools: Mapping[str, FencedTool], paths: Mapping[str, CallPath], parent_path: CallPath
 ) -> list[PendingUpdate]:
-    """Render the drafts for the agent at `parent_path`, which is empty for the main agent. `paths` is by call_id."""
-    depth = len(parent_path)
+    """Render the drafts for the agent at `parent_path`. `paths` is by call_id."""
+    is_sub_agent = bool(parent_path)
     updates = []
-    for logged, render, audience in drafts:
-        path = paths.get(logged.call.call_id, ())
-        if parent_path and not _belongs_to_sub_agent(path, parent_path):
+    for draft in drafts:
+        call = draft.logged.call
+        path = paths.get(call.call_id, ())
+        if is_sub_agent and not _belongs_to_sub_agent(path, parent_path):
             continue
-        if parent_path and audience is Audience.EVERY:
-            audience = Audience.HAS_CALL  # one tool may run several sub-agents: tell only those that know the call
-        tool = tools.get(logged.call.tool)
-        tool_call_id = path[depth].tool_call_id if path else None
-        tag = format_tag(logged)  # such as "(call 1a2b3c4d)"
-        # A notice may be appended to a user message, so it omits untrusted strings. A tool result may show them.
-        notice = f"{render(format_redacted(logged, tool))} {tag}"
-        tool_text = render(format_unredacted(logged, tool))
-        success = None  # if the call itself can be added to the history, it replaces the notice
-        if isinstance(logged.state, Committed) and logged.undo is None:
-            success = replace(to_missed_call(logged, depth, tool), note=notice)
-            tool_text += f" {format_result(logged.state)}"
-        tool_text += f" {tag}"
-        updates.append(PendingUpdate(logged.call.call_id, tool_call_id, tag, notice, tool_text, audience, success))
+        if is_sub_agent and draft.audience is Audience.EVERY:  # one tool may run several, each with its own history
+            draft = draft._replace(audience=Audience.HAS_CALL)
+        updates.append(_render_update(draft, tools.get(call.tool), path, depth=len(parent_path)))
     return updates
+
+
+def _render_update(draft: _UpdateDraft, tool: FencedTool | None, path: CallPath, depth: int) -> PendingUpdate:
+    logged, render, audience = draft
+    tool_call_id = path[depth].tool_call_id if path else None
+    tag = format_tag(logged)  # such as "(call 1a2b3c4d)"
+    # A notice may be appended to a user message, so it omits untrusted strings. A tool result may show them.
+    notice = f"{render(format_redacted(logged, tool))} {tag}"
+    tool_text = render(format_unredacted(logged, tool))
+    success = None  # if the call itself can be added to the history, it replaces the notice
+    if isinstance(logged.state, Committed) and logged.undo is None:
+        success = replace(to_missed_call(logged, depth, tool), note=notice)
+        tool_text += f" {format_result(logged.state)}"
+    return PendingUpdate(logged.call.call_id, tool_call_id, tag, notice, f"{tool_text} {tag}", audience, success)
 
 
 def _should_report_completion(completed: Seen, depth: int) -> bool:
@@ -80,8 +85,8 @@ def _should_report_completion(completed: Seen, depth: int) -> bool:
         return True
     request = completed.request
     if request.has_tool_depth:  # only calls with a path have it
-        # The path length at the innermost enclosing fenced tool. Above `depth`, the agent is outside it.
-        return request.tool_depth <= depth
+        is_fenced_tool_between_agent_and_call = request.tool_depth > depth
+        return not is_fenced_tool_between_agent_and_call
     return request.parent_id is None or parse_call_kind(request.parent_id) == TRANSACTION
 
 

@@ -75,9 +75,9 @@ def _identify_by_model_call(
 ) -> Identity:
     # If an enclosing tool was undone and runs again, its calls must run again too. A salt then gives them new ids.
     call_id = site.apply_salt(model_call.identity()).call_id
-    legacy_ids = []
+    former_ids = []
     if model_call.earlier is not None and not site.salt:
-        legacy_ids = [identity.call_id for identity in model_call.earlier()]
+        former_ids = [identity.call_id for identity in model_call.earlier()]
     changed_id = None  # the fallback if `call_id` exists with other arguments; without one, that is an error
     if not model_call.refuse_changes:
         changed_id = call_ids.for_business_key("changed", call_id, arguments.name_in_log, arguments.digest)
@@ -85,7 +85,7 @@ def _identify_by_model_call(
         call_id,
         is_same=matcher.is_same,
         changed_id=changed_id,
-        earlier=legacy_ids,
+        earlier=former_ids,
         doubt_about=matcher.get_ambiguity_error,
     )
 
@@ -135,18 +135,18 @@ def _identify_by_key(
     model_call: ModelCall | None,
 ) -> Key:
     former_names = [fence.in_log(name) for name in arguments.tool.was]
-    ids, legacy_ids = _derive_key_ids(arguments, key_function, former_names, model_call)
+    (call_id, *former_ids), ids_before_0_4_0 = _derive_key_ids(arguments, key_function, former_names, model_call)
     step = ""
     if site is not None and model_call is None:
         with suppress(UsageError):
-            slots = site.step.get_slots(fence)
-            slots.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
-            step = slots.name
+            numbered_ids = site.step.get_slots(fence)
+            numbered_ids.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
+            step = numbered_ids.name
     return Key(
-        ids[0],
-        earlier=ids[1:],
+        call_id,
+        earlier=former_ids,
         step=step,
-        legacy=legacy_ids,
+        legacy=ids_before_0_4_0,
         is_legacy=is_older_than_0_4_0,
         differences=CallMatcher(arguments, former_names, fence.lacks_tool).find_differing_parameters,
         refuses_conflicts=model_call is not None,  # a model never gets the outcome of a call with other arguments
@@ -171,20 +171,17 @@ def list_key_call_ids(
 def _derive_key_ids(
     arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], model_call: ModelCall | None
 ) -> tuple[list[str], list[str]]:
-    """Return (the current id followed by other candidates, ids that count only for calls made before 0.4.0)."""
+    """Return (the current and former ids, ids from before 0.4.0). The latter may now belong to a different key."""
     secrets = arguments.hidden_texts
     keys = _compute_keys(arguments, key_function, model_call)
+    key = keys[0]
     ids = []
     legacy_ids = []
     for name in (arguments.name_in_log, *former_names):
-        text = format_key(keys[0], name, secrets)
+        text = format_key(key, name, secrets)
         # A field that has its default value may be new, so also try the key without it.
-        texts = [text, *list_former_key_texts(keys[0], name, secrets, _list_defaulted_parameters(arguments, keys[0]))]
-        # An older release derived the key from the model's raw arguments.
-        if model_call is not None and model_call.was_unconverted:
-            with suppress(Exception):  # the key function may need the converted values
-                raw_values = CallbackArguments({**arguments.values, **(model_call.arguments or {})}, arguments.instance)
-                texts.append(format_key(key_function(raw_values), name, secrets))
+        texts = [text, *list_former_key_texts(key, name, secrets, _list_defaulted_parameters(arguments, key))]
+        texts += _legacy_raw_key_texts(arguments, key_function, model_call, name)
         ids += [call_ids.for_business_key(name, variant) for variant in texts]
         legacy_texts = list_legacy_key_texts(arguments, keys, name, text)
         legacy_ids += [call_ids.for_business_key(name, variant) for variant in legacy_texts if variant not in texts]
@@ -210,9 +207,21 @@ def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, mod
 
 
 def _list_defaulted_parameters(arguments: CallArguments, key: Any) -> list[str]:
-    if key is not arguments.values:
+    is_keyed_by_all_arguments = key is arguments.values
+    if not is_keyed_by_all_arguments:
         return []
     return [name for name, default in arguments.tool.defaults.items() if (arguments.values[name] == default) is True]
+
+
+def _legacy_raw_key_texts(
+    arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelCall | None, name: str
+) -> list[str]:
+    """An older release derived the key from the model's raw arguments."""
+    if model_call is not None and model_call.was_unconverted:
+        with suppress(Exception):  # the key function may need the converted values
+            raw_values = CallbackArguments({**arguments.values, **(model_call.arguments or {})}, arguments.instance)
+            return [format_key(key_function(raw_values), name, arguments.hidden_texts)]
+    return []
 
 
 def _legacy_argument_layouts(arguments: CallArguments, model_call: ModelCall | None) -> list[dict[str, Any]]:

@@ -1,7 +1,9 @@
 """Mask credentials in an exception's arguments and attributes before they are logged, preserving their structure.
 
-Secrets are recognized by pattern, by field name, and by comparison with *clients*: unlogged arguments such as an SDK
-client, whose API key an error message might echo.
+A tool takes an SDK client as an `unlogged` argument, but its error echoes the client's API key. So `serialize_error`:
+
+1. Calls `collect_secret_fragments`, which cuts the client's possible secrets into short, overlapping pieces.
+2. Calls `Mask.apply` on each field. It hides those pieces, and whatever has a credential's pattern or field name.
 """
 
 import json
@@ -31,11 +33,11 @@ _MAX_VISITED = 2_000
 _MAX_TEXT_LENGTH = 4_000
 
 TextPolicy = Literal["all", "words", "codes"]
-"""What stays unmasked: all text, only ordinary words, or only strings that consist of an error code."""
+"""What stays unmasked, from the most to the least trusted source: all text, ordinary words, or only error codes."""
 
 
 def is_client(argument: Any) -> bool:
-    """Return whether an unlogged argument is a client (an unserializable object, or None) rather than data."""
+    """Return whether an argument is an unserializable object rather than data. None counts, as it holds no data."""
     if isinstance(argument, Collection | Iterator | Number):
         return False
     try:
@@ -103,8 +105,6 @@ def filter_safe_headers(headers: Any) -> dict[str, str]:
 
 @dataclass(frozen=True)
 class Mask:
-    """Masks what looks like a credential, and the `fragments` of unlogged clients."""
-
     fragments: frozenset[str] = frozenset()
     text_policy: TextPolicy = "all"
     headers: Any = None
@@ -112,11 +112,10 @@ class Mask:
 
     def apply(self, value: Any, name: str = "") -> Any:
         """Return a masked copy of the value of field `name`. Custom objects are returned unchanged."""
-        is_headers_argument = value is self.headers and value is not None and not name
-        if type(value) is dict or is_headers_argument:
-            is_headers = value is self.headers or name.lower().endswith("headers")
-            items = filter_safe_headers(value) if is_headers else value
-            return {self._mask_fragments(key): self.apply(item, str(key)) for key, item in items.items()}
+        if self._is_headers(value, name):
+            value = filter_safe_headers(value)
+        if type(value) is dict:
+            return {self._mask_fragments(key): self.apply(item, str(key)) for key, item in value.items()}
         if type(value) in (list, tuple, set, frozenset):
             return type(value)(self.apply(item, name) for item in value)
         if isinstance(value, bytes | bytearray):
@@ -124,6 +123,12 @@ class Mask:
         if type(value) is str:
             return _MASK if is_secret_name(name) else self._mask_text(value)
         return self._mask_fragments(value)
+
+    def _is_headers(self, value: Any, name: str) -> bool:
+        if type(value) is dict:
+            return value is self.headers or name.lower().endswith("headers")
+        is_positional_argument = not name
+        return is_positional_argument and value is not None and value is self.headers
 
     def _mask_text(self, text: str) -> str:
         """Mask a string. JSON is masked field by field, so that it stays valid."""

@@ -12,7 +12,8 @@ charge. After a backoff, attempt 2 resends the request with the same key, and th
 Several processes may run this loop for one call. They share a record of its attempts, the *ledger*, which they update
 by compare-and-set. Each attempt holds an expiring *lease* there, which tells the others that it is running.
 
-`_ms` timestamps use the log's clock, and `_s` timestamps use the event loop's.
+An attempt is overdue at `run.deadline_s`, and the caller waits for all its attempts until `_caller_deadline_s`. Times
+in `_s` use the event loop's clock, and those in `_ms` the log's.
 """
 
 import asyncio
@@ -49,7 +50,8 @@ from epochfence.stories.progress import is_cancellation
 from epochfence.system.asyncio_compat import TimeLimit, timeout_at
 from epochfence.system.bulkhead import ThreadSlot
 
-_OUTCOME_BY_ACTION = {FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT, FinishingAction.UNDO: AttemptOutcome.DROPPED}
+_GIVE_UP_OUTCOMES = {FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT, FinishingAction.UNDO: AttemptOutcome.DROPPED}
+_RECONCILER_ACTIONS = (*_GIVE_UP_OUTCOMES, FinishingAction.ESCALATE)
 _FIRST_EPOCH = 1  # shared by all attempts, and ended by fencing
 _NEVER_MS = 2**62
 
@@ -90,14 +92,12 @@ class RetryLoop:
         self._is_cancelled = False
 
         # This caller's attempts.
-        self._can_retry = True
+        self._wants_retries = True
         self._latest_attempt: FinishingAttempt | None = None
         self._retry_at_ms = 0
         self._overlaps_other_attempt = False
-        """This caller started an attempt while another process held a lease. That process may still succeed."""
-        self._next_slot: ThreadSlot | None = None  # a thread for the retry that is due
+        self._retry_slot: ThreadSlot | None = None  # reserves one of the limited threads for a due retry
         self._wait_timeout: TimeLimit | None = None
-        """The timeout of the current wait. `_wake` expires it early."""
 
     def start_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
         """Start the tool of a call that this caller opened. Opening implies a lease, unless the start `is_delayed`."""
@@ -111,7 +111,7 @@ class RetryLoop:
         If the call is just a duplicate of an earlier one, close it here, in case its opener died before doing so.
         """
         self._prerequisites.admission.release_slot()
-        self._can_retry &= self._matches_logged_arguments
+        self._wants_retries &= self._matches_logged_arguments
         refusal = await self._prerequisites.infer_opener_redirect(self.run.call_id)
         if refusal is not None:
             await report_refusal(self._services, self._call, self._build_running_call(attempt_number=1), refusal)
@@ -121,7 +121,7 @@ class RetryLoop:
 
     def stop_retrying(self) -> None:
         """Start no more attempts, because the caller was cancelled. The call itself continues."""
-        self._can_retry = False
+        self._wants_retries = False
         self.run.has_lost_caller = True
 
     def stop_waiting(self) -> None:
@@ -133,20 +133,20 @@ class RetryLoop:
 
     def can_wait_ms(self, delay_ms: int) -> bool:
         """Whether this caller would still start an attempt after this delay."""
-        return self._can_retry and (delay_ms <= 0 or self._loop.time() + delay_ms / 1000 < self._deadline_s)
+        return self._wants_retries and (delay_ms <= 0 or self._loop.time() + delay_ms / 1000 < self._caller_deadline_s)
 
     async def wait_for_slot(self) -> bool:
         """Wait until the running attempt has a thread again. Return False if the caller times out first."""
         slot = self._services.request_slot(self._request, is_retry=True)
         self.run.assign_slot(slot)
-        return slot is None or await slot.wait(max(self._deadline_s - self._loop.time(), 0))
+        return slot is None or await slot.wait(max(self._caller_deadline_s - self._loop.time(), 0))
 
     async def can_retry_now(self) -> bool:
-        """Whether the running attempt may execute the tool again."""
         is_cancelled = self._is_cancelled or self.run.cancel_task is not None
-        # `rejects_nested_calls` means that this run or an ancestor was aborted or has ended.
-        is_wanted = self._can_retry and not is_cancelled and not self.run.rejects_nested_calls
-        return is_wanted and self._loop.time() < self._deadline_s and await self._prerequisites.prepare_retry(self.run)
+        has_run_or_parent_ended = self.run.rejects_nested_calls
+        if not self._wants_retries or is_cancelled or has_run_or_parent_ended:
+            return False
+        return self._loop.time() < self._caller_deadline_s and await self._prerequisites.prepare_retry(self.run)
 
     # ---- the loop ----------------------------------------------------------------------------------------------------
 
@@ -155,49 +155,51 @@ class RetryLoop:
         try:
             return await self._run_loop(state)
         finally:
-            self._release_next_slot()
+            self._release_retry_slot()
 
     async def _run_loop(self, state: CallState) -> RunOutcome:
         while True:
             state = await self._apply_pending_decisions(state)
             # Settled means that neither the tool nor its undo has work left.
             if not isinstance(state, Permit) and (is_settled(state) or isinstance(state, Committed | Failed)):
-                self._can_retry = False
+                self._wants_retries = False
                 self.run.is_closed = True  # the caller has seen the final outcome
                 return state
             if isinstance(state, Permit) and self._is_attempt_on_time:
-                # Nothing has gone wrong yet, so just wait for the attempt.
                 state = await self._wait_for_change(state, self.run.deadline_s)
                 continue
             inputs = await self._load_inputs(state)
             action, until_ms = rules.next_step(self._call.options, inputs)
-            is_reconciler_action = action in (FinishingAction.CLOSE, FinishingAction.UNDO, FinishingAction.ESCALATE)
-            if action in _OUTCOME_BY_ACTION and inputs.attempts.outcome is None:
+            if action in _GIVE_UP_OUTCOMES and inputs.attempts.outcome is None:
                 # Giving up is wrong if another process is just starting an attempt. An outcome in the ledger forbids
                 # new attempts, so write that first. The next pass sees which of the two writes won.
-                updated = rules.set_outcome(inputs.attempts, _OUTCOME_BY_ACTION[action])
+                updated = rules.set_outcome(inputs.attempts, _GIVE_UP_OUTCOMES[action])
                 await self._call.ledger.compare_and_set(self._snapshot, updated)
-            elif is_reconciler_action and not self._will_escalation_clear(state):
+                continue
+            if action in _RECONCILER_ACTIONS and not self._will_escalation_clear(state):
                 return await self._fence_if_open(state)
-            elif isinstance(state, Compensated) and action is not FinishingAction.KEEP:
+            if isinstance(state, Compensated) and action is not FinishingAction.KEEP:
                 return state  # already undone, and there is no late result to keep
-            elif self._loop.time() >= self._deadline_s:
+            if self._loop.time() >= self._caller_deadline_s:
                 return _as_under_way(await self._fence_if_open(state))
-            elif action is FinishingAction.LOOKUP:
-                await self._run_lookup()
+            state = await self._act_or_wait(state, action, until_ms)
+
+    async def _act_or_wait(self, state: CallState, action: FinishingAction, until_ms: int | None) -> CallState:
+        if action is FinishingAction.LOOKUP:
+            await self._run_lookup()
+            return state
+        if not self._is_waiting_for_thread:
             # A RETRY follows an attempt that may have had an effect, and a RERUN one that had none.
-            elif action in (FinishingAction.RETRY, FinishingAction.RERUN) and not self._is_waiting_for_slot:
+            if action in (FinishingAction.RETRY, FinishingAction.RERUN):
                 await self._start_attempt(is_retry=action is FinishingAction.RETRY)
-            else:  # wait for a due time, a thread, or the decision that keeps a result or clears an escalation
-                if not self._is_waiting_for_slot:
-                    self._release_next_slot()
-                state = await self._wait_for_change(state, self._to_loop_time_s(until_ms))
+                return state
+            self._release_retry_slot()
+        return await self._wait_for_change(state, self._to_loop_time_s(until_ms))
 
     # ---- call state --------------------------------------------------------------------------------------------------
 
     @property
-    def _deadline_s(self) -> float:
-        """When this caller stops waiting. Time during which the run was paused does not count."""
+    def _caller_deadline_s(self) -> float:
         return self._base_deadline_s + self.run.paused_s
 
     @property
@@ -212,8 +214,7 @@ class RetryLoop:
 
     @property
     def _is_attempt_on_time(self) -> bool:
-        """Whether this caller's attempt is running, within both its own deadline and the caller's."""
-        return self._is_attempt_running and not self.run.is_late and self._loop.time() < self._deadline_s
+        return self._is_attempt_running and not self.run.is_late and self._loop.time() < self._caller_deadline_s
 
     def _will_escalation_clear(self, state: CallState) -> bool:
         """A call goes to an operator if all replicas were down. Return whether a replica will now close it anyway."""
@@ -233,11 +234,10 @@ class RetryLoop:
 
     async def _wait_for_change(self, state: CallState, until_s: float) -> CallState:
         """Wait for a decision, for a local attempt to finish, or until `until_s`. Return the call's state."""
-        committed = await self._await_interruptibly(self._history.next(), min(until_s, self._deadline_s))
+        committed = await self._await_interruptibly(self._history.next(), min(until_s, self._caller_deadline_s))
         return state if committed is None else await self._apply_decision(state, committed)
 
     async def _apply_decision(self, state: CallState, committed: CommittedDecision) -> CallState:
-        """Return the state after a decision, and record whether it cancels the call or carries a late result."""
         decision = committed.decision
         if decision.incarnation != self._call.ref.incarnation or decision.is_question:  # a state query changes nothing
             return state
@@ -263,7 +263,7 @@ class RetryLoop:
             can_retry=self._can_start_another_attempt(state),
             opened_ms=self._tool_call.occurred_at_ms,
             has_attempted=self._latest_attempt is not None,
-            retry_at_ms=_NEVER_MS if self._is_waiting_for_slot else self._retry_at_ms,
+            retry_at_ms=_NEVER_MS if self._is_waiting_for_thread else self._retry_at_ms,
             has_started=self._may_have_started,
         )
         return self._lookups.with_lookup_times(inputs)
@@ -322,7 +322,9 @@ class RetryLoop:
         running = self._build_running_call(self._snapshot.attempts.started_count)
         effect = build_lookup_effect(running, self._before_state, self._request.labels)
         try:
-            result = await self._await_interruptibly(self._lookups.run(effect, running.attempt), self._deadline_s)
+            result = await self._await_interruptibly(
+                self._lookups.run(effect, running.attempt), self._caller_deadline_s
+            )
         except NoEffect as refusal:
             await report_refusal(self._services, self._call, running, refusal)
         except Exception:  # noqa: BLE001 - a failed lookup leaves the call in doubt
@@ -333,34 +335,30 @@ class RetryLoop:
                 await self._call.send_success(result, FinishedBy.LOOKUP)
 
     async def _start_attempt(self, *, is_retry: bool) -> None:
-        """Acquire a slot and the lease, then start another attempt.
-
-        A rollback or a conflicting later call prevents it. If no slot is free, queue for one and return, so that the
-        loop re-evaluates the rules once the slot is granted.
-        """
-        slot = self._next_slot = self._next_slot or self._services.request_slot(self._request, is_retry=True)
+        """Acquire a thread and the lease, and start, unless a rollback or a conflicting later call prevents it."""
+        slot = self._retry_slot = self._retry_slot or self._services.request_slot(self._request, is_retry=True)
         if slot is not None and not slot.is_held:
-            slot.granted.add_done_callback(self._wake)
+            slot.granted.add_done_callback(self._wake)  # the loop then checks whether a retry is still safe
             return
         if not await self._prerequisites.prepare_retry(self.run):
-            self._can_retry = False
+            self._wants_retries = False
             return
         acquired = await AttemptLease(self._call.call_log, self._call.ledger, self.run).acquire_next(self._snapshot)
         if acquired is not None:
             self._overlaps_other_attempt |= self._call.call_log.now_ms() < rules.lease_end_ms(self._snapshot.attempts)
             self._snapshot = acquired
             self.run.apply(RunEvent.PREPARED)
-            self._next_slot = None
+            self._retry_slot = None
             self._spawn_attempt(self._run_attempt(acquired.attempts.started_count, is_retry=is_retry), slot)
 
     @property
-    def _is_waiting_for_slot(self) -> bool:
-        return self._next_slot is not None and not self._next_slot.is_held
+    def _is_waiting_for_thread(self) -> bool:
+        return self._retry_slot is not None and not self._retry_slot.is_held
 
-    def _release_next_slot(self) -> None:
-        if self._next_slot is not None:
-            self._next_slot.release()
-            self._next_slot = None
+    def _release_retry_slot(self) -> None:
+        if self._retry_slot is not None:
+            self._retry_slot.release()
+            self._retry_slot = None
 
     async def _fence_if_open(self, state: CallState) -> RunOutcome:
         """Fence the call, citing the latest attempt's error if there is one, and return its new state."""
@@ -421,7 +419,8 @@ class RetryLoop:
         self._lookups.schedule_at(self._call.call_log.now_ms())
         self._retry_at_ms = attempt.retry_at_ms
         if action is not FailureAction.CONTINUE:
-            self._can_retry = False
+            self._wants_retries = False
+        # After our last attempt, one that another process started earlier may still succeed.
         awaits_other_attempt = self._overlaps_other_attempt and not self._call.tool.has_attempt_after(attempt_number)
         if action is FailureAction.STOP_WAITING and not awaits_other_attempt:
             self.stop_waiting()

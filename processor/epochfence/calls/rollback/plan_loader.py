@@ -16,8 +16,9 @@ result can still be read by position, so `PlanRetention` keeps these positions, 
 
 from collections.abc import Sequence
 from functools import partial
+from typing import Final
 
-from epochfence.calls.call_log import CallLog, CallState, has_no_effect, require_known, to_call_ref
+from epochfence.calls.call_log import CallLog, CallState, OpenedState, has_no_effect, require_known, to_call_ref
 from epochfence.calls.identity import build_run_id
 from epochfence.calls.rollback import holding, plan
 from epochfence.calls.rollback.holding import HoldsLedger, HoldsUpdate
@@ -31,19 +32,18 @@ from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_eff
 from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL, LINEAGE_LABEL, PARENT_LABEL
 from epochfence.protocol.events import ToolCall
 
+_MUST_BE_READ: Final = None
+
 
 class PlanLoader:
-    """Loads the plan for one rollback request. After a ClusterError, call `load_steps` again to resume.
-
-    `scope` selects the calls. `local_call_ids` is only for `_legacy_list_nested_calls`.
-    """
+    """Loads the plan for one rollback request. After a ClusterError, call `load_steps` again to resume."""
 
     def __init__(
         self, call_log: CallLog, scope: RollbackScope, *, is_preview: bool, local_call_ids: Sequence[str] = ()
     ) -> None:
         self._call_log = call_log
         self._is_preview = is_preview
-        self._local_call_ids = local_call_ids
+        self._legacy_nested_ids = local_call_ids
         self._holds_ledgers: dict[str, HoldsLedger] = {}
         self.scope = scope
         self.inputs = plan.PlanInputs()
@@ -80,9 +80,8 @@ class PlanLoader:
         loaded = await self.read_call(listed)
         if isinstance(loaded, LoadedCall):
             await self._load_resuming_run(loaded)
-        elif self._plan_id:
-            # This plan may have undone the call before a crash. Make `build_plan` ask for `_read_last_released`.
-            self.inputs.last_released = None
+        elif self._plan_id:  # this plan may have undone it before a crash: see `_read_last_released`
+            self.inputs.last_released = _MUST_BE_READ
         self.inputs.calls[listed.call_id] = loaded
 
     async def _load_resuming_run(self, loaded: LoadedCall) -> None:
@@ -106,12 +105,7 @@ class PlanLoader:
         return await self.read_call(CallListing(build_run_id(first_id, run_number)))
 
     async def read_call(self, listed: CallListing) -> LoadedCall | MissingCall:
-        """Read a call, or return why it will not be undone.
-
-        - NO_EFFECT: the log shows that nothing is left to undo. A suspended run is loaded all the same,
-          because its nested calls may have effects.
-        - EXPIRED: the log no longer has enough information to undo it safely.
-        """
+        """Read a call, or return why it will not be undone."""
         state = await self.retention.fetch_state(listed.call_id)
         if state is None and self._call_log.is_within_retention(listed.at_ms):
             # The call was listed too recently to have expired, so the event that opens it has not arrived yet. Cancel
@@ -123,8 +117,12 @@ class PlanLoader:
             return MissingCall.EXPIRED
         if isinstance(state, MissingCall):
             return state
+        # A suspended run has no effect of its own, but its nested calls may have.
         if isinstance(state, Cancelled) or (has_no_effect(state) and not _is_suspended(state)):
             return MissingCall.NO_EFFECT
+        return await self._read_if_safe_to_undo(state)
+
+    async def _read_if_safe_to_undo(self, state: OpenedState) -> LoadedCall | MissingCall:
         try:
             call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
         except LogError:  # archiving or topic retention has deleted the event
@@ -135,28 +133,19 @@ class PlanLoader:
         return loaded
 
     async def _may_have_expired_history(self, success: LoadedCall) -> bool:
-        """Return whether the log may have lost the evidence that a successful call must not be undone.
+        """Return whether the log may have lost the record that a call was already undone, or is still shared.
 
-        Without that evidence, the call could be undone twice, or while others still share it.
-
-        | record | is kept at least |
-        |---|---|
-        | the call | `retention_ms` |
-        | its undo | as long as the call, because it is younger |
-        | the ledger of those who share it | `retention_ms` + OPEN_CALL_KEEP_MS |
-        | a pointer to it | while a plan renews it, so possibly longer than all of the above |
-        | a marker that it was undone | as long as any pointer |
+        Both records are kept at least as long as the call, so only a call read after its retention is at risk.
         """
-        at_ms = success.call.occurred_at_ms
-        if self._call_log.is_within_retention(at_ms):
+        if self._call_log.is_within_retention(success.call.occurred_at_ms):
             return False
-        if success.call.call_id not in self.retention.pointers:
-            # A partition expires calls only when it processes an event, so the first read may have returned a call that
-            # was overdue. `fetch_with_undo` reads it again if it finds no undo.
-            current_state, _ = await self._call_log.fetch_with_undo(success.state)
-            return current_state is None
-        # With a pointer, `retention.fetch_state` has checked the marker. That leaves those who share the call.
-        return await self._may_have_expired_holds(success)
+        if success.call.call_id in self.retention.pointers:
+            # An undo leaves a marker that lasts as long as any pointer, and `retention.fetch_state` has checked it.
+            return await self._may_have_expired_holds(success)
+        # A partition expires calls only when it processes an event, so the first read may have returned a call that
+        # was due to expire. `fetch_with_undo` reads it again if it finds no undo.
+        current_state, _ = await self._call_log.fetch_with_undo(success.state)
+        return current_state is None
 
     def _add_pointer(self, call_id: str, pointer: int) -> None:
         """Save the pointer of a call that is unread or appeared to have expired, and make the plan read it again."""
@@ -166,14 +155,14 @@ class PlanLoader:
 
     # ---- nested calls ------------------------------------------------------------------------------------------------
 
-    async def _read_is_closed(self, lineage: str) -> None:
-        self.inputs.is_closed[lineage] = await self._call_log.ledger(ledgers.nested_calls(lineage)).is_closed()
+    async def _read_is_closed(self, ledger_id: str) -> None:
+        self.inputs.is_closed[ledger_id] = await self._call_log.ledger(ledgers.nested_calls(ledger_id)).is_closed()
 
-    async def _close_nested_ledger(self, lineage: str) -> None:
+    async def _close_nested_ledger(self, ledger_id: str) -> None:
         """Close a parent's ledger to new nested calls, and load the existing ones. A preview does not close it."""
-        ledger = self._call_log.ledger(ledgers.nested_calls(lineage))
+        ledger = self._call_log.ledger(ledgers.nested_calls(ledger_id))
         head = await (ledger.fetch_head() if self._is_preview else ledger.close(keep_ms=UNDO_KEEP_MS))
-        listed_by_id = self._legacy_list_nested_calls(lineage) if head is None else {}
+        listed_by_id = self._legacy_list_nested_calls(ledger_id) if head is None else {}
         for record in await ledger.read_records(head):
             nested = record.entry
             was_opened_by_parent = partial(_has_parent, nested.parent_id)
@@ -181,8 +170,8 @@ class PlanLoader:
             listed_by_id.setdefault(nested.call_id, listed)
             if nested.result_seq is not None:
                 self._add_pointer(nested.call_id, nested.result_seq)
-        self.inputs.nested_calls[lineage] = list(listed_by_id.values())
-        self.inputs.is_closed[lineage] = True
+        self.inputs.nested_calls[ledger_id] = list(listed_by_id.values())
+        self.inputs.is_closed[ledger_id] = True
 
     # ---- shared calls ------------------------------------------------------------------------------------------------
     # If two trips call `buy_visa` with the same business key, they share one call. Each has a *hold* on it, as in
@@ -215,6 +204,7 @@ class PlanLoader:
         self.inputs.holds[call_id] = await self._holds_ledgers[call_id].update(*updates)
 
     async def _may_have_expired_holds(self, success: LoadedCall) -> bool:
+        """The holds are kept at least OPEN_CALL_KEEP_MS beyond the retention, but a pointer can outlast them."""
         are_holds_kept = self._call_log.is_within_retention(success.call.occurred_at_ms + OPEN_CALL_KEEP_MS)
         if not success.is_keyed or are_holds_kept:
             return False
@@ -228,11 +218,11 @@ class PlanLoader:
     # ---- logs without ledgers ----------------------------------------------------------------------------------------
     # During an upgrade, the processor may be held at an older rules version. Ledger requests then return None.
 
-    def _legacy_list_nested_calls(self, lineage: str) -> dict[str, CallListing]:
+    def _legacy_list_nested_calls(self, ledger_id: str) -> dict[str, CallListing]:
         """Return the nested calls that this process has seen. It knows only those of the parent being undone."""
-        if lineage != self._plan_id:
+        if ledger_id != self._plan_id:
             return {}
-        numbered_ids = enumerate(self._local_call_ids, 1)
+        numbered_ids = enumerate(self._legacy_nested_ids, 1)
         return {call_id: CallListing(call_id, entry_number=number) for number, call_id in numbered_ids}
 
 

@@ -73,36 +73,35 @@ def report(
     except EpochfenceError as error:
         notify(f"calls that were escalated before this range are not counted: {error}")
     printer = LinePrinter()
-    live_options = format_current_options(bootstrap_servers, prefix)
+    cluster_options = format_current_options(bootstrap_servers, prefix)
     rejections = _read_sender_faults(log, incident, time_window)
-    warnings = [warning for _, warning in rejections.format_warnings(live_options)]
+    warnings = [warning for _, warning in rejections.format_warnings(cluster_options)]
     warnings += map(str, rejections.groups.values())
     if html_file is not None:
-        count = write_pages(log, incident, html_file, timelines, live_options, bodies=not no_bodies, warnings=warnings)
+        bodies = not no_bodies
+        count = write_pages(log, incident, html_file, timelines, cluster_options, bodies=bodies, warnings=warnings)
         notify(f"wrote {html_file}, and the timelines of {count} calls")
     elif as_json:
         extra_fields = {"rejected_inputs": rejections.to_json()} if rejections.groups else {}
         print_json(incident.to_json() | extra_fields)
     else:
-        source_options = live_options if from_dir is None else f"--from {shell_quote(str(from_dir))}"
+        source_options = cluster_options if from_dir is None else f"--from {shell_quote(str(from_dir))}"
         for warning in warnings:
             printer.print_text(no_wrap(warning))
-        for part in render_report(incident, source_options, live_options, list_calls=calls):
+        for part in render_report(incident, source_options, cluster_options, list_calls=calls):
             printer.print_part(part)
 
 
 def _read_sender_faults(log: Archive, incident: Report, time_window: TimeRange) -> Rejections:
-    """Read the events rejected because of misconfigured senders.
-
-    Decisions are re-read only if the report counted such rejections. Stray records, which are in partitions beyond the
-    log's pinned count, are always read.
-    """
-    has_faults = any(reason in SENDER_FAULTS for _, reason in incident.decided)  # keyed by (verdict, reason)
+    """Read the events of misconfigured senders: rejected ones, and *strays* in partitions that the log does not use."""
+    has_faults = any(reason in SENDER_FAULTS for _verdict, reason in incident.decided)
     if not has_faults and not fetch_strays(log):
         return Rejections()
-    skipped = log.partitions.keys() - set(incident.partitions if has_faults else ())
-    all_ranges = fetch_offset_ranges(log, time_window).items()
-    ranges = {(topic, partition): bounds for (topic, partition), bounds in all_ranges if partition not in skipped}
+    ranges = {}
+    for (topic, partition), bounds in fetch_offset_ranges(log, time_window).items():
+        is_stray = partition not in log.partitions
+        if is_stray or (has_faults and partition in incident.partitions):
+            ranges[topic, partition] = bounds
     return read_rejections(log, ranges)
 
 

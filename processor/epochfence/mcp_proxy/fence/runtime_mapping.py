@@ -3,9 +3,7 @@
 Suppose two `write_file` calls are both undone by `delete_file("a.txt")`. Undoing one would remove the other's effect,
 so they must not overlap. The runtime detects this by their equal *target*, a digest of the undo request.
 
-Targets are computed from a call's *body*, the JSON that the proxy logs for it: the MCP request's `arguments` and the
-`meta` keys that the config uses, and a digest of the client's `account` (not in 0.2.0). A body also names its daemon
-(`by`), `request` and `environment`, and has the old state (`before`, `before_error`) on logs with older rules.
+That request is a template in the config, filled from the call's logged JSON `body`, such as its `arguments`.
 """
 
 import hashlib
@@ -21,18 +19,19 @@ from epochfence.mcp_proxy.transport.session import USER_INPUT_TIMEOUT_S
 
 _INPUT_PAUSE_MS = USER_INPUT_TIMEOUT_S * 1000
 FINISH_TIMEOUT_S = 24 * 3600
-"""How long the runtime waits for a call with `in_doubt = "finish"` before fencing it. A later result is still kept."""
+"""How long to wait for a call that should complete, not be undone (`in_doubt = "finish"`). A later result is kept."""
+_FINISH_PAUSE_MS = FINISH_TIMEOUT_S * 1000
 
 
 @dataclass(frozen=True, slots=True)
 class PausingTool(Tool):
     """A tool whose timeout can be suspended, for example while the server waits for user input.
 
-    From the start of a call, where `work` is the config's `max_timeout_s`, or else its `timeout_s`:
+    With a timeout of 30 s, counted from the start of a call:
 
-        work + pause_ms      = longest_ms  the latest possible deadline
-        work + settle_ms     = quiet_ms    an unanswered request can no longer take effect, barring pauses
-        quiet_ms + linger_ms               adds the time for which an undo waits for a late result
+        30 s + settle_ms              an unanswered request can no longer take effect (`quiet_ms`)
+        30 s + settle_ms + linger_ms  an undo has also had time to wait for a late result
+        30 s + pause_ms               the deadline after the longest allowed pause (`longest_ms`)
     """
 
     pause_ms: int = _INPUT_PAUSE_MS
@@ -55,12 +54,12 @@ class PausingTool(Tool):
         if timeout_in_log_ms == self.timeout_in_log_ms:
             return self.timeout_ms, self.longest_ms
         # The config has changed since the call opened. Guess from the total which pause it included.
-        pause_ms = FINISH_TIMEOUT_S * 1000 if timeout_in_log_ms > FINISH_TIMEOUT_S * 1000 else _INPUT_PAUSE_MS
+        pause_ms = _FINISH_PAUSE_MS if timeout_in_log_ms > _FINISH_PAUSE_MS else _INPUT_PAUSE_MS
         return max(timeout_in_log_ms - pause_ms, 1), timeout_in_log_ms
 
 
 def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
-    pause_ms = FINISH_TIMEOUT_S * 1000 if tool.in_doubt == "finish" else _INPUT_PAUSE_MS
+    pause_ms = _FINISH_PAUSE_MS if tool.in_doubt == "finish" else _INPUT_PAUSE_MS
     return {
         "timeout_ms": max(int(tool.timeout_s * 1000), 1),
         "max_timeout_ms": int((tool.max_timeout_s or tool.timeout_s) * 1000) + pause_ms,
@@ -82,6 +81,7 @@ def get_settle_s(server: ServerConfig, tool: ToolConfig) -> float:
 
 def compute_undo_target(tool: ToolConfig, body: CallValues) -> bytes | None:
     """Hash the undo request. Return None if there is no undo, or if it depends on the tool's result."""
+    # `undo_new` is the undo for a call that created its object.
     undo_tool, template = tool.calls.get("undo") or tool.calls.get("undo_new") or (None, {})
     if undo_tool is None or uses_root(template, "result"):
         return None

@@ -3,8 +3,7 @@
 The processor reads events about tool calls, writes a decision for each, and keeps the state of every unexpired call in
 a compacted topic, the *table*. It must always be able to rebuild the table from the events and decisions, so age alone
 does not make a record safe to delete. Suppose that records older than 90 days are to go, but a booking from 100 days
-ago still awaits its undo. Kafka can only delete a prefix, so everything in its partition from that booking on must
-stay.
+ago still awaits its undo. Kafka can only delete a prefix, so its partition must stay from that booking on.
 
 The point before which a partition is deleted is its *cut*. It is always at a *checkpoint*, which ends a processor
 transaction and gives the matching offsets of all input topics. `ClusterArchiver.run` works as follows:
@@ -403,8 +402,7 @@ class ClusterArchiver:
 
 
 def _get_next_call_offset(checkpoint: Checkpoint) -> int:
-    """Return the first offset of `tool-calls` that the processor had not consumed at this checkpoint."""
-    return checkpoint.inputs[0].next_offset
+    return checkpoint.inputs[0].next_offset  # of `tool-calls`
 
 
 def _get_cut_limit(record: CallRecord) -> _CutLimit:
