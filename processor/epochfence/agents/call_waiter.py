@@ -1,11 +1,12 @@
 """Wait for a fenced call on behalf of its caller, and react if that caller stops waiting.
 
-A call is *abandoned* once its caller will no longer receive the result, e.g. when `wait_for(book(12), 1)` times out.
-The booking may still succeed, so the enclosing transaction is notified, and a step with `on_cancel="undo"` aborts the
-call. Neither happens while another caller is waiting for the same key.
+If `wait_for(book(12), 1)` times out, the call is *abandoned*: the booking may still succeed, but its caller will never
+know. It is rolled back if it is inside `fence.step(on_cancel="undo")` (`_abort_for_step`) or `fence.transaction`
+(`_abandon_in_transaction`), unless another caller is waiting for the same key. This is noticed in three ways:
 
-`Started` is the runtime's handle of a running call, and `Ended` is its result. A `CallSite` describes the enclosing
-blocks: steps (`fence.step`), and transactions, whose calls are rolled back together.
+- The caller is cancelled, and `FencedCall` calls `abandon`.
+- The enclosing step is cancelled, and runs the callback from `watch_step`.
+- `wait_for(to_thread(book), 1)` times out. The thread is not told, so a transaction polls `_check_calling_thread`.
 """
 
 from functools import partial
@@ -49,7 +50,7 @@ class CallWaiter:
         self._is_waiting = False
         self.is_abandoned = False
         self.runtime_call: Started | Ended | None = None
-        """Replaced by the result on completion, to break the reference cycle through the request."""
+        """The running call and later its result, which breaks the reference cycle through the request."""
         self.key_conflict: KeyConflict | None = None
         self.advice_inputs = AdviceInputs()
 
@@ -66,10 +67,7 @@ class CallWaiter:
         self.runtime_call = started = runtime.start(request)
         if self._transaction is not None:
             roll_back = partial(_roll_back_in_transaction, runtime, started)
-            self._transaction_entry = NestedCall(tool_name, started.task, roll_back)
-            self._transaction.add(self._transaction_entry)
-            if self._thread_future is not None:
-                self._transaction.checks_of_callers.add(self._abandon_if_waiter_cancelled)
+            self._join_transaction(self._transaction, NestedCall(tool_name, started.task, roll_back))
         waiters_by_key[self._key_id] += 1
         self._is_waiting = True
         try:
@@ -81,17 +79,26 @@ class CallWaiter:
             waiters_by_key[self._key_id] -= 1
             if not waiters_by_key[self._key_id]:
                 del waiters_by_key[self._key_id]
-            if not started.task.done():
-                self._abandon_in_transaction()
-            if self._transaction_entry is not None and self.tracker is not None and self.tracker.has_lost_waiter():
-                self._transaction_entry.is_left_running = True  # the block no longer awaits the caller's task or thread
             if self._transaction is not None:
-                self._transaction.checks_of_callers.discard(self._abandon_if_waiter_cancelled)
-                self._abandon_if_waiter_cancelled()
+                self._report_end_of_wait(self._transaction, was_interrupted=not started.task.done())
         return self.runtime_call
 
+    def _join_transaction(self, transaction: Transaction, entry: NestedCall) -> None:
+        self._transaction_entry = entry
+        transaction.add(entry)
+        if self._thread_future is not None:
+            transaction.checks_of_callers.add(self._check_calling_thread)
+
+    def _report_end_of_wait(self, transaction: Transaction, *, was_interrupted: bool) -> None:
+        if was_interrupted:
+            self._abandon_in_transaction()
+        if self._transaction_entry is not None and self.tracker is not None and self.tracker.has_lost_waiter():
+            # As after a timeout of `asyncio.wait`, the caller still gets the result, so the transaction only warns.
+            self._transaction_entry.is_left_running = True
+        transaction.checks_of_callers.discard(self._check_calling_thread)
+        self._check_calling_thread()
+
     def watch_step(self) -> None:
-        """Abort the call if an enclosing step with `on_cancel="undo"` is cancelled before `unwatch_step`."""
         if self._abort_callbacks is not None:
             self._abort_callbacks.add(self._schedule_abort)
 
@@ -100,25 +107,23 @@ class CallWaiter:
             self._abort_callbacks.discard(self._schedule_abort)
 
     def abandon(self) -> None:
-        """Handle a caller that stopped waiting. Inside a transaction or `on_cancel="undo"`, this rolls back."""
         self.is_abandoned = True
         if self._abort_callbacks is not None:
             self._schedule_abort()
         if self._transaction is not None:
-            # The call may already have finished on the fence's loop, with its result still in transit to the caller.
+            # `start_and_wait` reports an interruption itself, unless it has finished and its result is in transit.
             self._bridge.call_soon(self._abandon_if_finished)
 
     def _schedule_abort(self) -> None:
-        """Abort the call for `on_cancel="undo"`. Thread-safe."""
+        """Thread-safe."""
         self.is_abandoned = True
-        self._bridge.call_soon(self._abort)
+        self._bridge.call_soon(self._abort_for_step)
 
-    def _abort(self) -> None:
+    def _abort_for_step(self) -> None:
         if self.runtime_call is not None and not self._has_other_callers:
             self._bridge.runtime.take_back_later(self.runtime_call)  # rolls it back in the background
 
-    def _abandon_if_waiter_cancelled(self) -> None:
-        """Abandon the call if its thread is no longer awaited, e.g. after `wait_for(to_thread(f))` timed out."""
+    def _check_calling_thread(self) -> None:
         if self._thread_future is not None and is_waiter_cancelled(self._thread_future):
             self._abandon_in_transaction()
 
@@ -127,12 +132,12 @@ class CallWaiter:
             self._abandon_in_transaction()
 
     def _abandon_in_transaction(self) -> None:
-        """Notify the transaction that the caller will not receive the result. Must run on the fence's loop."""
+        """Runs on the fence's loop. A model may repeat its request, so that rollback waits for the block's end."""
         entry = self._transaction_entry
         self._transaction_entry = None
         if self._transaction is None or entry is None or self._has_other_callers:
             return
-        self._transaction.abandon(entry, may_be_repeated=self._is_direct)  # if so, roll back only at its end
+        self._transaction.abandon(entry, may_be_repeated=self._is_direct)
 
     @property
     def _has_other_callers(self) -> bool:

@@ -201,8 +201,7 @@ class McpToolRequest:
         except EpochfenceError:
             return []
         bookmarks[self.conversation] = missed.bookmark
-        # Some updates suit only a chat history that mentions the call, which cannot be checked here. The others go into
-        # a tool result, where untrusted strings are allowed, so their text may quote the call's arguments.
+        # Skip updates that depend on the client's history. A tool result may quote untrusted text, such as arguments.
         updates = missed.news
         unredacted_texts = [update.for_a_tool for update in updates if update.audience is Audience.EVERY]
         return [TextContent(type="text", text=text) for text in unredacted_texts]

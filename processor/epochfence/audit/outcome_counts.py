@@ -150,7 +150,6 @@ class CallIndex:
         self._update_view(decision)
 
     def _update_view(self, decision: Decision) -> None:
-        """Apply the decision to its call's view, and put the view in `_running` or in the write buffer."""
         key = decision.call_id, _NEVER_OPENED if decision.incarnation is None else decision.incarnation
         if decision.incarnation is None and _is_first_of_call(decision):
             # An expired call with this id may never have opened either, and would be overwritten. Give it a negative
@@ -183,7 +182,6 @@ class CallIndex:
             self._flush()
 
     def _pop_or_load_view(self, key: tuple[str, int], decision: Decision) -> CallView | None:
-        """Return the existing view of the decision's call, if any, and remove it from `_running`."""
         if _is_first_of_call(decision):
             return None
         view = self._running.pop(decision.call_id, None) or self._pending_views.get(key)

@@ -1,8 +1,7 @@
-"""Loads a partition's escalated calls from its latest snapshot, which avoids a full scan when tracking starts.
+"""Find a partition's escalated calls (those left to an operator) without scanning its whole log.
 
-A snapshot is an index, attached to a decision, that lists the seqs of the decisions about each unfinished call. These
-are fetched by random access and turned into summaries (`Story`). If the escalated call is an *undo call*, its summary
-is merged with that of the successful call that it rolls back.
+A refund that failed last month may lie millions of records back. But the processor periodically attaches a *snapshot*
+to a decision. It lists the sequence numbers (`seq`) of the decisions about unfinished calls, to be fetched directly.
 """
 
 from collections import defaultdict
@@ -24,9 +23,9 @@ from epochfence.wire.routing import partition_for_key
 
 
 class SnapshotEscalations(NamedTuple):
-    """The calls that need an operator, as of the decisions before `next_offset`.
+    """The escalated calls as of the decisions before `next_offset`.
 
-    `calls_to_reload` maps call_id to a decision's timestamp, for calls that the caller must find by scanning the log.
+    `calls_to_reload` has the id and a timestamp of each that could not be summarized. The caller must scan for those.
     """
 
     summaries: list[Story]
@@ -38,28 +37,38 @@ def read_snapshot_escalations(log: ClusterSource, partition: int) -> SnapshotEsc
     """Return None if no snapshot lists all of the partition's unfinished calls. Raises ClusterError."""
     with closing(log.open_point_lookup()) as point_lookup:
         latest = point_lookup.fetch_newest_snapshot(partition)
-        if latest is None or latest.snapshot.read_from_seq < latest.snapshot.seq:  # some calls did not fit
+        if latest is None or _is_truncated(latest):
             return None
-        # Only seqs below `read_from_seq` are fetched. Include the snapshot's own, because the caller resumes after it.
-        inclusive = LocatedSnapshot(latest.snapshot._replace(read_from_seq=latest.snapshot.seq + 1), latest.offset)
-        open_work = fetch_snapshot_work(inclusive, partial(point_lookup.fetch_decisions, partition))
-        if open_work is None:
+        unfinished = fetch_snapshot_work(_with_own_decision(latest), partial(point_lookup.fetch_decisions, partition))
+        if unfinished is None:
             return None
-        result = SnapshotEscalations([], {}, latest.offset + 1)
+        unsummarized: dict[str, int] = {}
         decisions: list[Decision] = []
-        for call_decisions in _group_escalated_calls(open_work.decisions):
-            result.calls_to_reload[call_decisions[0].decision.call_id] = call_decisions[0].decision.input.timestamp_ms
+        for call_decisions in _group_escalated_calls(unfinished.decisions):
+            first = call_decisions[0].decision
+            unsummarized[first.call_id] = first.input.timestamp_ms
             with suppress(EpochfenceError):
                 decisions += _fetch_full_history(point_lookup, call_decisions)
         # Snapshots only count long series of failed undo attempts, instead of listing each one.
         omitted_failures = {entry.incarnation: entry.omitted for entry in latest.snapshot.entries}
+        summaries = []
         for summary in build_summaries(fetch_input_events(log, partition, decisions)):
             summary.undo_failures += omitted_failures[summary.incarnation or 0]
             merged = _merge_with_undo_target(log, point_lookup, summary) if is_undo(summary.call_id) else summary
             if merged is not None:
-                result.summaries.append(merged)
-                del result.calls_to_reload[summary.call_id]
-        return result
+                summaries.append(merged)
+                del unsummarized[summary.call_id]
+        return SnapshotEscalations(summaries, calls_to_reload=unsummarized, next_offset=latest.offset + 1)
+
+
+def _is_truncated(located: LocatedSnapshot) -> bool:
+    """A snapshot covers the decisions before `read_from_seq`, which is its own seq if all calls fit into it."""
+    return located.snapshot.read_from_seq < located.snapshot.seq
+
+
+def _with_own_decision(located: LocatedSnapshot) -> LocatedSnapshot:
+    """Also cover the decision that carries the snapshot, because the caller resumes after it."""
+    return LocatedSnapshot(located.snapshot._replace(read_from_seq=located.snapshot.seq + 1), located.offset)
 
 
 def _group_escalated_calls(decisions: list[CommittedDecision]) -> list[list[CommittedDecision]]:
@@ -81,7 +90,7 @@ def _fetch_full_history(point_lookup: PointLookup, call_decisions: list[Committe
 
 
 def _merge_with_undo_target(log: ClusterSource, point_lookup: PointLookup, undo: Story) -> Story | None:
-    """Merge an undo call with the successful call that its label points to. Returns None if that is not found."""
+    """A success is rolled back by a separate undo call. Merge the two. Return None if the success is not found."""
     seq = parse_success_seq(undo.labels)
     if not seq or undo.undoes is None:
         return None

@@ -149,8 +149,7 @@ class LocalBroker:
                 self._repair_hanging_transactions(progress)
                 return running
             except _PortTakenError:
-                # Another process took the port after we found it free but before the broker bound it. The next attempt
-                # picks a different one.
+                # The next attempt picks a different port.
                 if attempt == _MAX_START_ATTEMPTS:
                     raise
         raise AssertionError("unreachable")

@@ -7,8 +7,8 @@ each of the two requests:
 1. A calls `start_first_attempt`, which runs `_run_attempt` in the background, and then `wait` for the outcome.
 2. B calls `join`, which waits for the same outcome. Meanwhile it tries steps 3 and 4 concurrently.
 3. If the tool has a `lookup`, a user function that searches the backend for the result, `_complete_by_lookup` polls it.
-4. If the tool is `idempotent`, running it again is safe, and `_take_over` does so once A seems dead. This is the only
-   way that a call gets another attempt here. A shows that it is alive by renewing a *lease* in the log:
+4. If the tool is `idempotent`, running it again is safe, and `_take_over` does so once A seems dead. A shows that it
+   is alive by renewing a *lease* in the log:
 
     0 s     A starts attempt 1, with a 2 s lease, and dies before renewing it.
     2 s     The lease expires. B starts attempt 2, which gets a full timeout of its own.
@@ -53,7 +53,7 @@ class OtherTryInDoubtError(EpochfenceError):
 
 
 class SingleAttempt:
-    """One request's part in an open call. `run` is its in-process state, and `history` follows the call in the log."""
+    """Runs at most one attempt for a request. `run` is its in-process state; `history` follows the call in the log."""
 
     def __init__(
         self,
@@ -74,12 +74,13 @@ class SingleAttempt:
         self._history = history
         self._permit = permit
 
-        self._has_local_attempt = False
-        self._remote_deadline_s = 0.0
+        self._has_own_attempt = False
+        self._takeover_deadline_s = 0.0
         """Set by `_wait_for_lease_expiry`. It is in the past unless another process has taken the call over."""
         self._attempt_ledger: AttemptLedger | None = None
         """The attempt count and the lease, which all processes share through the log. None rules out a takeover."""
-        if run.tool.idempotent and CLAIMS_LABEL not in tool_call.labels:  # the call locks no resources
+        locks_resources = CLAIMS_LABEL in tool_call.labels
+        if run.tool.idempotent and not locks_resources:
             duration_ms = lease_duration_ms(run.tool.timeout_ms, finishes=False)
             first_attempt = Attempts(lease_until_ms=services.get_opened_ms(run.call_id) + duration_ms)
             self._attempt_ledger = AttemptLedger(self._call_log, to_call_ref(permit), first_attempt, finishes=False)
@@ -103,9 +104,9 @@ class SingleAttempt:
                 state = require_known(await self._driver.wait_for_outcome(self._permit, self._get_deadline_s))
         finally:
             del self._driver  # break the reference cycle, which is costly to garbage-collect
-            if self._has_local_attempt and isinstance(state, Committed | Failed):
+            if self._has_own_attempt and isinstance(state, Committed | Failed):
                 open_calls.runs.pop(self.run.call_id, None)
-            elif self._has_local_attempt:
+            elif self._has_own_attempt:
                 # The tool may still be running, and the undo needs its late result, so the run stays registered. Index
                 # the call by what it acts on, so that a duplicate call waits for the undo.
                 self.run.apply(RunEvent.ABORTED)
@@ -116,15 +117,14 @@ class SingleAttempt:
     async def join(self) -> RunOutcome:
         """Wait for a call started by another request, and try to complete it in case that process has died."""
         self._prerequisites.admission.release_slot()
-        call_id = self.run.call_id
-        query = build_state_query(call_id, self._call_log.source, self._call_log.connection.now_ms())
+        query = build_state_query(self.run.call_id, self._call_log.source, self._call_log.connection.now_ms())
         state = require_known(await self._history.submit(query, self._call_log.answer_timeout_ms))
         if isinstance(state, Permit) and state.token != self._permit.token:
             # The call was dispatched again, or its id was reused. The recorded attempts are those of the old one.
             self._permit = state
             self._attempt_ledger = None
         recovery_tasks = []
-        if isinstance(state, Permit) and call_id not in self._services.open_calls.runs:  # not running here
+        if isinstance(state, Permit) and not self._is_running_in_this_process:
             if self.run.tool.lookup is not None:
                 lookup = _complete_by_lookup(self._call_log, self._request, state, self._attempt_ledger)
                 recovery_tasks.append(asyncio.create_task(lookup))
@@ -139,50 +139,57 @@ class SingleAttempt:
     def has_run_tool(self) -> bool:
         return self.run.phase not in (RunPhase.PREPARING, RunPhase.NOT_STARTED)
 
+    @property
+    def _is_running_in_this_process(self) -> bool:
+        return self.run.call_id in self._services.open_calls.runs
+
     def _get_deadline_s(self) -> float:
         """Return when to abort the call. Another request's attempt gets more time if it was paused or is a takeover."""
-        if self._has_local_attempt:
+        if self._has_own_attempt:
             return self.run.deadline_s
         active_run = self._services.open_calls.runs.get(self.run.call_id, self.run)
-        return max(self._permit.deadline_s + active_run.paused_s, self._remote_deadline_s)
+        return max(self._permit.deadline_s + active_run.paused_s, self._takeover_deadline_s)
 
     async def _take_over(self, ledger: AttemptLedger) -> None:
-        """Start the next attempt once the current attempt's lease expires.
+        acquired = await self._acquire_next_lease(ledger)
+        if acquired is None:
+            return
+        self._start_attempt(acquired.attempts.started_count, free_resources=[], is_delayed=False)
+        # This process's background recovery times out calls that no local task follows. The new attempt has a later
+        # deadline, so follow the call until `join` cancels this task.
+        self._services.open_calls.follow(self.run.call_id)
+        try:
+            await asyncio.Future()
+        finally:
+            self._services.open_calls.unfollow(self.run.call_id)
 
-        Several processes may try this at once. `acquire_next` is a compare-and-set against `snapshot`, so at most one
-        wins. The others go back to waiting, now for the winner's lease.
+    async def _acquire_next_lease(self, ledger: AttemptLedger) -> AttemptSnapshot | None:
+        """Compete for the next attempt whenever a lease expires. Return None if this request cannot take over.
+
+        `acquire_next` is a compare-and-set, so at most one process wins. The others then wait for the winner's lease.
         """
-        open_calls = self._services.open_calls
-        while True:
-            snapshot = await self._wait_for_lease_expiry(ledger)
-            if snapshot is None:
-                return
+        while (expired := await self._wait_for_lease_expiry(ledger)) is not None:
             acquired = None
-            slot = self._services.request_slot(self._request, is_retry=True)
-            self.run.assign_slot(slot)
+            thread_slot = self._services.request_slot(self._request, is_retry=True)
+            self.run.assign_slot(thread_slot)
             try:
-                if slot is not None:
-                    await slot.wait()
-                if self.run.rejects_nested_calls:
-                    return  # this call or an enclosing one has been aborted or has ended
-                if not await self._prerequisites.prepare_retry(self.run):
-                    return  # a rollback or a conflicting call forbids another attempt
-                acquired = await AttemptLease(self._call_log, ledger, self.run).acquire_next(snapshot)
+                if thread_slot is not None:
+                    await thread_slot.wait()
+                if not await self._prepare_retry():
+                    return None
+                acquired = await AttemptLease(self._call_log, ledger, self.run).acquire_next(expired)
             except ClusterError:
-                return  # the call ends at its deadline
+                return None
             finally:
                 if acquired is None:
                     self.run.release_slot()
             if acquired is not None:
-                break
-        self._start_attempt(acquired.attempts.started_count, free_resources=[], is_delayed=False)
-        # This process's background recovery times out calls that no local task follows. The new attempt has a later
-        # deadline, so follow the call until `join` cancels this task.
-        open_calls.follow(self.run.call_id)
-        try:
-            await asyncio.Future()
-        finally:
-            open_calls.unfollow(self.run.call_id)
+                return acquired
+        return None
+
+    async def _prepare_retry(self) -> bool:
+        """Return False if this call or a parent has ended, or a rollback or a conflicting call forbids a retry."""
+        return not self.run.rejects_nested_calls and await self._prerequisites.prepare_retry(self.run)
 
     async def _wait_for_lease_expiry(self, ledger: AttemptLedger) -> AttemptSnapshot | None:
         """Return the recorded attempts once the lease has expired, or None if this request cannot take over."""
@@ -192,12 +199,12 @@ class SingleAttempt:
             expires_ms = rules.takeover_ms(snapshot.attempts, age_ms=age_ms)
             if expires_ms is None:
                 return None  # an outcome is recorded, or the backend may have forgotten the idempotency key
-            if self.run.call_id in self._services.open_calls.runs:
-                return None  # another request in this process has taken over
+            if self._is_running_in_this_process:
+                return None
             if not self._call_log.has_ledgers:
                 return None  # an upgrade still keeps the processor at a rules version that cannot store leases
             remaining_ms = rules.deadline_ms(snapshot.attempts, self.run.tool.settle_ms) - self._call_log.now_ms()
-            self._remote_deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
+            self._takeover_deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
             if not self.run.tool.has_attempt_after(snapshot.attempts.started_count):
                 return None  # `max_attempts` is reached
             if self._call_log.now_ms() >= expires_ms:
@@ -207,7 +214,7 @@ class SingleAttempt:
     # ---- running an attempt ------------------------------------------------------------------------------------------
 
     def _start_attempt(self, attempt_number: int, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
-        self._has_local_attempt = True
+        self._has_own_attempt = True
         self._services.open_calls.runs[self.run.call_id] = self.run
         run_attempt = partial(self._run_attempt, free_resources, is_delayed)
         self._driver.start(self._tool_call, run_attempt, self._permit, attempt_number)
@@ -246,8 +253,8 @@ class SingleAttempt:
             prior_state = await self._prerequisites.complete(self.run, free_resources)
             result = await _execute_with_lookup(self._request, call, prior_state)
         except NoEffect as refusal:
-            has_other_attempt = call.attempt > 1 or not await _record_first_refusal(self._attempt_ledger)
-            if has_other_attempt:
+            is_only_attempt = call.attempt <= 1 and await _record_first_refusal(self._attempt_ledger)
+            if not is_only_attempt:
                 self.run.apply(RunEvent.RAISED)
                 raise OtherTryInDoubtError from refusal
             await roll_back_nested_calls(self._services, self.run, refusal)

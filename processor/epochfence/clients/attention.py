@@ -118,13 +118,11 @@ class AlertNotifier:
         self._pending: dict[str, CommittedDecision] = {}
         """call_id -> the escalating or closing decision that awaits delivery."""
         self._unattempted: set[str] = set()
-        """Calls in `_pending` that have had no delivery attempt yet."""
         self._wake = asyncio.Event()
         self._batch_attempted = asyncio.Event()
         self._delivery_task: asyncio.Task[None] | None = None
 
     def resume_from(self, positions: Mapping[int, int]) -> None:
-        """Detect a restart from the saved positions. The previous process may have sent alerts."""
         self._is_restart = bool(positions)
 
     @property
@@ -164,20 +162,25 @@ class AlertNotifier:
             self._aborted_since_start.discard(decision.call_id)
 
     def _on_state_change(self, view: CallView, committed: CommittedDecision) -> None:
-        """Queue an alert on escalation. Otherwise drop any pending alert, and queue the all-clear on close."""
-        call_id = view.call_id
         if view.state is State.NEEDS_A_PERSON:
-            self._unlogged_tool_by_call_id[call_id] = view.tool
-            if self._is_restart and not self._has_caught_up:
-                # The previous process may have delivered this alert already.
-                self._owe_all_clear(call_id)
-            self._enqueue(committed)
+            self._on_escalated(view, committed)
             return
+        self._withdraw_alert(view.call_id)
+        if not view.state.is_open:
+            self._on_closed(view.call_id, committed)
+
+    def _on_escalated(self, view: CallView, committed: CommittedDecision) -> None:
+        self._unlogged_tool_by_call_id[view.call_id] = view.tool
+        if self._is_restart and not self._has_caught_up:  # the previous process may have delivered this alert
+            self._owe_all_clear(view.call_id)
+        self._enqueue(committed)
+
+    def _withdraw_alert(self, call_id: str) -> None:
         self._unlogged_tool_by_call_id.pop(call_id, None)
         self._pending.pop(call_id, None)
         self._unattempted.discard(call_id)
-        if view.state.is_open:
-            return
+
+    def _on_closed(self, call_id: str, committed: CommittedDecision) -> None:
         del self._escalated[call_id]
         self._aborted_since_start.discard(call_id)
         if call_id in self._owed_all_clear:
@@ -193,7 +196,6 @@ class AlertNotifier:
             self._unattempted.add(committed.decision.call_id)
 
     def start_delivery(self) -> None:
-        """Log new alerts and start delivering them. Call this only once the reader has caught up."""
         self._has_caught_up = True
         for call_id, tool in self._unlogged_tool_by_call_id.items():
             audit_command = format_command("audit timeline", call_id, log_options(self._connection))
@@ -239,7 +241,7 @@ class AlertNotifier:
             self._batch_attempted.set()
 
     def _is_eligible(self, committed: CommittedDecision) -> bool:
-        """Whether the decision may join the next batch. First attempts take priority over retries."""
+        """First attempts take priority over retries."""
         return not self._unattempted or committed.decision.call_id in self._unattempted
 
     async def _attempt_delivery(self, committed: CommittedDecision) -> bool:
@@ -249,7 +251,7 @@ class AlertNotifier:
         except Exception as error:  # noqa: BLE001 - the function is the user's
             log.error("on_attention raised, and is called again later", call_id=call_id, error=type(error).__name__)
             is_delivered = False
-        if self._pending.get(call_id) is committed:  # no newer decision has replaced it meanwhile
+        if self._is_pending(committed):
             self._unattempted.discard(call_id)
             del self._pending[call_id]
             if is_delivered:
@@ -260,20 +262,30 @@ class AlertNotifier:
         return is_delivered
 
     async def _deliver(self, committed: CommittedDecision) -> bool:
-        """Send the call's alert or all-clear, if it is still due. Return False if it must be retried."""
+        """Return False if the delivery must be retried."""
+        if not self._is_pending(committed):
+            return True
+        if committed.decision.call_id in self._escalated:
+            return await self._deliver_alert(committed)
+        return await self._deliver_all_clear(committed)
+
+    def _is_pending(self, committed: CommittedDecision) -> bool:
+        """A newer decision about the call can replace or drop this one during any await."""
+        return self._pending.get(committed.decision.call_id) is committed
+
+    async def _deliver_alert(self, committed: CommittedDecision) -> bool:
+        self._owe_all_clear(committed.decision.call_id)
+        return await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary=None))
+
+    async def _deliver_all_clear(self, committed: CommittedDecision) -> bool:
         call_id = committed.decision.call_id
-        if self._pending.get(call_id) is not committed:
-            return True  # a newer decision has come since the batch was chosen
-        all_clear = None
-        if call_id in self._escalated:
-            self._owe_all_clear(call_id)
-        else:
-            # The call has closed. It gets an all-clear only if it was escalated.
-            all_clear = await fetch_summary(self._connection, committed)
-            if all_clear.state.is_open or not (call_id in self._owed_all_clear or all_clear.has_needed_a_person):
-                return True
-        is_delivered = await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, all_clear))
-        if is_delivered and all_clear is not None and call_id not in self._escalated:
+        summary = await fetch_summary(self._connection, committed)
+        was_escalated = call_id in self._owed_all_clear or summary.has_needed_a_person
+        if summary.state.is_open or not was_escalated:
+            return True
+        is_delivered = await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary))
+        is_escalated_again = call_id in self._escalated
+        if is_delivered and not is_escalated_again:
             self._owed_all_clear.discard(call_id)
         return is_delivered
 

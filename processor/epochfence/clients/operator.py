@@ -230,14 +230,9 @@ class Operator:
         An OK covers only the effects that were known when its epoch started, so a later result requires a new epoch.
         That epoch has the reason code OPERATOR_EPOCH, which tells compensators not to run the undo.
 
-        Always starting an epoch would be simpler, but is wrong if two operators race:
-
-        1. Ann starts epoch 3 to keep the effect. Bob starts epoch 4 to declare it undone.
-        2. Ann's OK is rejected as stale, and Bob's closes the call.
-        3. But the call's record stores the first OK for an undo, even a stale one, and with no late result between them
-           both epochs are attempts at the same undo. The record would say "kept".
-
-        Here both operators send their OK in the same epoch, so the one that is stored is also the one that is accepted.
+        Always starting an epoch would be wrong, because the call's record stores an undo's first OK, even a stale one.
+        If Ann started epoch 3 to keep the effect, and Bob epoch 4 to declare it undone, Bob's OK would close the call,
+        yet the record could say "kept". Within one epoch, the first OK is also the accepted one.
         """
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
@@ -246,14 +241,16 @@ class Operator:
                 closing = await self._describe_closing(state_response)
                 detail = f" ({closing})" if closing else ""
                 raise CallChangedError(f"call {call_id!r} has changed since it was listed{detail}")
-            # A call with only a reported effect is already closed, so it needs a new epoch before it accepts an OK.
-            needs_new_epoch = not needs_operator(state) and not await self._is_being_closed(state_response)
+            should_send_ok = await self._is_awaiting_ok(state_response)
             tracker = _ChangeTrackingWatch(watch)
             for _ in range(_MAX_REQUESTS):
-                if needs_new_epoch:
-                    response = await self._start_undo_epoch(tracker, state, ReasonCode.OPERATOR_EPOCH)
-                else:
+                if should_send_ok:
                     response = await self._send_ok(tracker, state, reason, execution_id)
+                    # If the call stays unresolved, another OK helps only if someone has just started a newer epoch.
+                    should_send_ok = response.decision.live_epoch != state.live_epoch
+                else:
+                    response = await self._start_undo_epoch(tracker, state, ReasonCode.OPERATOR_EPOCH)
+                    should_send_ok = True
                 if tracker.final_decision is None:
                     await self._raise_if_closed(response)
                 yield response
@@ -261,15 +258,16 @@ class Operator:
                     if tracker.final_decision is not response:  # another client's event came first
                         yield tracker.final_decision
                     return
-                # An OK that left the call unresolved needs a newer epoch, unless another client has just started one.
-                has_sent_ok = not needs_new_epoch
-                needs_new_epoch = has_sent_ok and response.decision.live_epoch == state.live_epoch
                 state = response.decision
 
-    async def _is_being_closed(self, state_response: CommittedDecision) -> bool:
-        """Whether another operator has started an epoch to close a reported effect, but not yet sent the OK."""
-        if state_response.decision.live_epoch == state_response.decision.committed_epoch:
-            return False  # no epoch has started since the one in which the call closed
+    async def _is_awaiting_ok(self, state_response: CommittedDecision) -> bool:
+        """A call with only a reported effect is closed, and awaits no OK until an operator starts an epoch for one."""
+        state = state_response.decision
+        if _is_escalated_or_unsettled(state):
+            return True
+        has_epoch_since_closing = state.live_epoch != state.committed_epoch
+        if not has_epoch_since_closing:
+            return False
         transition = await find_last_transition(self._connection, state_response)
         return transition is not None and opens_operator_epoch(transition)
 
@@ -305,7 +303,7 @@ class Operator:
         decision = state_response.decision
         if decision.status is None:
             raise NoSuchCallError(f"there is no call {call_id!r}: it was never opened, or it is forgotten")
-        if not needs_operator(decision) and not _may_have_reported_effect(decision):
+        if not _is_escalated_or_unsettled(decision) and not _may_have_reported_effect(decision):
             raise _build_nothing_to_resolve_error(decision)
         return state_response
 
@@ -418,13 +416,12 @@ def _build_nothing_to_resolve_error(decision: Decision, closing: str = "") -> No
     )
 
 
-def needs_operator(decision: Decision) -> bool:
-    """Whether the call is escalated or unsettled after this decision."""
+def _is_escalated_or_unsettled(decision: Decision) -> bool:
     return decision.status is Status.ESCALATED or decision.unsettled
 
 
 def is_request_fulfilled(decision: Decision, *, done: bool) -> bool:
     """Whether the final decision closed the call (with `done`), or dispatched its undo again (without)."""
     if done:
-        return not needs_operator(decision)
+        return not _is_escalated_or_unsettled(decision)
     return decision.verdict is Verdict.FENCE and decision.dispatch is not None

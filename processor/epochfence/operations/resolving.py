@@ -44,8 +44,11 @@ class ResolveAction(Enum):
     def final_state(self) -> State:
         return State.KEPT if self is ResolveAction.KEEP else State.UNDONE
 
+    def may_succeed_later(self, state: State | None) -> bool:
+        """DONE and KEEP work at once or not at all. An undo takes time, unless someone has kept the effect."""
+        return self is ResolveAction.UNDO_AGAIN and state is not State.KEPT
+
     def is_fulfilled_by(self, decision: Decision) -> bool:
-        """Return whether the decision returned by `Resolver.resolve` did what the operator requested."""
         if self is ResolveAction.UNDO_AGAIN:
             return is_request_fulfilled(decision, done=False)  # the undo was dispatched again
         return state_after(decision) is self.final_state
@@ -57,11 +60,10 @@ class BulkResolveResult(NamedTuple):
     selected: int
     closed: int
     flagged: int
-    """Calls that cannot be resolved, because they were decided under the legacy rules version 1."""
+    """Calls whose arguments, which an undo needs, were dropped under the legacy rules version 1."""
     pending: int
     """Calls whose undo was dispatched but has not succeeded."""
     errors: list[str]
-    """The reason for each call that could not be resolved."""
 
 
 def get_user_name() -> str:
@@ -118,15 +120,14 @@ class Resolver:
     ) -> BulkResolveResult:
         """Resolve the calls and wait for their undos. One call's error does not stop the others.
 
-        Calls to `tools_without_undo` are escalated again if no compensator responds. `on_progress` receives the number
-        of calls handled so far.
+        If nobody runs the undo of a tool in `tools_without_undo`, its call is escalated again, so that it stays listed.
         """
-        records = [record for record in calls if record.may_stand]  # the others count as `flagged`
+        resolvable = [record for record in calls if record.may_stand]
         handled = 0
         closed = 0
         errors = []
         to_escalate = []
-        async for resolved in self._resolve_many(records):
+        async for resolved in self._resolve_many(resolvable):
             handled += 1
             on_progress(handled)
             if resolved.newest is None:  # no decision has changed the call
@@ -137,14 +138,14 @@ class Resolver:
             state = state_after(newest)
             if state is self._action.final_state:
                 closed += 1
-            elif state is State.KEPT or self._action is not ResolveAction.UNDO_AGAIN:
+            elif not self._action.may_succeed_later(state):
                 errors.append(describe_conflict(newest))
             elif newest.tool in tools_without_undo and state is State.BEING_UNDONE:
                 to_escalate.append(newest)
         for decision in to_escalate:
-            await self._operator.leave_to_a_person(decision)  # escalate
-        pending = len(records) - closed - len(errors)
-        return BulkResolveResult(len(calls), closed, len(calls) - len(records), pending, errors)
+            await self._operator.leave_to_a_person(decision)
+        pending = len(resolvable) - closed - len(errors)
+        return BulkResolveResult(len(calls), closed, len(calls) - len(resolvable), pending, errors)
 
     async def _resolve_call(self, call_id: str) -> Decision:
         last = None

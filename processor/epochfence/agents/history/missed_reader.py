@@ -7,7 +7,7 @@ an append-only list in the log. A *bookmark*, saved with the history, says how m
 Before each model request, a framework adapter runs `MissedCallsReader.read_for_history`:
 
 1. Read the ledger entries after the bookmark.
-2. `_fetch_stopped_ids` and `_fetch_denied_ids` find results in the history that are not the tool's real result.
+2. `_fetch_stopped_ids` and `_fetch_denied_ids` find results that the application overrode, such as with "Stopped".
 3. `_fetch_unseen` loads the calls for which `_HistoryMatcher` finds no real result, and those whose state has changed.
 4. `_assign_turns` separates calls made for the latest user message (the current *turn*) from earlier ones, so that an
    old booking is not presented as the response to a new request.
@@ -19,6 +19,7 @@ Sub-agents, and applications without an adapter (`read_for_application`), need o
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from functools import cache
 from typing import Any
 
@@ -57,15 +58,20 @@ from epochfence.protocol.conventions.request_metadata import RequestView
 _Entries = Sequence[LedgerRecord[ledgers.ConversationEntry]]
 
 
+class _Match(Enum):
+    MISSING = auto()
+    ORIGINAL = auto()
+    RESTORED = auto()  # an earlier report added the real result to the history, under a generated id
+
+
 class _HistoryMatcher:
     """Pairs ledger entries, oldest first, with the tool results in one agent's history.
 
-    `is_known(tool_call_id, tool)` looks for a result. Models may reuse a tool_call_id, so an adapter's `is_known` uses
-    up the result that it finds. One tool call by the model can cause several entries, so the finding is cached under
-    that call's `site_id`, which is unique.
-
     An entry's `path` lists the model's tool calls that led to it. If the main agent calls `plan_trip`, whose sub-agent
     calls `book`, the path is [plan_trip, book]. `parent_path` selects the agent: [] or [plan_trip].
+
+    Models may reuse a tool_call_id, so each of those calls also has a unique `site_id`. For the same reason, an
+    adapter's `is_known(tool_call_id, tool)` uses up the result that it finds, so ask it only once per `site_id`.
     """
 
     def __init__(
@@ -80,28 +86,30 @@ class _HistoryMatcher:
         self._current_attempt_site_ids = current_attempt_site_ids
         """Calls by the sub-agents of a tool that is still running. No crash can have lost them."""
         self._overridden_ids = overridden_ids
-        self._is_known_by_call: dict[str, bool] = {}
-        self._restored: set[str] = set()
+        self._match_by_call: dict[str, _Match] = {}
 
     def check_missing(self, entry: ledgers.CallRequested | RequestView) -> bool:
         """Use up the entry's result in the history, if any. Return True if the history lacks its real result."""
         path = entry.path
         depth = len(self._parent_path)
-        if len(path) <= depth or path[:depth] != self._parent_path:
-            return False  # this agent's model did not cause the call
+        is_from_this_agent = len(path) > depth and path[:depth] == self._parent_path
+        if not is_from_this_agent:
+            return False
         if entry.tool_depth > depth:
             return False  # it was made inside another fenced tool, whose own result covers it
         site_id, tool_call_id, name = path[depth]
         model_call = site_id or entry.call_id
-        if model_call not in self._is_known_by_call:
-            # A call that was reported as lost before has been restored to the history under a generated id.
-            is_restored = any(self._is_known(new_id, name) for new_id in list_restored_ids(entry.call_id))
-            has_result = is_restored or self._is_known(tool_call_id, name)
-            self._is_known_by_call[model_call] = has_result or site_id in self._current_attempt_site_ids
-            if is_restored:
-                self._restored.add(model_call)
-        has_wrong_result = entry.call_id in self._overridden_ids and model_call not in self._restored
-        return has_wrong_result or not self._is_known_by_call[model_call]
+        if model_call not in self._match_by_call:
+            self._match_by_call[model_call] = self._consume_result(entry.call_id, site_id, tool_call_id, name)
+        match = self._match_by_call[model_call]
+        return match is _Match.MISSING or (match is _Match.ORIGINAL and entry.call_id in self._overridden_ids)
+
+    def _consume_result(self, call_id: str, site_id: str, tool_call_id: str, name: str) -> _Match:
+        if any(self._is_known(restored_id, name) for restored_id in list_restored_ids(call_id)):
+            return _Match.RESTORED
+        if self._is_known(tool_call_id, name) or site_id in self._current_attempt_site_ids:
+            return _Match.ORIGINAL
+        return _Match.MISSING
 
 
 @dataclass(frozen=True)
@@ -157,9 +165,11 @@ class MissedCallsReader:
     ) -> Missed:
         """Return what an adapter's history is missing. Without a `turn`, run only steps 3 and 5.
 
-        `has_open_calls` means that the history has tool calls without results, and `answered_ids` are the tool_call_ids
-        with results. `is_first_request` means that this agent run has not called the model yet. `get_results`,
-        `stopped` and `bypassed` are the inputs of step 2.
+        - `has_open_calls`: the history has tool calls without results.
+        - `answered_ids`: the tool_call_ids with results. `get_results` returns their contents.
+        - `stopped`: the site_ids of calls whose caller was cancelled.
+        - `is_first_request`: this agent run has not called the model yet.
+        - `bypassed`: the tool_call_ids whose new result may have been written without running the tool.
         """
         if self.site is not None and self.site.model_calls:
             return await self._read_for_sub_agent(self.site, bookmark, is_known)
@@ -168,19 +178,18 @@ class MissedCallsReader:
             unseen = await self._fetch_unseen(conversation, bookmark, matcher.check_missing)
             return await self._report(conversation, unseen)
 
-        # 1. `head` is the ledger's current end. `start` is the history's bookmark, or else one recovered from the log.
+        # 1. Read from the history's bookmark, or else from one recovered from the log, to the ledger's end (`head`).
         turn_log = TurnLog(self.runtime.log, self.agent, conversation, turn, bookmark)
-        head, start = await turn_log.begin_reading(has_open_calls=has_open_calls)
+        head, since = await turn_log.begin_reading(has_open_calls=has_open_calls)
         if head is None:  # no ledgers: the processor is held at an older rules version during an upgrade
-            return Missed(start)
-        entries = await read_pending_records(self.runtime.log, self.agent, conversation, head, start, turn.run)
+            return Missed(since)
+        entries = await read_pending_records(self.runtime.log, self.agent, conversation, head, since, turn.run)
 
-        # 2. Find the calls whose result the application has overridden.
+        # 2. Find overridden results.
         stopped_ids: set[str] = set()
         denied_ids: set[str] = set()
         if get_results:
-            # Once the model has replied in this turn, new results come straight from the fence, except for the calls
-            # whose caller was cancelled (`stopped`).
+            # After the turn's first model request, only a cancelled call can have been saved as "Stopped".
             only_site_ids = None if turn.is_unanswered else stopped
             stopped_ids = await self._fetch_stopped_ids(entries, get_results, only_site_ids, turn_log, head)
             denied_ids = await self._fetch_denied_ids(entries, get_results, bypassed)
@@ -188,15 +197,17 @@ class MissedCallsReader:
 
         # 3. Compare the ledger with the history.
         matcher = _HistoryMatcher(is_known, parent_path=[], overridden_ids=overridden_ids)
-        is_start_recovered = start != bookmark
-        if is_start_recovered and any(_get_root_tool_call_id(record.entry) in answered_ids for record in entries):
-            await self._consume_older_results(start, conversation, head, matcher)
-        unseen = await self._fetch_unseen(conversation, start, matcher.check_missing, head, turn.run)
+        is_bookmark_recovered = since != bookmark
+        if is_bookmark_recovered and any(_get_root_tool_call_id(record.entry) in answered_ids for record in entries):
+            await self._consume_older_results(since, conversation, head, matcher)
+        unseen = await self._fetch_unseen(conversation, since, matcher.check_missing, head, turn.run)
         _reveal_undos(unseen, lambda lost: lost.call.call_id in overridden_ids or turn_log.is_undone_since_stored(lost))
 
-        # 4. Assign the calls to turns. A call that was denied in the middle of this turn belongs to it.
-        current_ids = () if turn.is_unanswered else denied_ids
-        earlier = await _assign_turns(unseen, turn_log, head, start, current_ids, has_bookmark=bookmark is not None)
+        # 4. Assign the calls to turns.
+        denied_this_turn = () if turn.is_unanswered else denied_ids
+        earlier = await _assign_turns(
+            unseen, turn_log, head, since, denied_this_turn, has_bookmark=bookmark is not None
+        )
 
         # 5. Report. If the application declares turn ids, a retried turn has the same id as its earlier attempts, so
         # their successful calls can be included.
@@ -228,10 +239,7 @@ class MissedCallsReader:
     async def _fetch_denied_ids(
         self, entries: _Entries, get_results: ResultGetter, bypassed: Container[str]
     ) -> set[str]:
-        """Return the calls that the history shows as denied by the user, although another attempt of the turn ran them.
-
-        `bypassed` are the tool_call_ids whose new result may have been written without running the tool.
-        """
+        """Return the calls that the history shows as denied by the user, but that another attempt of the turn ran."""
         requests = find_bypassed_requests(entries, self.agent, bypassed)
         if not requests:
             return set()
@@ -334,35 +342,30 @@ async def _assign_turns(
     unseen: Unseen,
     turn_log: TurnLog,
     head: LedgerHead,
-    start: str | None,
-    current_ids: Container[str],
+    since: str | None,
+    denied_this_turn: Container[str],
     *,
     has_bookmark: bool,
 ) -> list[Seen]:
-    """Return the calls that belong to earlier turns.
-
-    If the application supplies turn ids, comparing them is enough. Otherwise turns are recognized by their text: each
-    finished turn leaves a *receipt* in the log, with digests of its messages and its last bookmark. The calls in
-    `current_ids` are exempt from that inference. `start` is the bookmark that `unseen` was read from.
-    """
+    """Return the calls of earlier turns, judging by turn ids if the application supplies them, and else by text."""
     to_report = [*unseen.lost, *unseen.ends]
     with_turn_id = filter(turn_log.can_compare_ids, to_report)
     earlier = [logged for logged in with_turn_id if not turn_log.is_in_current_turn(logged)]
     if all(map(turn_log.can_compare_ids, [*to_report, *unseen.lost_and_undone])):
         return earlier
 
+    # Each finished turn leaves a *receipt* in the log, with digests of its messages and its last bookmark. If this turn
+    # repeats one that finished but was never saved, that bookmark would hide calls which the history lacks.
     receipts = turn_log.receipts
-    # If this turn repeats one that finished but was never saved, that receipt covers calls which the history lacks.
-    await receipts.revoke_lost_turn(start)
-    finished_count = await receipts.count_finished_entries(head)
-    # A summary or an edited reply may still mention calls from finished turns.
-    if not has_bookmark:
-        _reveal_undos(unseen, lambda logged: logged.number <= finished_count)
+    await receipts.revoke_lost_turn(since)
+    last_turn_end = await receipts.count_finished_entries(head)
+    if not has_bookmark:  # a summary or an edited reply may still mention calls from finished turns
+        _reveal_undos(unseen, lambda logged: logged.number <= last_turn_end)
     for logged in to_report:
-        if turn_log.can_compare_ids(logged) or logged.call.call_id in current_ids:
+        if turn_log.can_compare_ids(logged) or logged.call.call_id in denied_this_turn:
             continue
         has_older_bookmark = has_bookmark and logged in unseen.lost
-        if receipts.is_from_earlier_turn(logged, finished_count, has_older_bookmark=has_older_bookmark):
+        if receipts.is_from_earlier_turn(logged, last_turn_end, has_older_bookmark=has_older_bookmark):
             earlier.append(logged)
     # Record the remaining lost calls as part of this turn, so that rolling it back includes them.
     await turn_log.adopt([logged.call.call_id for logged in unseen.lost if logged not in earlier])
@@ -377,11 +380,7 @@ def _get_root_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
 
 
 def _reveal_undos(unseen: Unseen, may_know: Callable[[Seen], bool]) -> None:
-    """Select which lost and undone calls to report as rolled back.
-
-    Normally the model never saw such a call and nothing is left of it, so it needs no report. But if the model
-    `may_know` of the success, for example from the text of a saved reply, it must also learn of the undo.
-    """
+    """Report a lost call's undo only if the model `may_know` of its success, for example from a saved reply."""
     unseen.taken_back += filter(may_know, unseen.lost_and_undone)
     unseen.lost_and_undone = [logged for logged in unseen.lost_and_undone if not may_know(logged)]
 

@@ -37,7 +37,7 @@ class Exchange(NamedTuple):
     """Digests of one user message and the model's response. A missing part has an empty digest."""
 
     key: str
-    """All user messages up to and including this one. A receipt stores it as `turn`."""
+    """Identifies the turn: a hash chain of all user messages up to this one."""
     text: str
     """This user message alone."""
     reply: str = ""
@@ -80,7 +80,7 @@ class TextTurn:
         return replace(self, answered=self.answered[-1:])
 
     def to_fields(self) -> dict[str, str]:
-        """Return the digests to log with each call of this turn, for `is_from_earlier_turn`."""
+        """Return the digests to log with each call of this turn."""
         return build_digest_metadata(self.request.key, self.request.message_id, self.request.attachments)
 
     def to_receipt(self, bookmark: str | None) -> TurnReceipt:
@@ -138,19 +138,21 @@ def build_text_turn(messages: Sequence[Message[Item]], content: ContentReader[It
     def attachments_at(start: int) -> str:
         return hash_attachments(content.attachments(messages[start].item))
 
-    # Each key is chained from the one before. Resending an unanswered message is the same turn, so it keeps its key.
+    def has_reply(start: int) -> bool:
+        return MessageKind.MODEL in kinds[start : ends[start]]
+
+    def is_resend(prior_start: int, start: int) -> bool:
+        repeats_unanswered = text_digests[prior_start] == text_digests[start] and not has_reply(prior_start)
+        return repeats_unanswered and not digests_conflict(attachments_at(prior_start), attachments_at(start))
+
     keys = {starts[0]: text_digests[starts[0]]}
-    answered_starts = []
     previous_turn_start = None
     for prior_start, start in pairwise(starts):
-        has_same_text = text_digests[prior_start] == text_digests[start]
-        if MessageKind.MODEL in kinds[prior_start:start]:
-            answered_starts.append(prior_start)
-        elif has_same_text and not digests_conflict(attachments_at(prior_start), attachments_at(start)):
+        if is_resend(prior_start, start):  # still the same turn
             keys[start] = keys[prior_start]
-            continue
-        previous_turn_start = prior_start
-        keys[start] = _digest(keys[prior_start] + text_digests[start])
+        else:
+            keys[start] = _digest(keys[prior_start] + text_digests[start])
+            previous_turn_start = prior_start
 
     @cache
     def exchange_at(start: int) -> Exchange:
@@ -165,9 +167,9 @@ def build_text_turn(messages: Sequence[Message[Item]], content: ContentReader[It
         )
 
     return TextTurn(
-        exchange_at(starts[-1]),
-        _LazyExchanges(answered_starts, exchange_at),
-        is_unanswered=MessageKind.MODEL not in kinds[starts[-1] :],
+        request=exchange_at(starts[-1]),
+        answered=_LazyExchanges(list(filter(has_reply, starts[:-1])), exchange_at),
+        is_unanswered=not has_reply(starts[-1]),
         previous=None if previous_turn_start is None else exchange_at(previous_turn_start),
     )
 
@@ -187,23 +189,31 @@ def _find_response(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | N
 def find_matching_receipt(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -> TurnReceipt | None:
     """Return the receipt of the latest answered exchange in the history that has one.
 
-    An application that drops old messages changes the keys, so a receipt may also match by message id or by text. A
-    wrong match would hide lost calls behind its bookmark, so reject a receipt that may be from another turn.
+    A wrong match would hide lost calls behind its bookmark, so reject a receipt that may be from another turn.
     """
     replies = {receipt.reply for receipt in newest_first if receipt.reply}
     # Some applications edit replies before saving them. A different reply is evidence only if this one does not.
     saves_exact_replies = any(exchange.reply in replies for exchange in turn.answered)
     for exchange in reversed(turn.answered):
-        by_key = [receipt for receipt in newest_first if receipt.turn == exchange.key]
-        by_id = [receipt for receipt in newest_first if receipt.message and receipt.message == exchange.message_id]
-        by_text = [receipt for receipt in newest_first if receipt.text == exchange.text]
-        for receipt in (*by_key, *by_id, *by_text):
+        for receipt in _list_candidates(exchange, newest_first):
             if digests_conflict(receipt.attachments, exchange.attachments):
                 continue
             has_other_reply = saves_exact_replies and receipt.reply not in ("", exchange.reply)
             if not has_other_reply and not _may_be_later_turn(receipt, exchange, turn):
                 return receipt
     return None
+
+
+def _list_candidates(exchange: Exchange, receipts: Sequence[TurnReceipt]) -> list[TurnReceipt]:
+    """Match by key first. An application that drops old messages changes the keys, so also try the id and the text."""
+    by_key = [receipt for receipt in receipts if _has_same_key(receipt, exchange)]
+    by_id = [receipt for receipt in receipts if receipt.message and receipt.message == exchange.message_id]
+    by_text = [receipt for receipt in receipts if receipt.text == exchange.text]
+    return by_key + by_id + by_text
+
+
+def _has_same_key(receipt: TurnReceipt, exchange: Exchange) -> bool:
+    return receipt.turn == exchange.key
 
 
 def _may_be_later_turn(receipt: TurnReceipt, exchange: Exchange, turn: TextTurn) -> bool:
@@ -226,7 +236,7 @@ def build_revocation(turn: TextTurn, newest_first: Sequence[TurnReceipt], bookma
     The original's bookmark covers calls that this history has lost. The caller appends the copy, so that later
     searches find it first and do not skip those calls.
     """
-    if newest_first and newest_first[0].turn == turn.request.key and newest_first[0].bookmark != bookmark:
+    if newest_first and _has_same_key(newest_first[0], turn.request) and newest_first[0].bookmark != bookmark:
         return replace(newest_first[0], bookmark=bookmark)
     return None
 
@@ -238,7 +248,7 @@ def find_last_finished(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -> T
     """
     lost_count = _count_lost_turns(turn.base, newest_first)
     for index, receipt in enumerate(newest_first):
-        is_lost_attempt = index < lost_count and receipt.turn == turn.request.key
+        is_lost_attempt = index < lost_count and _has_same_key(receipt, turn.request)
         if not is_lost_attempt:
             return receipt
     return None
@@ -257,8 +267,9 @@ def _count_lost_turns(last_exchange: Exchange, newest_first: Sequence[TurnReceip
     looks the same whether or not the last turn was saved.
     """
     for index, receipt in enumerate(newest_first):
-        if index > 0 and all(_matches_only_earlier(last_exchange, receipt, later) for later in newest_first[:index]):
-            return index
+        maybe_lost = newest_first[:index]
+        if maybe_lost and all(_matches_only_earlier(last_exchange, receipt, later) for later in maybe_lost):
+            return len(maybe_lost)
         started_from_this_history = (receipt.base, receipt.base_reply) == (last_exchange.key, last_exchange.reply)
         # The application may have deliberately omitted a turn that has no reply text.
         if not started_from_this_history or not receipt.reply:
@@ -267,7 +278,6 @@ def _count_lost_turns(last_exchange: Exchange, newest_first: Sequence[TurnReceip
 
 
 def _matches_only_earlier(last_exchange: Exchange, earlier: TurnReceipt, later: TurnReceipt) -> bool:
-    """Return whether the exchange matches `earlier`, and at least one digest rules out `later`."""
     digests = [
         (last_exchange.text, earlier.text, later.text),
         (last_exchange.reply, earlier.reply, later.reply),
@@ -283,10 +293,8 @@ def is_from_earlier_turn(
 ) -> bool:
     """Return whether a logged call, whose digests are in `entry`, belongs before the current turn.
 
-    A call with another key, or none, does. But an equal key is ambiguous if a turn has finished since the call
-    (`has_turn_ended`), because the user may have sent the same text as a new request. The call is then current only if
-    the old request is evidently being replayed: the message has the same id, or the history carries a bookmark from
-    before the call (`has_older_bookmark`).
+    If a turn has ended since the call, the same text may be a new request. It counts as a replay of the old one only if
+    the message has the same id, or the history carries a bookmark from before the call.
     """
     if entry.turn_digest != turn.request.key or digests_conflict(entry.attachments_digest, turn.request.attachments):
         return True

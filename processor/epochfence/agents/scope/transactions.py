@@ -7,7 +7,7 @@ If it books a flight and then raises, `calls.transactions` cancels the flight, o
 3. On exit, `_exit_scope` resets that variable, and `Transaction.end` commits or rolls back.
 4. `_report_outcome` raises if the commit failed, or adds notes to the block's exception that say what was undone.
 
-If an earlier run has committed the transaction (`is_repeated`), its calls return stored results and nothing is undone.
+A call that runs meanwhile but outside the block is not undone. That is easy to miss, so the notes name those calls too.
 """
 
 import sys
@@ -37,8 +37,8 @@ _MAX_LISTED_CALLS = 10
 class TransactionBlock:
     """A single-use context manager, sync or async. It may exit in a different thread or task than it entered.
 
-    `call_id` is set on entry. If a generator yields inside the block, its consumer runs while the block is open.
-    `covers_reader` says whether the consumer's calls are included. None excludes them too, but warns.
+    `call_id` is set on entry. `covers_reader` says whether a generator that yields inside the block includes its
+    consumer's calls in the transaction. None excludes them, but warns.
     """
 
     def __init__(
@@ -51,11 +51,13 @@ class TransactionBlock:
         self._transaction = core.runtime.transaction(name, timeout_ms)
         self._open_block: call_sites.OpenBlock | None = None
         self._covers_reader = covers_reader
-        self._undeclared_scope: UndeclaredScope | None = None
-        self._initial_exception_id = id(sys.exception())
         self._is_used = False
-        self._escaped_calls: Counter[str] = Counter()
         self.call_id = ""
+
+        # Only for warnings and notes.
+        self._initial_exception_id = id(sys.exception())
+        self._consumer_tracker: UndeclaredScope | None = None
+        self._escaped_calls: Counter[str] = Counter()
 
     async def __aenter__(self) -> "TransactionBlock":
         frame = self._claim_frame(sys._getframe(1))
@@ -70,6 +72,7 @@ class TransactionBlock:
         return self._enter(parent_site, frame)
 
     def _claim_frame(self, caller: FrameType) -> FrameType:
+        """Return the frame of the user's `with` statement, which shows whether the block is in a generator."""
         if self._is_used:
             raise UsageError("a transaction is used once: call fence.transaction again")
         self._is_used = True
@@ -78,7 +81,7 @@ class TransactionBlock:
     async def _begin(self, parent_site: call_sites.CallSite | None) -> None:
         try:
             if parent_site is None:
-                call_result = await self._transaction.begin(conversation=None, outer=None)
+                early_result = await self._transaction.begin(conversation=None, outer=None)
             else:
                 parent_run = None
                 if parent_site.parent_fence is self._fence:
@@ -86,29 +89,34 @@ class TransactionBlock:
                     self._transaction.enclosing = parent_site.transaction
                 # The model message being handled, and a counter within it, give a retry the same call_id.
                 step, occurrence = parent_site.step.next_transaction_position(self._fence, self._name)
-                call_result = await self._transaction.begin(parent_site.conversation(), parent_run, step, occurrence)
+                early_result = await self._transaction.begin(parent_site.conversation(), parent_run, step, occurrence)
         except (BusyError, OuterCallEndedError) as error:
             raise build_no_effect_error(self._label, outcome=None, message=str(error)) from None
-        if call_result is not None:  # it ended before the block could run
-            self._raise_unless_committed(call_result)
+        if early_result is not None:
+            self._raise_unless_committed(early_result)
 
     def _enter(self, parent_site: call_sites.CallSite | None, frame: FrameType) -> "TransactionBlock":
-        assert self._transaction.outer is not None  # the transaction's own call, the parent of the block's calls
-        self.call_id = self._transaction.outer.call_id
+        own_call = self._transaction.outer
+        assert own_call is not None
+        self.call_id = own_call.call_id
         self._transaction.future_of_block = get_running_future()
         site = call_sites.create_transaction_site(self._fence, self._transaction, parent_site)
         covers_consumer = self._covers_reader is True
         block = Block(frame, covers_consumer=covers_consumer, is_declared=covers_consumer)
         self._open_block = call_sites.OpenBlock(site, parent_site, block)
-        if block.generator is not None and self._covers_reader is None:
-            self._undeclared_scope = UndeclaredScope(self.call_id)  # counts the consumer's calls, to warn of them
-        # A plain thread does not inherit the call site, so its calls escape. `host_warnings` counts them here.
-        self._bridge.unscoped_calls[self] = self._escaped_calls
+        self._start_counting_outside_calls(block)
         return self
+
+    def _start_counting_outside_calls(self, block: Block) -> None:
+        """Have `host_warnings` count the calls of a generator's consumer, and of threads that inherit no call site."""
+        if block.generator is not None and self._covers_reader is None:
+            self._consumer_tracker = UndeclaredScope(self.call_id)
+        self._bridge.unscoped_calls[self] = self._escaped_calls
 
     async def __aexit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:
         self._exit_scope(error)
         if self._transaction.is_repeated:
+            self._finish_replay(error)
             return
         try:
             call_result, not_undone = await self._bridge.run(partial(self._transaction.end, error), self._label)
@@ -123,6 +131,7 @@ class TransactionBlock:
     def __exit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:
         self._exit_scope(error)
         if self._transaction.is_repeated:
+            self._finish_replay(error)
             return
         if error is not None and find_running_loop() is self._bridge.owner.loop:
             # The garbage collector can close an abandoned generator on the fence's own loop, which must not block.
@@ -141,16 +150,18 @@ class TransactionBlock:
     def _exit_scope(self, error: BaseException | None) -> None:
         assert self._open_block is not None
         self._open_block.close()
-        if self._undeclared_scope is not None:
-            self._undeclared_scope.is_open = False
+        if self._consumer_tracker is not None:
+            self._consumer_tracker.is_open = False
         self._warn_if_context_was_dropped(self._open_block.block)
         if error is None:
             self._warn_if_error_was_not_raised()
         # Break the reference cycle through the task's exception.
         self._transaction.future_of_block = None
         del self._bridge.unscoped_calls[self]
-        if not self._transaction.is_repeated:
-            return
+
+    def _finish_replay(self, error: BaseException | None) -> None:
+        """An earlier run committed this transaction, so its calls returned stored results and nothing is undone."""
+        assert self._open_block is not None
         self._open_block.block.is_committed = True
         if error is not None:
             error.add_note(f"An earlier run of {self._label} has ended well. Its calls stand, and were not undone.")
@@ -183,8 +194,11 @@ class TransactionBlock:
             self._open_block.block.is_committed = True
             return
         error.add_note(self._describe_rollback(call_result, not_undone))
-        if self._undeclared_scope is not None and self._undeclared_scope.consumer_calls:
-            tools = _format_counts(self._undeclared_scope.consumer_calls)
+        self._report_outside_calls(error)
+
+    def _report_outside_calls(self, error: BaseException) -> None:
+        if self._consumer_tracker is not None and self._consumer_tracker.consumer_calls:
+            tools = _format_counts(self._consumer_tracker.consumer_calls)
             error.add_note(f"The calls of the generator's reader were not undone ({tools}): {COVERS_READER_HINT}.")
         if self._escaped_calls:
             tools = _format_counts(self._escaped_calls)

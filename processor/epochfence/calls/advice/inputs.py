@@ -3,8 +3,8 @@
 If `book` times out, a retry is safe only if the booking will be undone (`load_call_inputs`), or if the retry will be
 recognized as a duplicate (`load_request_inputs`).
 
-`run` is the in-memory state of the tool's execution, or None if another request started it. A tool that `finishes` is
-retried or looked up after a failure, instead of being undone.
+`run` is the in-memory state of the tool's execution. If another request started the tool, it is None, and the facts
+come from the log. A tool that `finishes` is retried or looked up after a failure, instead of being undone.
 """
 
 from collections.abc import Mapping
@@ -31,10 +31,12 @@ async def load_request_inputs(
     inputs = await load_call_inputs(services, request.tool, state, run)
     if run is None:
         inputs = replace(inputs, error=await _read_error(services.call_log, state))
-    if request.identity.is_key:  # the call has a deduplication key
+    has_deduplication_key = request.identity.is_key
+    if has_deduplication_key:
         return replace(inputs, deduplicates_repeats=True, reruns_if_no_effect=request.tool.lookup is not None)
-    # Duplicates are only detected within one conversation and parent call, and a retry may have a different parent.
-    is_deduplicated = request.tool.finishes and request.conversation is not None and request.outer is None
+    # Without a key, a duplicate must have the same conversation and parent call, and a retry may get a new parent.
+    has_parent = request.outer is not None
+    is_deduplicated = request.tool.finishes and request.conversation is not None and not has_parent
     return replace(inputs, deduplicates_repeats=is_deduplicated, is_standalone=run is not None and _is_standalone(run))
 
 
@@ -51,36 +53,43 @@ async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, 
         lookup_found_nothing = has_no_direct_effect and not await _read_nested_calls(call_log, state)
     except LogError:
         can_undo = lookup_found_nothing = False  # the undo needs the same records, so it will be escalated
-    # A request can take effect until `settle_ms` after its deadline. Before the deadline, up to `timeout_ms` remain.
-    # After it, the undo waits `linger_ms` for a tool that is still running.
-    is_past_deadline = state.reason.startswith("deadline")
     return AdviceInputs(
         can_undo=can_undo,
         lookup_found_nothing=lookup_found_nothing,
         has_used_all_attempts=tool.finishes and not tool.has_attempt_after(attempts.started_count),
         is_rolled_back=attempts.outcome is AttemptOutcome.ROLLED_BACK,
-        lands_within_ms=tool.settle_ms + (tool.linger_ms if is_past_deadline else tool.timeout_ms),
+        lands_within_ms=_compute_max_effect_delay_ms(tool, state),
         wait_timeout_ms=services.wait_timeout_ms,
     )
+
+
+def _compute_max_effect_delay_ms(tool: Tool, state: AbortedState) -> int:
+    """A backend may still act `settle_ms` after the tool's time is up."""
+    if state.reason.startswith("deadline"):
+        return tool.linger_ms + tool.settle_ms  # an overdue tool gets `linger_ms` more before the undo starts
+    return tool.timeout_ms + tool.settle_ms
 
 
 def _is_standalone(run: Run) -> bool:
     """Whether the call has one attempt and no nested calls, so that `run` knows all that it did."""
     may_retry_elsewhere = run.tool.finishes or run.tool.idempotent
-    resumes_paused_call = run.lineage.call_id != run.call_id  # and inherits its nested calls
-    return not (may_retry_elsewhere or resumes_paused_call or run.has_nested_requests)
+    inherits_nested_calls = run.lineage.call_id != run.call_id
+    return not (may_retry_elsewhere or inherits_nested_calls or run.has_nested_requests)
 
 
 async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: Run | None) -> bool:
     """Whether the call and its nested calls can be undone without an operator.
 
-    A call that reuses the key of an expired one shares its UUID. It must not be undone, or both effects could go.
+    If the payment with the key "order-42" expires from the log and is requested again, the backend knows both calls by
+    one UUID (`shares_uuid`). Undoing the second could then refund the first.
     """
-    call_log = services.call_log
     if run is not None and _is_standalone(run):
         return run.phase is RunPhase.NOT_STARTED or (tool.undo is not None and not run.shares_uuid)
-    if tool.undo is None:
-        return False
+    return tool.undo is not None and await _log_allows_undo(services, state)
+
+
+async def _log_allows_undo(services: Services, state: AbortedState) -> bool:
+    call_log = services.call_log
     if has_no_effect(state) or isinstance(state, Escalated | UnderWay):
         return True  # skip the reads: in these states, the advice does not depend on them
     labels = (await call_log.fetch_tool_call(*to_call_ref(state))).labels
@@ -92,7 +101,8 @@ async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: Ru
 
 async def _read_nested_calls(call_log: CallLog, parent: OpenedState) -> list[ledgers.NestedCallEntry]:
     labels = (await call_log.fetch_tool_call(*to_call_ref(parent))).labels
-    list_owner = labels.get(LINEAGE_LABEL, str(to_call_ref(parent)))  # the paused call that it resumes, or itself
+    # A tool that stopped to ask for input resumes as a new call, which inherits the first one's list of nested calls.
+    list_owner = labels.get(LINEAGE_LABEL, str(to_call_ref(parent)))
     ledger = call_log.ledger(ledgers.nested_calls(list_owner))
     return [record.entry for record in await ledger.read_records(await ledger.fetch_head())]
 
@@ -119,7 +129,6 @@ async def _can_undo_nested_calls(
 
 
 async def _read_error(call_log: CallLog, state: AbortedState) -> ErrorSummary | None:
-    """Read the tool error that aborted the call, or return None if it was aborted for another reason."""
     if not state.reason.startswith(reason_codes.ERROR_PREFIX):
         return None
     detail = await call_log.read_error_detail(state.call_id)

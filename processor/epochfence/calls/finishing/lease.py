@@ -8,9 +8,8 @@ attempt count and the lease's expiry (`Attempts`). Once it also stores an `outco
 2. The tool runs inside `async with lease`, which renews the lease.
 3. Before the attempt resends its request, as after a rate limit, it calls `extend_for_request`.
 
-    a timed-out call is       lease lasts                        first renewal
-    completed (`finishes`)    the timeout                        at the deadline
-    undone                    less, to leave time for a retry    at half-life
+Take a timeout of 8 s. A call that is undone at its deadline must be taken over before then, so its lease lasts 2 s and
+is renewed after 1 s. A call that `finishes` may be retried after its deadline, so its lease lasts the full 8 s.
 
 `_ms` timestamps use the log's clock, and `_s` timestamps use the event loop's.
 """
@@ -39,6 +38,10 @@ def lease_duration_ms(timeout_ms: int, *, finishes: bool) -> int:
     return min(max(timeout_ms // _LEASES_PER_TIMEOUT, _MIN_TAKEOVER_LEASE_MS), _MAX_TAKEOVER_LEASE_MS)
 
 
+def _is_current(attempts: Attempts, attempt_number: int) -> bool:
+    return attempts.started_count == attempt_number and attempts.outcome is None
+
+
 class AttemptLease:
     def __init__(self, call_log: CallLog, ledger: AttemptLedger, run: Run) -> None:
         self._call_log = call_log
@@ -50,8 +53,7 @@ class AttemptLease:
 
     async def acquire_first(self) -> bool:
         """Record the lease of a first attempt that starts late. Return False if another process has taken over."""
-        attempts = await self._renew(self._duration_ms)
-        return attempts.started_count == 1 and attempts.outcome is None
+        return _is_current(await self._renew(self._duration_ms), attempt_number=1)
 
     async def extend_for_request(self, attempt_number: int) -> bool:
         """Restart the attempt's timeout before it resends. Return False if another process has taken over."""
@@ -59,8 +61,7 @@ class AttemptLease:
         expires_ms = self._call_log.now_ms() + self._duration_ms
         self._run.restart_timeout(max_timeout_s=self._run.tool.longest_ms / 1000)
         attempts = await self._renew(self._duration_ms)
-        is_current = attempts.started_count == attempt_number and attempts.outcome is None
-        return is_current and self._is_confirmed_in_time(requested_at_s, expires_ms)
+        return _is_current(attempts, attempt_number) and self._is_confirmed_in_time(requested_at_s, expires_ms)
 
     async def acquire_next(self, snapshot: AttemptSnapshot) -> AttemptSnapshot | None:
         """Claim the attempt that follows `snapshot` and restart the timeout. Return None if the tool must not run."""
@@ -73,21 +74,22 @@ class AttemptLease:
         if not await self._ledger.compare_and_set(snapshot, updated):
             return None
         if not self._is_confirmed_in_time(requested_at_s, expires_ms):
-            # This process stalled, so another one may have taken over.
             return None
         return AttemptSnapshot(updated, snapshot.entry_count + 1)
 
     def _is_confirmed_in_time(self, requested_at_s: float, expires_ms: int) -> bool:
-        """Whether the lease was still valid when the log confirmed it.
+        """Whether the log confirmed the lease before it expired. If not, another process may have taken over.
 
-        The local estimate of the log's clock lags if every response so far was slow, so check elapsed local time too.
+        `now_ms` is an estimate, and lags if every response so far was slow. So the local clock limits the wait too.
         """
         waited_ms = (asyncio.get_running_loop().time() - requested_at_s) * 1000
         return self._call_log.now_ms() < expires_ms and waited_ms < max(self._duration_ms, self._run.tool.timeout_ms)
 
     async def __aenter__(self) -> None:
-        half_life_s = self._duration_ms / 1000 / 2
-        due_s = self._run.deadline_s if self._ledger.finishes else asyncio.get_running_loop().time() + half_life_s
+        if self._ledger.finishes:
+            due_s = self._run.deadline_s
+        else:
+            due_s = asyncio.get_running_loop().time() + self._duration_ms / 1000 / 2
         self._first_renewal_timer = LazyTimer(due_s, self._start_renewals)
 
     async def __aexit__(self, *_: object) -> None:
@@ -122,9 +124,9 @@ class AttemptLease:
         )
 
     def _with_landing_time(self, attempts: Attempts, duration_ms: int) -> Attempts:
-        """Record until when the request can still land at the backend: its latest deadline plus the tool's `settle_ms`.
+        """Record until when the request can still take effect: `settle_ms` after the attempt's deadline.
 
-        With `finishes`, the lease covers the whole timeout, so readers derive this time from its expiry.
+        Other processes derive that from the lease's expiry, which works only if the lease covers the whole timeout.
         """
         if self._ledger.finishes:
             return attempts

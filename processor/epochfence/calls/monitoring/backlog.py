@@ -32,7 +32,7 @@ class Backlog:
         self._views: dict[str, CallView] = {}
 
     def in_state(self, state: State) -> list[CallView]:
-        """Return the calls in this state. Thread-safe."""
+        """Thread-safe."""
         return [view for view in self._views.copy().values() if view.state is state]
 
     def add(self, views: Iterable[CallView]) -> None:

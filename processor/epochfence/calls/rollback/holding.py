@@ -127,7 +127,6 @@ class HoldsLedger:
         self._entry_count = 0 if head is None else head.count
 
     async def _append_or_reread(self, entry: HoldRelease | ForcedUndo) -> None:
-        """Append the entry, or reread the ledger if another writer got there first."""
         if self._is_preview:
             self._entries.append(entry)
             return

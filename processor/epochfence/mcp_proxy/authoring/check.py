@@ -80,13 +80,7 @@ async def fetch_tools(session: Session, path: Path) -> dict[str, ListedTool]:
 
 
 class ToolAssessment(NamedTuple):
-    """The result of checking one tool.
-
-    - `config`: its existing table, if any.
-    - `guess`: a possible undo.
-    - `new_keys`: the keys that `--apply` adds to its table.
-    - `comment_lines`: the comment that `--apply` writes if there is no proven undo.
-    """
+    """The result of checking one tool. `--apply` adds `new_keys` and `comment_lines` to its table."""
 
     tool: ListedTool
     config: ToolConfig | None
@@ -98,6 +92,10 @@ class ToolAssessment(NamedTuple):
     @property
     def new_lines(self) -> list[str]:
         return [*format_toml_lines(self.new_keys), *self.comment_lines]
+
+    @property
+    def adds_undo(self) -> bool:
+        return ToolConfig(**self.new_keys).has_undo
 
     @property
     def extends_table(self) -> bool:
@@ -121,7 +119,7 @@ class ToolAssessment(NamedTuple):
         return f"{fallback}; perhaps {method}, if a probe shows it"
 
     def as_json(self) -> dict[str, Any]:
-        is_active = ToolConfig(**self.new_keys).has_undo
+        is_active = self.adds_undo
         return {
             "tool": self.tool.name,
             "has_effect": self.tool.has_effect,
@@ -186,33 +184,29 @@ def _add_resources(assessments: list[ToolAssessment]) -> list[ToolAssessment]:
 def _assess_tool(
     path: Path, config_text: str, config: Config, tool: ListedTool, tools: Mapping[str, ListedTool]
 ) -> ToolAssessment:
-    """Validate a tool's table, and guess an undo if it has none.
-
-    A proven guess becomes `new_keys`, except for keys that the user has set. An unproven one becomes a comment. An
-    existing table gets that only while it still has a generated comment: users opt out by deleting it.
-    """
     table = config.tools.get(tool.name)
-    guess = None
-    proven_keys = None
     has_undo_settings = table is not None and (table.has_undo or table.before)  # `before` reads the old value
-    if tool.has_effect and tool.name in tools and not has_undo_settings:
-        guess = guess_undo(tool, tools)
-    if guess is not None:
-        proven_keys = proofs.load_proven_keys(path, config.server, tool.name, guess)
-    if proven_keys is None and table is not None and not drafts.has_generated_comment(config_text, tool.name):
-        guess = None
-    comment = [] if proven_keys else drafts.format_guess_comment(path, tool, guess)
+    needs_undo = tool.has_effect and tool.name in tools and not has_undo_settings
+    guess = guess_undo(tool, tools) if needs_undo else None
+    proven_keys = None if guess is None else proofs.load_proven_keys(path, config.server, tool.name, guess)
     if table is None:
+        comment = [] if proven_keys else drafts.format_guess_comment(path, tool, guess)
         return ToolAssessment(tool, None, guess, warnings=[], new_keys=proven_keys or {}, comment_lines=comment)
+    if proven_keys is None and not drafts.has_generated_comment(config_text, tool.name):
+        guess = None  # users opt out of unproven guesses by deleting the generated comment
+    comment = [] if proven_keys or guess is None else _format_comment_if_new(path, config_text, tool, guess)
     warnings = [
         *config_mistakes.find_server_mismatches(tool.name, table, tools),
         *config_mistakes.find_static_mistakes(table),
         *config_mistakes.find_risks(tool, table),
     ]
     new_keys = {key: value for key, value in (proven_keys or {}).items() if key not in table.model_fields_set}
-    if guess is None or (comment and comment[-1] in config_text):  # nothing new to suggest
-        comment = []
     return ToolAssessment(tool, table, guess, warnings, new_keys, comment)
+
+
+def _format_comment_if_new(path: Path, config_text: str, tool: ListedTool, guess: UndoGuess) -> list[str]:
+    lines = drafts.format_guess_comment(path, tool, guess)
+    return [] if lines[-1] in config_text else lines
 
 
 def format_new_tables(assessments: list[ToolAssessment]) -> str:
@@ -220,7 +214,7 @@ def format_new_tables(assessments: list[ToolAssessment]) -> str:
     tables = []
     for assessment in assessments:
         if assessment.config is None and assessment.tool.has_effect:
-            first_lines = [] if ToolConfig(**assessment.new_keys).has_undo else [drafts.FINISH_LINE]
+            first_lines = [] if assessment.adds_undo else [drafts.FINISH_LINE]
             tables.append(_format_table(assessment, first_lines + drafts.format_timeout_lines(assessment.tool)))
     return "".join(tables)
 
@@ -243,7 +237,7 @@ def apply_draft(path: Path, new_config: str, assessments: list[ToolAssessment]) 
     for assessment in assessments:
         if assessment.extends_table:
             name, lines = assessment.tool.name, assessment.new_lines
-            has_undo = ToolConfig(**assessment.new_keys).has_undo
+            has_undo = assessment.adds_undo
             keep_comment = not assessment.comment_lines and not has_undo
             text = drafts.insert_into_table(text, name, lines, keep_comment=keep_comment, has_undo=has_undo)
     if new_config or format_table_additions(assessments) or format_new_tables(assessments):

@@ -21,28 +21,33 @@ _FILE_WORDS: Final = frozenset(["dir", "directory", "file", "filename", "filepat
 
 
 def guess_undo_resources(tool: ListedTool, guess: UndoGuess) -> list[str]:
-    """Return the argument paths that identify what the undo would change.
-
-    If no argument does, return a *literal*: the last word of the tool's name, which locks all objects of that kind.
-    """
-    # A single new object has no id before the call. Only list items that the caller names can be locked.
+    """Return the resources that identify what the undo would change."""
     if guess.uses_result:
-        paths = [path.replace("$.result.structuredContent", "$.arguments") for path in iter_paths(guess.arguments)]
-        return [path for path in paths if "[*]" in path and _is_list_item_field(parse_path(path)[1:], tool)]
-    # A tool that undoes itself without the old state (`$.before`) is a move, which changes source and destination.
+        return _find_created_item_paths(tool, guess)
+    # A tool that undoes itself without the old state is a move, which changes both source and destination.
     if guess.tool == tool.name and not uses_root(guess.arguments, "before"):
         return [join_path("$.arguments", name) for name in find_move_parameters(tool) or ()]
+    return [_guess_changed_object(tool, guess)]
+
+
+def _find_created_item_paths(tool: ListedTool, guess: UndoGuess) -> list[str]:
+    """Locks are taken before the call, so a result field such as `entities[*].name` helps only if it is an argument."""
+    paths = [path.replace("$.result.structuredContent", "$.arguments") for path in iter_paths(guess.arguments)]
+    return [path for path in paths if "[*]" in path and _is_list_item_field(parse_path(path)[1:], tool)]
+
+
+def _guess_changed_object(tool: ListedTool, guess: UndoGuess) -> str:
+    """Return the path of the argument that names it, or else a literal: "row" for `add_row`, which locks all rows."""
     undo_arguments = guess.arguments or {}
     passed_to_undo = [name for name in tool.required if name in undo_arguments and name not in CONTENT_PARAMETERS]
     string_parameters = [name for name in passed_to_undo if tool.parameters[name].get("type", "string") == "string"]
     if not string_parameters:
-        return [tool.name_words[-1]]
+        return tool.name_words[-1]
     identifier = next((name for name in IDENTIFIER_PARAMETERS if name in string_parameters), string_parameters[0])
-    return [join_path("$.arguments", identifier)]
+    return join_path("$.arguments", identifier)
 
 
 def _is_list_item_field(segments: tuple[str, ...], tool: ListedTool) -> bool:
-    """Whether segments such as `("entities", "*", "name")` refer to a field of a list parameter's items."""
     if len(segments) != 3:
         return False
     parameter, _, field = segments
@@ -63,7 +68,7 @@ def _find_paths_by_last_word(parameters: Iterable[str], words: set[str]) -> list
 def find_shared_resources(tool: ListedTool, resources: Iterable[str]) -> list[str]:
     """Return this tool's counterparts of other tools' `resources`.
 
-    A parameter matches a path that ends in the same word. A word of the tool's name matches an equal literal.
+    "$.arguments.path" matches the parameter `source_path`, and the literal "row" matches the tool `delete_row`.
     """
     top_level_paths = {resource for resource in resources if is_path(resource) and len(parse_path(resource)) == 2}
     last_words = {word for path in top_level_paths for word in split_singular_words(path)[-1:]}
@@ -78,7 +83,6 @@ def group_by_kind(tool: ListedTool, resources: list[str]) -> dict[str, str | lis
         if is_path(resource):
             table.setdefault(_guess_kind(resource, tool), []).append(resource)
         else:
-            # A literal such as "row" locks all rows.
             table.setdefault(resource, []).append("all")
     return {kind: values if len(values) > 1 else values[0] for kind, values in table.items()}
 
@@ -92,4 +96,6 @@ def _guess_kind(path: str, tool: ListedTool) -> str:
     nouns = [word for word in words if word not in IDENTIFIER_PARAMETERS]
     if nouns:
         return "_".join(nouns)
-    return tool.subject if tool.subject and words[-1] != "key" else "key"  # `subject`: the noun in the tool's name
+    if words[-1] == "key":
+        return "key"
+    return tool.subject or "key"

@@ -129,7 +129,6 @@ class ProbedCall(PassThroughFence):
 
     @property
     def is_on_loop_thread(self) -> bool:
-        """Whether this thread runs the probe's event loop, which `attempt_blocking` would block."""
         return find_running_loop() is self._loop
 
     @contextmanager
