@@ -44,6 +44,7 @@ from epochfence.errors import UsageError, require_type
 
 __all__ = ["ToolLoop"]
 
+_IdAndTool = tuple[str, str]
 _FORMATS: dict[str, MessageFormat] = {
     "chat.completions": provider_messages.ChatCompletionsFormat(),
     "responses": provider_messages.ResponsesFormat(),
@@ -142,10 +143,8 @@ class ToolLoop:
 
         # Filled by `call`, and cleared by the next `restore`.
         self._cached_reply: _ReplyContext | None = None
-        self._open_calls: list[str] = []
-        """The tool_call_ids for which `call` has not returned."""
-        self._returned_results: Counter[tuple[str, str]] = Counter()
-        """Counted by (tool_call_id, tool name)."""
+        self._unreturned_ids: list[str] = []
+        self._returned_results: Counter[_IdAndTool] = Counter()
 
     # ---- before each request ----------------------------------------------------------------------------------------
 
@@ -168,16 +167,8 @@ class ToolLoop:
         With `for_rewind`, ignore the bookmark, because the application may have truncated the messages.
         """
         messages = self._format.wrap_all(self._messages)
-        tool_by_id: dict[str, str] = {}
-        # Fallback for tool names, in case the provider stores the calls server-side.
         executed_tool_by_id = dict(self._returned_results.keys())
-        result_counts: Counter[tuple[str, str]] = Counter()
-        for message in messages:
-            tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
-            answered_id = message.answers
-            if answered_id is not None and not rules.is_placeholder_result(get_text(message.item)):
-                name = tool_by_id.get(answered_id) or executed_tool_by_id.get(answered_id, "")
-                result_counts[answered_id, name] += 1
+        tool_by_id, result_counts = _index_calls_and_results(messages, executed_tool_by_id)
         if self._has_restored and not for_rewind:
             # The bookmark covers older results. A new one counts only if `call` returned it: the application may have
             # written "timed out" itself, and then the model still has to learn the real outcome.
@@ -221,20 +212,22 @@ class ToolLoop:
         return all(normalize(result) == restored for result in results)
 
     def _apply_additions(self, history: History, additions: Restored) -> None:
-        """Append what is missing, then let `arrange_messages` move it to where providers accept it."""
         self._bookmark = additions.bookmark
         self._has_restored = True
         self._returned_results.clear()
-        self._open_calls = []
+        self._unreturned_ids = []
         self._cached_reply = None
-        if self._restore_mode == "nothing":
-            return
+        if self._restore_mode != "nothing":
+            self._insert_messages(history, additions)
+
+    def _insert_messages(self, history: History, additions: Restored) -> None:
+        """Append what is missing, then let `arrange_messages` move it to where providers accept it."""
         message_format = self._format
         added = []
         # 1. Results for calls that have none. Newest first: if an id repeats, a result goes to its latest open call.
-        for model_call, call in reversed(additions.for_each(history.unanswered)):
-            text = rules.get_placeholder_result() if call is None else self._render_restored_result(call, additions)
-            added.append(message_format.build_result(model_call.tool_call_id, text))
+        for unanswered, missed in reversed(additions.for_each(history.unanswered)):
+            text = rules.get_placeholder_result() if missed is None else self._render_restored_result(missed, additions)
+            added.append(message_format.build_result(unanswered.tool_call_id, text))
         # 2. A filler assistant message, which some providers require between a tool result and a user message.
         bridge = build_text_item("assistant", rules.BRIDGE)
         if message_format.needs_bridge and ordering.needs_bridge([*history.messages, *message_format.wrap_all(added)]):
@@ -243,22 +236,23 @@ class ToolLoop:
         if additions.note:
             added.append(build_text_item("user", additions.note))
         # 4. Calls that the messages have lost entirely.
-        for call in additions.calls:
-            added.append(message_format.build_call(AskedCall(call.tool_call_id, call.name, call.arguments)))
-            added.append(message_format.build_result(call.tool_call_id, self._render_restored_result(call, additions)))
+        for missed in additions.calls:
+            added.append(message_format.build_call(AskedCall(missed.tool_call_id, missed.name, missed.arguments)))
+            text = self._render_restored_result(missed, additions)
+            added.append(message_format.build_result(missed.tool_call_id, text))
         messages = [*history.messages, *message_format.wrap_all(added)]
         arranged = ordering.arrange_messages(messages, message_format.wrap(bridge), build_text_item)
         if added or arranged != messages:
             self._messages[:] = message_format.unwrap_all(arranged)
 
-    def _render_restored_result(self, call: MissedCall, additions: Restored) -> str | list[Any]:
-        if call.error is not None:
-            return str(call.error)
+    def _render_restored_result(self, missed: MissedCall, additions: Restored) -> str | list[Any]:
+        if missed.error is not None:
+            return str(missed.error)
         try:
-            return self._render(call.name, call.answer)
+            return self._render(missed.name, missed.answer)
         except Exception as error:  # noqa: BLE001 - `render` is application code
-            restoring.warn_hook_failed(call, error)
-            return additions.left_out(call)  # describes the call without its result
+            restoring.warn_hook_failed(missed, error)
+            return additions.left_out(missed)  # describes the call without its result
 
     # ---- for each tool call -----------------------------------------------------------------------------------------
 
@@ -290,17 +284,16 @@ class ToolLoop:
 
     @contextmanager
     def _track_call(self, tool_call_id: str, name: str) -> Iterator[None]:
-        """There is deliberately no `finally`: a call that is cancelled or raises stays open."""
-        open_calls = self._open_calls
-        open_calls.append(tool_call_id)
+        """There is deliberately no `finally`: a call that is cancelled or raises has not returned."""
+        unreturned_ids = self._unreturned_ids
+        unreturned_ids.append(tool_call_id)
         yield
-        open_calls.remove(tool_call_id)
+        unreturned_ids.remove(tool_call_id)
         self._returned_results[tool_call_id or "", name] += 1
 
     def _prepare_call(
         self, name: str, arguments: str | Mapping[str, Any], response_id: str, tool_call_id: str
     ) -> tuple[ModelCall, Callable[[], Any]]:
-        """Return the call's description and the bound function. Raises NotDone for a bad tool name or arguments."""
         if not response_id:
             raise UsageError("response_id is empty. If the provider sends none, make a uuid4 for each response")
         function = self._tools.get(name)
@@ -328,7 +321,6 @@ class ToolLoop:
         return call, partial(function, **values)
 
     def _get_reply_context(self, response_id: str) -> _ReplyContext:
-        """Cached, so that the history is parsed only once per reply."""
         reply = self._cached_reply
         if reply is None or reply.response_id != response_id or not self._has_only_new_results(reply.messages):
             messages = self._format.wrap_all(self._messages)
@@ -369,12 +361,14 @@ class ToolLoop:
 
     def _build_end_history(self) -> History:
         # A history without a turn makes `end_turn` a no-op.
-        if self._open_calls:
+        if self._unreturned_ids:
             return History(self._conversation)
         return History(self._conversation, turn=self._find_turn(self._format.wrap_all(self._messages)))
 
-    def _is_exclusive_first_turn(self) -> bool:
-        """`after=None` may just mean that it was omitted, so check that the messages contain no model reply."""
+    def _can_rewind_by_id(self, turn_ids: TurnIds) -> bool:
+        """`after=None` undoes everything, but may be an omission. So only an exclusive first turn may rely on it."""
+        if turn_ids.after is not None:
+            return True
         kinds = [message.kind for message in self._format.wrap_all(self._messages)]
         return self._exclusive_run is not None and MessageKind.MODEL not in kinds
 
@@ -383,15 +377,30 @@ class ToolLoop:
 
         Raises UsageError, without undoing anything, if that point cannot be located in the log.
         """
-        if self._turn_ids is not None and (self._turn_ids.after is not None or self._is_exclusive_first_turn()):
+        if self._turn_ids is not None and self._can_rewind_by_id(self._turn_ids):
             return await self._fence.rollback(self._conversation, after_turn=self._turn_ids.after)
         return await restoring.rollback_to(self._fence, self._build_history(for_rewind=True))
 
     def rewind_blocking(self) -> TakenBack:
         """Blocking version of `rewind`."""
-        if self._turn_ids is not None and (self._turn_ids.after is not None or self._is_exclusive_first_turn()):
+        if self._turn_ids is not None and self._can_rewind_by_id(self._turn_ids):
             return self._fence.rollback_blocking(self._conversation, after_turn=self._turn_ids.after)
         return restoring.rollback_to_blocking(self._fence, self._build_history(for_rewind=True))
+
+
+def _index_calls_and_results(
+    messages: list[Message[Any]], fallback_tool_by_id: dict[str, str]
+) -> tuple[dict[str, str], Counter[_IdAndTool]]:
+    """The fallback is for providers that store the calls server-side, so that `messages` has only the results."""
+    tool_by_id: dict[str, str] = {}
+    result_counts: Counter[_IdAndTool] = Counter()
+    for message in messages:
+        tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
+        answered_id = message.answers
+        if answered_id is not None and not rules.is_placeholder_result(get_text(message.item)):
+            name = tool_by_id.get(answered_id) or fallback_tool_by_id.get(answered_id, "")
+            result_counts[answered_id, name] += 1
+    return tool_by_id, result_counts
 
 
 def _list_results(messages: list[Message[Any]], tool_call_id: str) -> list[Any]:

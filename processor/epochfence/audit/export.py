@@ -197,10 +197,9 @@ class _PartitionExport:
         )
 
     def run(self) -> "_PartitionExport":
-        """Export the table, then the decisions, then the inputs.
+        """Copy each topic before the one that it derives from.
 
-        The processor may be appending meanwhile. The table derives from the decisions, and those from the inputs, so in
-        any other order a file could refer to records that were written after their own topic was copied.
+        The processor may be appending meanwhile, so otherwise a file could refer to records that the export lacks.
         """
         is_open_ended = self._requested.until_ms is None and self._requested.to_offset is None
         table_bounds = self._history.bounds(self._topic_metadata.table_topic)
@@ -238,7 +237,6 @@ class _PartitionExport:
             self._writer.write(name, self._partition, bounds, self._history.read(topic, *bounds))
 
     def _read_table(self, bounds: Bounds) -> Iterator[LogRecord]:
-        """Yield the epoch table's records, then set `_table_seq` from its checkpoint."""
         checkpoint_bytes: bytes | None = None
         for record in self._history.read(self._topic_metadata.table_topic, *bounds):
             if record.key == CHECKPOINT_KEY:

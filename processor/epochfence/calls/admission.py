@@ -1,13 +1,14 @@
 """Delays opening a call until conflicting earlier calls have *settled*: neither tool nor undo has work left.
 
 If `book(12)` times out and the model repeats it at once, the first call's undo could cancel the second booking. The two
-are duplicates: they have the same *target*, by default the tool and its arguments. `admit` therefore waits for:
+are duplicates: they have the same *target*, by default the tool and its arguments. So the second must wait. A
+synchronous tool also needs a thread slot, which is taken last so that blocked calls cannot use up the threads.
 
-1. Earlier calls. A request can name its conflicts, as locks (`resources`) or as targets (`alone_on`). Otherwise it
-   waits for duplicates that may be undone. Targets are looked up in this process's view of the log, once it is current.
-2. A thread slot, if the tool is synchronous. This comes last, so that blocked calls cannot use up the tool's threads.
+`Call._open_run` repeats these steps until one of them succeeds:
 
-`deadline_s` is a time on the event loop's clock, or None to check without waiting.
+1. `try_admit`, which does not wait.
+2. Look in the log whether another replica has made this very call. Reusing its result needs no admission.
+3. `wait_to_admit`, whose deadline is on the event loop's clock.
 """
 
 import asyncio
@@ -16,7 +17,7 @@ from contextlib import aclosing
 from epochfence.calls.call_log import is_settled
 from epochfence.calls.open_calls import compute_target, hash_target
 from epochfence.calls.request import Request, Services
-from epochfence.calls.resources import BusyError, FreeResource, ResourceWait
+from epochfence.calls.resources import NO_WAIT, BusyError, FreeResource, ResourceWait
 from epochfence.clients.outcomes import Escalated
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.ledgers import to_label
@@ -35,14 +36,14 @@ class OverloadedError(BusyError):
 
 
 class EarlierCallWait:
-    """Admission of one request. Call `release` once its call has claimed its resources or ended."""
+    """Admission of one request. Call `release` once its call has claimed its resources (named locks) or ended."""
 
     def __init__(self, services: Services, request: Request) -> None:
         self._services = services
         self._call_log = services.call_log
         self._open_calls = services.open_calls
         self._request = request
-        self._wait_until_current = services.wait_until_current
+        self._catch_up_with_log = services.wait_until_current
         self._resource_wait = ResourceWait(
             services.resources, request.resources, request.outer, self._open_calls.is_in_flight, services.spawn
         )
@@ -65,28 +66,34 @@ class EarlierCallWait:
         if (slot := self.hand_over_slot()) is not None:
             slot.release()
 
-    async def admit(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
-        """Return the resources for the call to claim, or None for "call again". Raise BusyError at the deadline.
+    async def try_admit(self, call_id: str) -> list[FreeResource] | None:
+        """Return the resources for the call to claim (possibly []), or None if it is blocked."""
+        free_resources = await self._wait_for_earlier_calls(call_id, NO_WAIT)
+        if free_resources is not None and self._request_slot():
+            return free_resources
+        self.release_slot()
+        return None
 
-        `Call._open_run` alternates between checking and waiting. After a check returns None, it looks whether another
-        replica has made the call, whose result it could reuse. That can also happen during a wait for a slot, so such a
-        wait always returns None. If it failed, only the next wait raises OverloadedError.
-        """
-        if self._has_slot_wait_failed and deadline_s is not None:
+    async def wait_to_admit(self, call_id: str, deadline_s: float) -> list[FreeResource] | None:
+        """Return the resources for the call to claim, or None to go back to step 1. Raise BusyError at the deadline."""
+        if self._has_slot_wait_failed:
             log.warning("a call was refused, because all threads of its tool are busy", tool=self._request.tool.name)
             raise OverloadedError
         free_resources = await self._wait_for_earlier_calls(call_id, deadline_s)
         if free_resources is None:
             self.release_slot()
             return None
-        self._slot = self._slot or self._services.request_slot(self._request, is_retry=False)
-        if self._slot is None or self._slot.is_held:  # None if the tool needs no thread
+        if self._request_slot():
             return free_resources
-        if deadline_s is None:
-            self.release_slot()
-        else:
-            self._has_slot_wait_failed = not await self._wait_for_slot(self._slot, deadline_s)
+        assert self._slot is not None
+        # Go back even if this wait fails: another replica may make the call meanwhile, and then no slot is needed.
+        self._has_slot_wait_failed = not await self._wait_for_slot(self._slot, deadline_s)
         return None
+
+    def _request_slot(self) -> bool:
+        """Queue for a thread. Return True if the request now has one, or needs none."""
+        self._slot = self._slot or self._services.request_slot(self._request, is_retry=False)
+        return self._slot is None or self._slot.is_held
 
     async def _wait_for_slot(self, slot: ThreadSlot, deadline_s: float) -> bool:
         """Return whether the slot was acquired. After each tool timeout, give up if all slot holders are overdue."""
@@ -98,27 +105,30 @@ class EarlierCallWait:
         return True
 
     async def _wait_for_earlier_calls(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
-        if self._request.alone_on and not await self._wait_for_exclusive_targets(call_id, deadline_s):
+        """With NO_WAIT (None) as the deadline, this and its helpers return None or False instead of waiting."""
+        exclusive_targets = self._request.alone_on
+        declares_conflicts = bool(exclusive_targets or self._request.resources)
+        if not declares_conflicts:
+            return [] if await self._wait_for_duplicates(call_id, deadline_s) else None
+        if exclusive_targets and not await self._wait_for_exclusive_targets(call_id, deadline_s):
             return None
-        if self._request.resources or self._request.alone_on:
-            return await self._resource_wait.wait_for_all(call_id, deadline_s)
+        return await self._resource_wait.wait_for_all(call_id, deadline_s)
+
+    async def _wait_for_duplicates(self, call_id: str, deadline_s: float | None) -> bool:
         while (blocker_id := await self._find_blocking_duplicate(call_id)) is not None:
             if deadline_s is None:
-                return None
+                return False
             await self._wait_until_settled(blocker_id, deadline_s)
-        return []
+        return True
 
     async def _wait_for_exclusive_targets(self, call_id: str, deadline_s: float | None) -> bool:
-        """Wait until no other unfinished call has one of the `alone_on` targets. Local calls queue in order.
-
-        Raise BusyError at the deadline. Without one, return False instead of waiting.
-        """
+        """Wait until no other unfinished call has one of the targets, of which the first is this call's own."""
         targets = [hash_target(self._request.tool, value) for value in self._request.alone_on]
         scope, digest = targets[0]
         if not await self._resource_wait.join((digest.hex(), scope), deadline_s):
             return False
         while True:
-            await self._wait_until_current()
+            await self._catch_up_with_log()
             unfinished_ids = [other_id for target in targets for other_id in self._open_calls.find_by_target(target)]
             blocker_ids = [other_id for other_id in unfinished_ids if other_id != call_id]
             if not blocker_ids:
@@ -130,7 +140,7 @@ class EarlierCallWait:
     async def _find_blocking_duplicate(self, call_id: str) -> str | None:
         target = compute_target(self._request.tool, self._request.arguments, self._request.target)
         if target is not None or self._request.tool.finishes:  # an undo could interfere, or in_doubt="finish"
-            await self._wait_until_current()
+            await self._catch_up_with_log()
         for other_id in self._open_calls.find_by_target(target):
             if other_id != call_id and await self._may_be_undone(other_id):
                 return other_id
@@ -139,6 +149,7 @@ class EarlierCallWait:
     async def _may_be_undone(self, call_id: str) -> bool:
         """Whether a duplicate is aborted, or may soon be because its process has died."""
         call = self._open_calls.calls.get(call_id)
+        # None means that the call has ended in the log while its tool still runs here. Its result triggers a new undo.
         if call is None or call.aborted_at_ms is not None:
             return True
         run = self._open_calls.runs.get(call_id)
@@ -152,7 +163,6 @@ class EarlierCallWait:
         return conversation is not None and tool_call.labels.get(CONVERSATION_LABEL) == to_label(conversation)
 
     async def _wait_until_settled(self, call_id: str, deadline_s: float) -> None:
-        """Wait for a call to settle. If its tool runs locally, wait for that first: its result triggers a new undo."""
         run = self._open_calls.runs.get(call_id)
         if run is not None and run.task is not None and run.is_running:
             await asyncio.wait([run.task], timeout=max(deadline_s - asyncio.get_running_loop().time(), 0))

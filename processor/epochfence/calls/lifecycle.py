@@ -46,7 +46,7 @@ from epochfence.calls.opening_event import build_opening_event
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.repetition_rules import TAKEN_BACK, CompletedRun, RunAction, RunOutcome
 from epochfence.calls.request import Ended, OuterCallEndedError, Request, Services
-from epochfence.calls.resources import NO_WAIT, FreeResource
+from epochfence.calls.resources import FreeResource
 from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.calls.run_state import Lineage, Run, RunPhase
 from epochfence.calls.single_attempt import SingleAttempt
@@ -77,8 +77,6 @@ _MAX_RUNS = 1_000
 
 
 class _OpenResponse(NamedTuple):
-    """The log's response to opening or looking up a run."""
-
     state: CallState
     accepted_event: ToolCall | None = None
     """The event that this request sent to open the run. None if it sent none, or the id has a different one."""
@@ -90,6 +88,10 @@ class _OpenResponse(NamedTuple):
     @property
     def has_start_right(self) -> bool:
         return self.free_resources is not None
+
+    @property
+    def may_be_other_call(self) -> bool:
+        return self.accepted_event is None
 
 
 class Call:
@@ -121,7 +123,8 @@ class Call:
 
         # Which run is current. `_select_next_run` advances these.
         self._identity = request.identity
-        """Supplies the call_ids: from a key like `order-42`, from the position in an agent's step, or at random."""
+        """Supplies the call_ids: from a key, from the position in an agent's step, or at random. A key is either a
+        business key like `order-42`, or a transaction's."""
         self._run_number = 0
         self._inherits_from: Lineage | None = None
 
@@ -200,15 +203,10 @@ class Call:
     async def _open_run(self) -> _OpenResponse:
         """Find the current run in the log, or open it.
 
-        Earlier calls on the same data may block this one, but reusing an existing run needs no wait. So each pass tries
-        without waiting:
+        A request may not open a run while earlier calls on the same data block it, or after its parent has ended. It
+        may still reuse an existing run, so it looks for one before it waits or fails.
 
-        | the id in the log is | not blocked | blocked | parent has ended |
-        |---|---|---|---|
-        | unused | open the run | wait, then repeat | raise |
-        | this call's | return it | return it | return it |
-
-        If the id is another call's, the next pass chooses a new one. Only run 0 chooses: later ids derive from it.
+        Only run 0 chooses its id, trying candidates until one is unused or this call's. Later ids derive from it.
         """
         identity = self._identity
         is_first_run = self._run_number == 0
@@ -220,18 +218,18 @@ class Call:
                     await identity.choose(self._call_log)
                 call_id = identity.run_id(self._run_number)
                 if free_resources is None:
-                    free_resources = await self._admission.admit(call_id, NO_WAIT)  # None while blocked
+                    free_resources = await self._admission.try_admit(call_id)
                 has_parent_ended = self.request.outer is not None and self.request.outer.rejects_nested_calls
                 self._stop_watching()
                 if free_resources is None or has_parent_ended:
                     response = await self._find_run(call_id)
                 else:
                     response = await self._send_tool_call(call_id, free_resources)
-                if response is not None and is_first_run:
-                    if response.accepted_event is None and not await self._matches_request(response.state):
-                        continue
-                    identity.opened(self.request.tool.name, is_new=response.has_start_right)
                 if response is not None:
+                    if is_first_run:
+                        if response.may_be_other_call and not await self._matches_request(response.state):
+                            continue
+                        identity.opened(self.request.tool.name, is_new=response.has_start_right)
                     return response
             if has_parent_ended:
                 raise OuterCallEndedError
@@ -254,7 +252,7 @@ class Call:
         build_event = partial(build_opening_event, self._call_log, self.request, self._identity, self._run_number)
         event = build_event(self._inherits_from, idempotency_key)
         response = await self._compete_to_start(driver, event, free_resources)
-        if response.accepted_event is None and isinstance(response.state, Permit) and not self._identity.is_key:
+        if response.may_be_other_call and isinstance(response.state, Permit) and not self._identity.is_key:
             # An identical request may have opened the run but never used the start right. Its event differs in the
             # random idempotency key, and only a matching event can win the start right. So resend with that key.
             stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
@@ -280,12 +278,8 @@ class Call:
         return _OpenResponse(state, event, resources, is_delayed)
 
     async def _check_key_conflict(self, response: _OpenResponse) -> _OpenResponse:
-        """Set `conflict` if the key's existing run has other arguments: `order-42` booked seat 12, and this wants 14.
-
-        With `refuses_conflicts`, the request must not get that run's outcome. It waits for the run and any undo to end,
-        and raises KeyConflictError unless no effect is left, which frees the key.
-        """
-        if response.accepted_event is None:
+        """Set `conflict` if the key's existing run has other arguments: `order-42` booked seat 12, not seat 14."""
+        if response.may_be_other_call:
             self.conflict = await find_conflict(self._call_log, self._identity, response.state)
         may_have_effect = not has_no_effect(response.state)
         if self._prerequisites.has_business_key and may_have_effect and not isinstance(response.state, Cancelled):
@@ -295,6 +289,10 @@ class Call:
         if self.conflict is None:
             await self._prerequisites.write_deferred_entries(response.state.call_id)
             return response
+        return await self._wait_until_key_is_free(response, self.conflict)
+
+    async def _wait_until_key_is_free(self, response: _OpenResponse, conflict: KeyConflict) -> _OpenResponse:
+        """Wait for the conflicting run and any undo to end. Raise KeyConflictError if an effect may be left."""
         self._release_run()
         if self.is_cancelled:
             raise asyncio.CancelledError
@@ -302,8 +300,8 @@ class Call:
         _, undo = await self._call_log.fetch_with_undo(state)  # a success is rolled back by a separate undo call
         final_state = state if undo is None else await self._wait_for_state(undo.call_id, _is_settled_or_escalated)
         if state is None or not has_no_effect(final_state):
-            self.conflict.log_warning(self.request.tool.name)
-            raise KeyConflictError(self.conflict, state or response.state, is_rolled_back=undo is not None)
+            conflict.log_warning(self.request.tool.name)
+            raise KeyConflictError(conflict, state or response.state, is_rolled_back=undo is not None)
         self.conflict = None
         return _OpenResponse(state)
 
@@ -329,7 +327,7 @@ class Call:
             raise asyncio.CancelledError
         self.is_waiting = True
         try:
-            return await self._admission.admit(call_id, self._wait_deadline_s)
+            return await self._admission.wait_to_admit(call_id, self._wait_deadline_s)
         finally:
             self.is_waiting = False
 
@@ -423,7 +421,7 @@ class Call:
         return outcome
 
     def _cache_success(self, outcome: RunOutcome) -> None:
-        """Cache a success, saving a state query for the next duplicate call or the next call on the resource."""
+        """Save a state query for the next duplicate call, or the next call on the resource."""
         if not isinstance(outcome, Committed):
             return
         if self.request.resources:
@@ -563,6 +561,7 @@ class Call:
         return repetition_rules.to_caller_outcome(completed, is_undo_refused=is_undo_refused)
 
     async def _select_next_run(self, action: RunAction, completed: CompletedRun) -> None:
+        """Move to the call that this one duplicates, or to the next run. REOPEN_RUN reuses an expired run's id."""
         outcome = completed.outcome
         reason = parse_no_effect_reason(outcome.payload) if isinstance(outcome, Failed) else None
         if action is RunAction.FOLLOW_DUPLICATE and reason is not None:
@@ -576,17 +575,16 @@ class Call:
         self._run_number = max(self._run_number, self._prerequisites.newest_run)
         if self._identity.is_key and self._run_number:
             self._run_number = await advance_newest_run(self._call_log, self._identity.first_id, self._run_number)
+        self._pass_on_nested_calls(action, outcome, None if reason is None else reason.kind)
+        is_undone = reason is None and has_no_effect(completed.effective_state)
+        self._prerequisites.reset_for_run(self._identity, self._run_number, outcome.call_id if is_undone else None)
 
-        # A tool may make nested calls and then stop to ask for input. The next run that starts the tool inherits those
-        # calls, so that they are not made twice.
-        failure_kind = None if reason is None else reason.kind
+    def _pass_on_nested_calls(self, action: RunAction, outcome: RunOutcome, failure_kind: NoEffectKind | None) -> None:
+        """If a tool stopped to ask for input, the next run to start it inherits its calls instead of repeating them."""
         if failure_kind is NoEffectKind.INPUT_REQUIRED and isinstance(outcome, Failed):
             self._inherits_from = self._inherits_from or Lineage(outcome.call_id, outcome.incarnation)
         elif action is not RunAction.REOPEN_RUN and failure_kind is not NoEffectKind.NOT_STARTED:
             self._inherits_from = None
-
-        is_undone = reason is None and has_no_effect(completed.effective_state)
-        self._prerequisites.reset_for_run(self._identity, self._run_number, outcome.call_id if is_undone else None)
 
     async def _forward_idempotency_key(self, outcome: RunOutcome) -> None:
         """Let the next run reuse a failed run's idempotency key, if an expired call may have an effect under it.
@@ -604,21 +602,24 @@ class Call:
     async def _record_delivery(self, call_result: Ended) -> None:
         """Record in the conversation what the caller receives, so that the model gets each outcome exactly once.
 
-        - After an interim outcome, such as "being undone", `CallUnreported` says that the final one is still owed.
-        - `CallReported` cancels that. It is needed if the run was joined or kept, since an earlier request may have
-          left with an interim outcome. That happens only to aborted and finishing calls.
+        After an interim outcome, such as "being undone", `CallUnreported` says that the final one is still owed. The
+        request that delivers it cancels this with `CallReported`.
         """
         outcome = call_result.outcome
         if isinstance(outcome, Cancelled) or parse_call_kind(outcome.call_id) == TRANSACTION:
             return
         if not isinstance(outcome, Committed | Failed) and outcome.reason == TAKEN_BACK:
             return  # a rollback writes its own conversation entry
-        is_aborted = not isinstance(outcome, Committed | Failed)
-        may_appear_unreported = call_result.run is None or isinstance(outcome, KeptAnswer | Kept)
         if not repetition_rules.is_final(outcome):
             await self._append_to_conversation(self._build_unreported_entry(outcome.call_id, outcome))
-        elif may_appear_unreported and not self.is_cancelled and (is_aborted or self.request.tool.finishes):
+        elif not self.is_cancelled and self._may_follow_interim_outcome(call_result):
             await self._append_to_conversation(CallReported(outcome.call_id, self._services.agent, self.request.note))
+
+    def _may_follow_interim_outcome(self, call_result: Ended) -> bool:
+        """Whether an earlier request may have left with one. That happens only to aborted and finishing calls."""
+        is_aborted = not isinstance(call_result.outcome, Committed | Failed)
+        is_joined_or_kept = call_result.run is None or isinstance(call_result.outcome, KeptAnswer | Kept)
+        return is_joined_or_kept and (is_aborted or self.request.tool.finishes)
 
     def _build_unreported_entry(self, call_id: str, outcome: RunOutcome | None = None) -> CallUnreported:
         """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""

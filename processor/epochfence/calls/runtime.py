@@ -164,13 +164,12 @@ class Calls:
         self._is_closing = False
         self._tools_grace_ms = DEFAULT_TIMEOUT_MS
 
-        # Done once per runtime.
         self._has_warned_of_key_expiry = False
         self._has_checked_ledgers = False
 
         # Transactions and rollbacks are logged as calls too, so each needs a tool.
         self._builtin_tools = {
-            kind: Tool(shared.agent + kind, _noop_undo, settle_ms=0, target=lambda _: None)
+            kind: Tool(services.agent + kind, _noop_undo, settle_ms=0, target=lambda _: None)
             for kind in (TRANSACTION, ROLLBACK)
         }
 
@@ -349,7 +348,6 @@ class Calls:
         return None if request.task.cancelled() else request.task.result()
 
     def _detach_caller(self, started: Started) -> None:
-        """The caller stopped waiting: cancel a queued request, and abort an open call only with `undo_if_cancelled`."""
         call, task = started
         if not task.done():
             call.is_cancelled = True

@@ -2,8 +2,6 @@
 
 It works in two steps. A dry run lists the matching calls and prints a command with `--reviewed TOKEN --apply`. The
 token restricts that command to the calls that the operator saw, so any escalated or changed since are skipped.
-`CallRecord.may_stand` means that a call's side effect may still exist and can be resolved. The other selected calls are
-*flagged*: they were decided under rules version 1, and must be undone by hand.
 """
 
 import asyncio
@@ -53,8 +51,6 @@ _RESOLUTION_FLAGS = {ResolveAction.UNDO_AGAIN: "", ResolveAction.DONE: "--done",
 
 
 class ResolveRequest(NamedTuple):
-    """The requested resolution, with the output and log options of the command line."""
-
     resolution: ResolveAction
     note: str
     as_json: bool
@@ -194,10 +190,14 @@ def _explain_omissions(selection: CallSelection) -> Iterator[str]:
         )
 
 
+def _is_resolvable(call: EscalatedCall) -> bool:
+    """The others were only *flagged*, under rules version 1, and must be undone by hand."""
+    return call.record.may_stand
+
+
 def _report_totals(
     resolved: BulkResolveResult, target_state: State, tools_without_undo: set[str], calls_without_undo: int
 ) -> None:
-    """Print the totals. If any call missed the target state, explain why and exit with 1."""
     notify(f"{resolved.closed:,} of {resolved.selected:,} calls are {target_state}")
     if resolved.flagged:
         notify(format_manual_undo_advice(resolved.flagged))
@@ -247,7 +247,7 @@ def _format_dry_run_command(request: ResolveRequest, call_filter: CallFilter, re
 def _print_dry_run(
     selection: CallSelection, request: ResolveRequest, tools_without_undo: set[str], command: str, empty_message: str
 ) -> None:
-    """Print the selected calls, omissions and apply command. With --json, only the calls go to standard output."""
+    """With --json, only the calls go to standard output."""
     printer = LinePrinter()
     calls = selection.calls
     if request.as_json:
@@ -260,7 +260,7 @@ def _print_dry_run(
     print_message = notify if request.as_json else printer.print_text
     for line in _explain_omissions(selection):
         print_message(line)
-    can_resolve_any = any(call.record.may_stand and call.record.tool not in tools_without_undo for call in calls)
+    can_resolve_any = any(_is_resolvable(call) and call.record.tool not in tools_without_undo for call in calls)
     if not can_resolve_any:
         return
     if request.resolution is ResolveAction.UNDO_AGAIN:
@@ -287,7 +287,7 @@ def _print_calls(
         options = f"{format_tool_option(group.tool)} --cause {group.key}"
         example = describe_escalation(group.oldest)
         printer.print_text(printable(f"{group.call_count:,} with {options}, such as: {example}"))
-    flagged = sum(not call.record.may_stand for call in calls)
+    flagged = sum(not _is_resolvable(call) for call in calls)
     if flagged:
         printer.print_text(format_manual_undo_advice(flagged))
     if tools_without_undo:

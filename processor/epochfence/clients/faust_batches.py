@@ -7,7 +7,9 @@ an exception in `async for batch in stream.take(...)` loses records:
 2. The generator detaches its buffer from the stream and re-enables automatic acknowledgements.
 3. The background task keeps reading, and acknowledges queued records that no agent has processed.
 
-The generator is therefore retained until the restarted agent's own generator, with any arguments, takes its place.
+So `faust.py` installs the stream class from `OpenBatches.extend`. Its `take()` gives the loop a `_GeneratorHandle`,
+and a `_GeneratorOwner` keeps the generator. When the restarted agent's loop begins, `next_batch` closes the old
+generator and starts the new one. That calls `add_processor` with its buffer, which is diverted to `replace_buffer`.
 """
 
 import asyncio
@@ -18,8 +20,12 @@ from typing import Any
 _BATCH_METHODS = ("take", "take_events", "take_with_timestamp", "noack_take")
 
 
-class _BatchedStream:
-    """A stream and its current batch generator. A gate before the buffer is shut while the agent has a batch.
+def _is_closed(generator: Any) -> bool:
+    return generator.ag_frame is None
+
+
+class _GeneratorOwner:
+    """Records flow: background task -> gate -> buffer -> agent. The gate is shut while the agent has a batch.
 
     Without the gate, the record after a partial batch would wait inside the old generator, and be lost with it.
     """
@@ -27,26 +33,25 @@ class _BatchedStream:
     def __init__(self, stream: Any) -> None:
         self.stream = stream
         self.handles: weakref.WeakSet[_GeneratorHandle] = weakref.WeakSet()
-        self.is_replacing = False
-        """Whether the stream's next new processor is the buffer of a replacement generator."""
-        self._batches: Any = None
+        self.expects_new_buffer = False
+        self._generator: Any = None
         self._gate = asyncio.Event()
 
     @property
     def is_finished(self) -> bool:
-        return self._batches is not None and self._batches.ag_frame is None
+        return self._generator is not None and _is_closed(self._generator)
 
-    async def next_batch(self, batches: AsyncGenerator[Any, None]) -> Any:
-        if self._batches is None:
+    async def next_batch(self, generator: AsyncGenerator[Any, None]) -> Any:
+        if self._generator is None:
             self.stream.add_processor(self._wait_at_gate)
-        elif self._batches is not batches:
+        elif self._generator is not generator:
             # This acknowledges the failed batch. Nothing suspends from here until the new generator has attached its
             # buffer, so the background task never sees automatic acknowledgements enabled.
-            await self._batches.aclose()
-            self.is_replacing = True
-        self._batches = batches
+            await self._generator.aclose()
+            self.expects_new_buffer = True
+        self._generator = generator
         self._gate.set()
-        batch = await anext(batches)
+        batch = await anext(generator)
         self._gate.clear()
         return batch
 
@@ -54,7 +59,7 @@ class _BatchedStream:
         """Reuse the old buffer's index. The background task is iterating over the list, and could repeat a record."""
         processors = self.stream._processors
         processors.insert(processors.index(self._wait_at_gate) + 1, buffer)
-        self.is_replacing = False
+        self.expects_new_buffer = False
 
     async def _wait_at_gate(self, value: Any) -> Any:
         if not self.is_finished:
@@ -66,29 +71,27 @@ class _BatchedStream:
             self._gate.set()
 
     async def close(self) -> None:
-        if self._batches is not None:
-            await self._batches.aclose()
+        if self._generator is not None:
+            await self._generator.aclose()
         self._gate.set()
 
 
 class _GeneratorHandle(AsyncGenerator[Any, None]):
-    """A proxy for one `async for` loop. Dropping it does not close the underlying generator."""
-
-    def __init__(self, batched: _BatchedStream, batches: Any) -> None:
-        self._batched = batched
-        self._batches = batches
-        batched.handles.add(self)
+    def __init__(self, owner: _GeneratorOwner, generator: Any) -> None:
+        self._owner = owner
+        self._generator = generator
+        owner.handles.add(self)
 
     async def asend(self, value: None) -> Any:
-        if self._batches.ag_frame is None:  # closed or replaced
+        if _is_closed(self._generator):
             raise StopAsyncIteration
-        return await self._batched.next_batch(self._batches)
+        return await self._owner.next_batch(self._generator)
 
     async def athrow(self, *error: Any) -> Any:
         try:
-            return await self._batches.athrow(*error)
+            return await self._generator.athrow(*error)
         finally:
-            self._batched.open_gate_if_finished()
+            self._owner.open_gate_if_finished()
 
 
 class OpenBatches:
@@ -96,16 +99,16 @@ class OpenBatches:
 
     def __init__(self, topic_class: type) -> None:
         self._topic_class = topic_class
-        self._by_root: dict[Any, _BatchedStream] = {}
+        self._by_root: dict[Any, _GeneratorOwner] = {}
         """By root stream, because an agent may derive a new stream from it at each restart."""
 
     def extend(self, stream_class: Any) -> type:
         """Return a subclass of `stream_class` whose batch generators are retained."""
 
         def add_processor(stream: Any, processor: Any) -> None:
-            batched = self._by_root.get(stream.get_root_stream())
-            if batched is not None and batched.is_replacing and not batched.is_finished:
-                batched.replace_buffer(processor)
+            owner = self._by_root.get(stream.get_root_stream())
+            if owner is not None and owner.expects_new_buffer and not owner.is_finished:
+                owner.replace_buffer(processor)
             else:
                 stream_class.add_processor(stream, processor)
 
@@ -116,14 +119,14 @@ class OpenBatches:
         def take(stream: Any, *args: Any, **kwargs: Any) -> Any:
             if not isinstance(stream.channel, self._topic_class):
                 return method(stream, *args, **kwargs)
-            self._by_root = {root: batched for root, batched in self._by_root.items() if not batched.is_finished}
-            batched = self._by_root.setdefault(stream.get_root_stream(), _BatchedStream(stream))
-            return _GeneratorHandle(batched, method(batched.stream, *args, **kwargs))
+            self._by_root = {root: owner for root, owner in self._by_root.items() if not owner.is_finished}
+            owner = self._by_root.setdefault(stream.get_root_stream(), _GeneratorOwner(stream))
+            return _GeneratorHandle(owner, method(owner.stream, *args, **kwargs))
 
         return take
 
     async def close_abandoned(self) -> None:
         """Close generators whose loops have exited, acknowledging their last batch. Delivery must have stopped."""
-        for batched in list(self._by_root.values()):
-            if not batched.handles:
-                await batched.close()
+        for owner in list(self._by_root.values()):
+            if not owner.handles:
+                await owner.close()

@@ -75,8 +75,6 @@ class FileRepairer:
 
 
 class _RepairSink:
-    """Buffers the decisions and table records of one repair step until `flush`."""
-
     def __init__(self, log: LogFile, decoder: OutputDecoder) -> None:
         self._log = log
         self._decoder = decoder

@@ -114,7 +114,6 @@ def _mark_decision(seal: Seal[None], logged: LoggedDecision) -> MarkedDecision:
 
 
 def _iter_completed_runs(seal: Seal[LoggedDecision], logged: LoggedDecision) -> Iterator[DecisionRun]:
-    """Add a decision to `seal` and yield the runs that it voids or seals."""
     if logged.decision is None:
         yield DecisionRun([logged], is_sealed=True, cut_off_seq=seal.cut_off_seq)
         return

@@ -228,7 +228,6 @@ def _format_elapsed(view: CallView, at_ms: int | None) -> str:
 
 
 def _describe_tool(view: CallView) -> str:
-    """The first sentence without its subject: what the tool did."""
     if _is_rolled_back_success(view):
         return "succeeded, and its undo was asked for later."
     if get_block_kind(view.call_id, view.tool) == ROLLBACK:
@@ -278,7 +277,6 @@ def _describe_late_result(view: CallView) -> str:
 
 
 def _describe_undo(view: CallView) -> str:
-    """Describe an undo that failed, is missing, or ran before the effect landed."""
     if view.kept_by is Closer.FENCE or view.is_under_way:
         return ""
     if not view.has_undo:
@@ -302,7 +300,6 @@ def _describe_undo(view: CallView) -> str:
 
 
 def _describe_effect(view: CallView) -> str:
-    """Describe the effect, preferring a fence's or operator's resolution over what the results imply."""
     return _describe_finishing(view) or _describe_operator_resolution(view) or _describe_inferred_effect(view)
 
 
@@ -357,7 +354,6 @@ def _describe_missing_result(view: CallView) -> str:
 
 
 def _describe_related_calls(view: CallView) -> str:
-    """Mention a parent that is being undone or is escalated, or earlier calls that wait for this undo."""
     if view.is_success and view.outer_state is not None:
         return _TEXT_BY_PARENT_STATE[view.outer_state]
     is_stuck = view.state.is_open and view.undo_failures and view.refusal is None and view.has_undo

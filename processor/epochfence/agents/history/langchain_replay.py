@@ -57,6 +57,7 @@ with extra("langchain"):
 
 
 _MAX_AGENTS = 1024
+_HAS_OTHER_RESULT = "closed"
 
 # The kinds of a replay message and its results. A turn begins with a user message.
 _REPLAYED_FROM_THIS_TURN = MessageKind.RESTORED
@@ -78,7 +79,7 @@ class ModelNodeRun:
     def __init__(self, fence: Fence, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:
         self._stored = to_messages(get_messages(state))
         self._stable_count = count_stable_prefix(self._stored)
-        """How many leading messages an earlier execution has put in final order. Only the rest is rearranged."""
+        """How many leading messages an earlier execution has put in final order. Only `_recent` is rearranged."""
         self._config = config
         self._pending_replays = _PENDING_REPLAYS.setdefault(fence, BoundedDict(_MAX_AGENTS))
         self._agent_key = get_agent_key(config)
@@ -88,34 +89,38 @@ class ModelNodeRun:
         # Updated by `set_additions` and `fall_back_to_notice`.
         self.additions = Restored()
         """What the history lacks: entire `calls`, results for calls that it has (`in_place`), and a notice (`note`)."""
-        self._is_unchanged = False
-        """Whether the stored messages can be sent as they are."""
-        self._rejected: list[BaseMessage] = []
-        """Replayed messages that the model provider rejected."""
+        self._can_send_as_stored = False
+        self._rejected_replays: list[BaseMessage] = []
+
+    @property
+    def _recent(self) -> list[BaseMessage]:
+        return self._stored[self._stable_count :]
 
     def _describe_history(self, state: Any, tools: Collection[str] | None) -> History:
         """Describe the stored messages in the framework-independent form that is compared with the log."""
-        is_first_request = self._graph_run_key not in _GRAPH_RUNS_WITH_REPLY
-        # The bookmark says how much of the log the history already reflects. It is saved in the state and on each
-        # model reply. An application that passes turn ids may have removed messages since the last graph run, as when
-        # a user edits one. The state's bookmark would then be too far ahead, so None selects that of the last reply.
-        bookmark = get_bookmark(state)
-        if is_first_request and _has_turn_ids(self._config):
-            bookmark = None
+        has_model_replied = self._graph_run_key in _GRAPH_RUNS_WITH_REPLY
+        bookmark = self._choose_bookmark(state, has_model_replied=has_model_replied)
         history = describe_messages(self._stored, bookmark, self._config, tools, self._stable_count)
-        if not is_first_request:
+        if has_model_replied:
             # `bypassed` lists results that may be a user's refusal to approve a call. Asking for approval ends a graph
             # run and the user's response starts a new one, so no refusal can appear in the middle of a run.
-            history = replace(history, bypassed=())
-        # After a replay, this is still the first model request, but an earlier execution has handled the run's start.
-        begins_run = is_first_request and not self._filter_since_last_reply(_REPLAYED_FROM_THIS_TURN)
-        return replace(history, begins_run=begins_run)
+            return replace(history, bypassed=(), begins_run=False)
+        follows_replay = bool(self._filter_since_last_reply(_REPLAYED_FROM_THIS_TURN))
+        return replace(history, begins_run=not follows_replay)
+
+    def _choose_bookmark(self, state: Any, *, has_model_replied: bool) -> str | None:
+        """Return the log position that the history reflects, or None to use the one saved on its last model reply.
+
+        An application that passes turn ids may remove messages between graph runs, as when a user edits one. The
+        position in the graph state is then too far ahead.
+        """
+        may_be_truncated = not has_model_replied and _has_turn_ids(self._config)
+        return None if may_be_truncated else get_bookmark(state)
 
     def set_additions(self, additions: Restored) -> None:
         """Store what the history lacks. Call this before any other method."""
         self.additions = additions.with_lines(self._collect_due_notices())
-        recent = self._stored[self._stable_count :]
-        self._is_unchanged = _are_identical(self._arrange(recent), recent)
+        self._can_send_as_stored = _are_identical(self._arrange(self._recent), self._recent)
 
     def _collect_due_notices(self) -> list[str]:
         """Return the notices about calls that were just replayed, which step 1 saved on the replay message.
@@ -129,11 +134,11 @@ class ModelNodeRun:
         notices = _collect_notices(self._filter_since_last_reply(_REPLAYED_FROM_EARLIER_TURN))
         user_and_tool_text = "\n".join(self.history.said) if notices else ""
         due = [notice for notice in notices if notice not in user_and_tool_text]
-        from_this_turn = self._filter_since_last_reply(_REPLAYED_FROM_THIS_TURN)
-        return due + _collect_notices(from_this_turn, only_with_other_result=True)
+        from_this_turn = _list_replay_metadata(self._filter_since_last_reply(_REPLAYED_FROM_THIS_TURN))
+        return due + [metadata["note"] for metadata in from_this_turn if metadata.get(_HAS_OTHER_RESULT)]
 
     def _filter_since_last_reply(self, *kinds: MessageKind) -> list[BaseMessage]:
-        tail = ordering.get_tail(wrap_messages(self._stored[self._stable_count :]))
+        tail = ordering.get_tail(wrap_messages(self._recent))
         return [message.item for message in tail if message.kind in kinds]
 
     def _build_text_message(self, role: str, text: str) -> Any:
@@ -149,8 +154,8 @@ class ModelNodeRun:
         exclusive_run = find_exclusive_run(self._config)
         replayed_ids = self._find_replayed_ids(pending, exclusive_run)
         missing = [*self.additions.in_place, *self.additions.calls]
-        lost = [call for call in missing if call.tool_call_id not in replayed_ids]
-        calls = [call for call in lost if call.error is None and call.name not in return_direct_tools]
+        not_replayed = [call for call in missing if call.tool_call_id not in replayed_ids]
+        calls = [call for call in not_replayed if call.error is None and call.name not in return_direct_tools]
         if not calls:
             return None
         calls = _group_by_turn(calls)[0]  # the next execution of the node replays the other group
@@ -174,7 +179,7 @@ class ModelNodeRun:
 
     def build_model_input(self, messages: Sequence[Any]) -> list[Any]:
         """Step 3: return the messages to send. Other middleware may have filtered `messages`."""
-        if self._is_unchanged and _are_identical(messages, self._stored):
+        if self._can_send_as_stored and _are_identical(messages, self._stored):
             return list(messages)
         messages = to_messages(messages)
         # The stable messages end just before a model reply. Compare that reply too, to confirm the boundary.
@@ -183,9 +188,8 @@ class ModelNodeRun:
         return [*messages[:stable_count], *self._arrange(messages[stable_count:])]
 
     def _arrange(self, recent: Sequence[BaseMessage]) -> list[Any]:
-        """Merge the additions into the messages after the stable prefix."""
         wrapped = wrap_messages(recent)
-        accepted = [message for message in wrapped if not _has_id_in(message.item, self._rejected)]
+        accepted = [message for message in wrapped if not _has_id_in(message.item, self._rejected_replays)]
         # The bridge is a filler reply, since some providers reject a user message right after a tool result.
         bridge = Message(MessageKind.BRIDGE, hide_from_message_stream(AIMessage(rules.BRIDGE), self._config))
         messages = accepted + self._build_missing_messages(accepted)
@@ -195,10 +199,10 @@ class ModelNodeRun:
     def fall_back_to_notice(self) -> bool:
         """Replace replayed calls with a notice after the provider rejected them. Return False if that is impossible."""
         replayed = self._filter_since_last_reply(_REPLAYED_FROM_THIS_TURN, _REPLAYED_FROM_EARLIER_TURN)
-        if self._rejected or not self._is_editable or not (replayed or self.additions.calls):
+        if self._rejected_replays or not self._is_editable or not (replayed or self.additions.calls):
             return False
-        self._rejected = replayed
-        self._is_unchanged = False
+        self._rejected_replays = replayed
+        self._can_send_as_stored = False
         self.additions = self.additions.as_note().with_lines(_collect_notices(replayed))
         return True
 
@@ -209,9 +213,9 @@ class ModelNodeRun:
             _GRAPH_RUNS_WITH_REPLY.add(self._graph_run_key)
         if not self._is_editable:
             return [message.item for message in self._build_missing_messages(wrap_messages(self._stored))]
-        if self._is_unchanged:
+        if self._can_send_as_stored:
             return []
-        old = self._stored[self._stable_count :]
+        old = self._recent
         new = self._arrange(old)
         # The reducer can only replace by id or append, so reordering means rewriting the entire list.
         if [message.id for message in old] != [message.id for message in new[: len(old)]]:
@@ -223,7 +227,7 @@ class ModelNodeRun:
     @property
     def _is_editable(self) -> bool:
         """Whether the reducer is `add_messages`, which assigns ids. Others, like `operator.add`, can only append."""
-        return all(message.id for message in self._stored[self._stable_count :])
+        return all(message.id for message in self._recent)
 
     def _build_missing_messages(self, messages: list[WrappedMessage]) -> list[WrappedMessage]:
         """Build the messages that no replay has supplied, in append order.
@@ -285,13 +289,16 @@ def _group_by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
     return [group for group in (earlier, current) if group]
 
 
-def _collect_notices(replayed: Sequence[BaseMessage], *, only_with_other_result: bool = False) -> list[str]:
-    replay_metadata = [
+def _list_replay_metadata(replayed: Sequence[BaseMessage]) -> list[dict[str, Any]]:
+    return [
         message.response_metadata[REPLAY_KEY][call["id"]]
         for message in replayed
         for call in getattr(message, "tool_calls", ())
     ]
-    return [metadata["note"] for metadata in replay_metadata if metadata.get("closed") or not only_with_other_result]
+
+
+def _collect_notices(replayed: Sequence[BaseMessage]) -> list[str]:
+    return [metadata["note"] for metadata in _list_replay_metadata(replayed)]
 
 
 def _build_replay_message(calls: Sequence[MissedCall], in_place: Sequence[MissedCall]) -> AIMessage:
@@ -304,7 +311,7 @@ def _build_replay_message(calls: Sequence[MissedCall], in_place: Sequence[Missed
             "note": call.note,
             "in_place": call.tool_call_id in in_place_ids,
             "success": success,
-            "closed": call.is_closed,  # the history also has the call, with another result
+            _HAS_OTHER_RESULT: call.is_closed,
         }
     return AIMessage("", tool_calls=tool_calls, response_metadata={REPLAY_KEY: replay_metadata})
 

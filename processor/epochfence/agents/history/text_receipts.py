@@ -1,13 +1,13 @@
 """Store and look up receipts of finished chat turns, for applications that supply no turn ids.
 
-A history that is saved as text has no tool calls, so a booking that the model has dealt with looks lost. Hence:
+Turn A books a seat and replies. Turn B books a hotel and crashes. If the application saves only text, its history has
+neither call, but the model needs to be told only about the hotel. To tell the two apart:
 
-1. `TurnLog` calls `record_end` after each turn. The *receipt* has digests of the turn's messages, and two positions in
-   the conversation's list of calls: how far the model had seen (`bookmark`), and the list's end (`end_bookmark`).
-2. In a later turn, `find_bookmark` matches the history's text to a receipt. Only calls after its bookmark can be lost.
-3. `missed_reader` uses the other methods to assign those calls to turns.
-
-`text_turns` has the matching rules. A `head` parameter has the current length of the list of calls.
+1. After A, `TurnLog` calls `record_end`. The *receipt* has digests of A's messages, and a *bookmark*: how much of the
+   conversation's list of calls the model had seen at its last request.
+2. Later, `find_bookmark` matches the history's text to A's receipt. Only the hotel comes after its bookmark.
+3. `missed_reader` asks whether the hotel's turn has finished, since otherwise the current turn may be its retry. For
+   this, a receipt also has `end_bookmark`: the list's full length (`calls_head.count`) when the turn ended.
 """
 
 from collections.abc import Callable
@@ -39,8 +39,12 @@ class TextReceipts:
 
     @cached_property
     def _salted_turn(self) -> TextTurn | None:
+        """The history's digests in their stored form, which is specific to the conversation."""
         text_turn = self._get_text_turn()
-        return None if text_turn is None else text_turn.with_salt(self._conversation)  # as digests are stored
+        return None if text_turn is None else text_turn.with_salt(self._conversation)
+
+    def _salt_last_two_turns(self, text_turn: TextTurn) -> TextTurn:
+        return text_turn.trim_to_base().with_salt(self._conversation)
 
     async def _read_newest_first(self, limit: int = _READ_LIMIT) -> list[TurnReceipt]:
         self._receipts_head = self._receipts_head or await self._receipts.fetch_head()
@@ -49,16 +53,16 @@ class TextReceipts:
         entries = await self._receipts.read_records(self._receipts_head, max(self._receipts_head.count - limit, 0))
         return [record.entry for record in reversed(entries)]
 
-    async def record_end(self, head: LedgerHead | None, bookmark: str | None, reply: str | None) -> None:
-        """Append a receipt even if there are no calls yet, or this turn could later be mistaken for a chat summary."""
+    async def record_end(self, calls_head: LedgerHead | None, bookmark: str | None, reply: str | None) -> None:
+        """Append a receipt even if there are no calls yet. It tells this turn from a summary of the chat."""
         text_turn = self._get_text_turn()
         if text_turn is None:
             return
         if reply is not None:
             text_turn = text_turn.with_reply(reply)
-        receipt = text_turn.trim_to_base().with_salt(self._conversation).to_receipt(bookmark)
-        if head is not None and head.incarnation is not None:  # the list of calls exists
-            receipt = replace(receipt, end_bookmark=Bookmark(head.count).format(head))
+        receipt = self._salt_last_two_turns(text_turn).to_receipt(bookmark)
+        if calls_head is not None and calls_head.incarnation is not None:  # the list of calls exists
+            receipt = replace(receipt, end_bookmark=Bookmark(calls_head.count).format(calls_head))
         await self._receipts.append(receipt)
 
     async def find_bookmark(self) -> str | None:
@@ -66,30 +70,34 @@ class TextReceipts:
         text_turn = self._get_text_turn()
         if text_turn is None or not text_turn.answered:  # no earlier turn has a reply
             return None
-        # Fast path: the history's last answered turn (its *base*) usually has the newest receipt.
+        # Fast path: that turn usually has the newest receipt.
         for newest in await self._read_newest_first(limit=1):
-            if text_turns.directly_follows(text_turn.trim_to_base().with_salt(self._conversation), newest):
+            if text_turns.directly_follows(self._salt_last_two_turns(text_turn), newest):
                 return newest.bookmark
         assert self._salted_turn is not None
         receipt = text_turns.find_matching_receipt(self._salted_turn, await self._read_newest_first())
         return None if receipt is None else receipt.bookmark
 
-    async def revoke_lost_turn(self, start: str | None) -> None:
-        """If an unsaved turn is retried, move its bookmark back to `start`, or it would hide that turn's calls."""
+    async def revoke_lost_turn(self, history_bookmark: str | None) -> None:
+        """If this turn retries one that finished but was never saved, move that receipt's bookmark back.
+
+        Both have the same text, so `find_bookmark` could match the old receipt and skip calls that the history lacks.
+        """
         if self._salted_turn is None:
             return
-        revoked = text_turns.build_revocation(self._salted_turn, await self._read_newest_first(), start)
+        revoked = text_turns.build_revocation(self._salted_turn, await self._read_newest_first(), history_bookmark)
         if revoked is not None:
             await self._receipts.append(revoked)
 
-    async def count_finished_entries(self, head: LedgerHead) -> int:
+    async def count_finished_entries(self, calls_head: LedgerHead) -> int:
         """Return how many entries the list of calls had when the last turn finished."""
         if self._salted_turn is None:
             return 0
         receipt = text_turns.find_last_finished(self._salted_turn, await self._read_newest_first())
-        return 0 if receipt is None else count_seen_entries(receipt.end_bookmark, head)
+        return 0 if receipt is None else count_seen_entries(receipt.end_bookmark, calls_head)
 
     def is_from_earlier_turn(self, call: Seen, finished_count: int, *, has_older_bookmark: bool) -> bool:
+        """`has_older_bookmark`: the history carries a bookmark from before the call, so it may be a replay."""
         return self._salted_turn is None or text_turns.is_from_earlier_turn(
             call.request,
             self._salted_turn,
@@ -98,12 +106,12 @@ class TextReceipts:
         )
 
     async def filter_unfinished(
-        self, requests: list[LedgerRecord[CallRequested]], head: LedgerHead
+        self, requests: list[LedgerRecord[CallRequested]], calls_head: LedgerHead
     ) -> list[LedgerRecord[CallRequested]]:
         """Return the requests whose turn has not finished since they were logged."""
         recent = await self._read_newest_first()
         finished = [receipt for receipt in reversed(recent) if receipt.bookmark]
-        end_by_turn = {receipt.turn: count_seen_entries(receipt.end_bookmark, head) for receipt in finished}
+        end_by_turn = {receipt.turn: count_seen_entries(receipt.end_bookmark, calls_head) for receipt in finished}
         # A turn without a recent receipt may have one beyond the limit. Assume that it ended with the oldest one read.
-        assumed_end = count_seen_entries(recent[-1].end_bookmark, head) if len(recent) == _READ_LIMIT else 0
+        assumed_end = count_seen_entries(recent[-1].end_bookmark, calls_head) if len(recent) == _READ_LIMIT else 0
         return [call for call in requests if call.number > end_by_turn.get(call.entry.turn_digest or "", assumed_end)]

@@ -47,17 +47,23 @@ def iter_differences(stored: Any, current: Any, value: Any, *, is_code_same: boo
         yield from _diff_named_tuple(stored, current, value)
     elif isinstance(stored, list) and isinstance(current, list):
         yield from _diff_list(stored, current, value, is_code_same)
-    elif stored != current and _is_equal_decimal(stored, value):
+    else:
+        yield from _diff_leaf(stored, current, value, is_code_same)
+
+
+def _diff_leaf(stored: Any, current: Any, value: Any, is_code_same: bool) -> Iterator[Difference]:
+    if stored == current and isinstance(stored, bool) == isinstance(current, bool):  # in Python, True == 1
+        if type(stored) is not type(current):  # 1 and 1.0
+            yield Difference.NUMBER_TYPE
+    elif _is_equal_decimal(stored, value):  # "1.5" and Decimal("1.50")
         yield Difference.NUMBER_TYPE
-    elif stored != current or isinstance(stored, bool) != isinstance(current, bool):
-        is_value_change = is_code_same or _have_same_type(stored, current, value)
-        yield Difference.VALUE_CHANGED if is_value_change else Difference.TYPE_CHANGED
-    elif type(stored) is not type(current):
-        yield Difference.NUMBER_TYPE
+    elif not is_code_same and _may_be_retyped(stored, current, value):  # "0042" and 42
+        yield Difference.TYPE_CHANGED
+    else:
+        yield Difference.VALUE_CHANGED
 
 
 def _is_equal_decimal(stored: Any, value: Any) -> bool:
-    """Return whether a stored string equals a Decimal numerically, like "1.5" and 1.50."""
     if not isinstance(stored, str) or not isinstance(value, Decimal):
         return False
     try:
@@ -66,13 +72,12 @@ def _is_equal_decimal(stored: Any, value: Any) -> bool:
         return False
 
 
-def _have_same_type(stored: Any, current: Any, value: Any) -> bool:
-    """Return False if the two could be one value in different types, like "0042" and 42."""
+def _may_be_retyped(stored: Any, current: Any, value: Any) -> bool:
     if stored is None or current is None:
-        return True
-    if type(value) not in _JSON_SCALARS:
         return False
-    return type(stored) is type(current) or {type(stored), type(current)} == {int, float}
+    if type(value) not in _JSON_SCALARS:  # a datetime, say, may have been a string in another format
+        return True
+    return type(stored) is not type(current) and {type(stored), type(current)} != {int, float}
 
 
 def _diff_list(stored: list[Any], current: list[Any], value: Any, is_code_same: bool) -> Iterator[Difference]:
@@ -93,9 +98,9 @@ def _diff_named_tuple(stored: list[Any], current: list[Any], value: Any) -> Iter
 
 
 def _diff_dict(stored: dict[str, Any], current: dict[str, Any], value: Any, is_code_same: bool) -> Iterator[Difference]:
-    if is_code_same and stored.keys() - current.keys():
-        yield Difference.VALUE_CHANGED
     if stored.keys() - current.keys():
+        if is_code_same:
+            yield Difference.VALUE_CHANGED
         yield Difference.REMOVED
     if current.keys() - stored.keys():
         yield Difference.ADDED
@@ -114,7 +119,7 @@ def _diff_fields(stored: dict[str, Any], current: dict[str, Any], value: Any) ->
             yield _classify_new_field(value, name, current[name])
             continue
         field_value = fields.get(name, _NO_VALUE)
-        if isinstance(stored[name], int | float) and (field_value == stored[name]) is True:
+        if isinstance(stored[name], int | float) and (field_value == stored[name]) is True:  # `==` may give an array
             # Dataclasses do not coerce, so a float or Decimal field may have been logged as an int.
             continue
         diffs = set(iter_differences(stored[name], current[name], field_value))

@@ -99,8 +99,6 @@ class _Arrow(NamedTuple):
 
 
 class _DecisionBox(NamedTuple):
-    """The box of a decision in the processor's lane."""
-
     style: str
     x: int
     y: int
@@ -167,7 +165,6 @@ def _format_sources(timeline: Timeline, lane: str) -> str:
 
 
 def _layout_lanes(timeline: Timeline) -> dict[str, int]:
-    """Return each lane's x coordinate: requesters left of the processor, gateways and compensators right of it."""
     participants = list_participants(timeline)
     requesters = [role for role in participants if role in (Speaker.PLANNER, Speaker.WATCHDOG, Speaker.OPERATOR)]
     names: list[str] = [*requesters, "processor", *(role for role in participants if role not in requesters)]
@@ -199,7 +196,6 @@ def _layout_bands(rows: Sequence[_RowLayout]) -> Iterator[_Band]:
 
 
 def _choose_band_style(moment: Moment, previous: _Band | None) -> str:
-    """Return the CSS class for an epoch, depending on whether it runs the tool or a compensation."""
     decision = moment.decision
     if decision.dispatch is not None:
         return "call" if decision.dispatch.action is Action.CALL else "compensation"

@@ -4,11 +4,14 @@
 the charge is still completed, so if the model calls again, the card would be charged twice. Once the outcome has been
 reported to the model, though, an identical call is deliberate and must run.
 
-Before such a tool starts without a deduplication key, `Prerequisites` calls `find_original`. That updates an index of
-the conversation's *ledger* (its numbered list of requested, abandoned and reported calls), and searches it for an
-identical call whose outcome can be reused.
+Before such a tool starts without a business key, `Prerequisites` calls `find_original`. That searches the
+conversation's *ledger* (its numbered list of requested, abandoned and reported calls). For identical calls A, B and C:
 
-A call that reruns after an abort gets a new call_id. All its runs share one `first_id`.
+    `_find_since_abort`        A is aborted, the model retries it as B, and A is replayed after a crash   A gets B
+    `_find_latest_unreported`  A is abandoned, or its process dies, and the model retries it as B         B gets A
+    `_find_any_abandoned`      A and B run concurrently, only A is abandoned, and it is retried as C      C gets A
+
+A call that reruns gets a new call_id and a new request in the ledger. All its runs share one `first_id`.
 """
 
 import asyncio
@@ -40,11 +43,11 @@ def target_digest(target: bytes | None) -> str | None:
     return None if target is None else sha256(target).hexdigest()[:32]
 
 
-_DedupKey = tuple[str, str | None, str | None]
+_MatchKey = tuple[str, str | None, str | None]
 _RequestRecord = LedgerRecord[CallRequested]
 
 
-def _to_dedup_key(request: CallRequested) -> _DedupKey:
+def _to_match_key(request: CallRequested) -> _MatchKey:
     return request.tool, request.request_digest, request.parent_id
 
 
@@ -53,20 +56,19 @@ class DuplicateIndex:
     incarnation: int | None  # changes if the ledger is recreated
     entry_count: int = 0
     last_used_ms: int = 0
-    requests_by_key: dict[_DedupKey, list[_RequestRecord]] = field(default_factory=dict)
+    requests_by_key: dict[_MatchKey, list[_RequestRecord]] = field(default_factory=dict)
     """Oldest first."""
-    abandoned_at: dict[str, int] = field(default_factory=dict)
+    abandoned: dict[str, int] = field(default_factory=dict)
     """call_id -> number of the first ledger entry that marks the call as abandoned."""
     reported: set[str] = field(default_factory=set)
-    first_indexes: dict[tuple[_DedupKey, str], int] = field(default_factory=dict)
-    """(key, first_id) -> index of that call's first request in `requests_by_key[key]`."""
+    first_positions: dict[tuple[_MatchKey, str], int] = field(default_factory=dict)
+    """(key, first_id) -> position of that call's first request in `requests_by_key[key]`."""
     succeeded: set[str] = field(default_factory=set)
     """Calls that this process has seen succeed on time since their latest request."""
-    key_by_call_id: dict[str, _DedupKey | None] = field(default_factory=dict)
+    key_by_call_id: dict[str, _MatchKey | None] = field(default_factory=dict)
     """None if different requests used the id. That can happen because the entry is written before the id is checked."""
 
     def apply(self, record: LedgerRecord[ConversationEntry]) -> None:
-        """Apply the next ledger record. Records that were already applied are ignored."""
         if record.number <= self.entry_count:
             return
         self.entry_count = record.number
@@ -74,55 +76,58 @@ class DuplicateIndex:
         if isinstance(entry, CallRequested):
             self._add_request(LedgerRecord(record.number, record.at_ms, entry))
         elif isinstance(entry, CallUnreported):
-            self.abandoned_at.setdefault(entry.call_id, record.number)
+            self.abandoned.setdefault(entry.call_id, record.number)
         elif isinstance(entry, CallReported):
             self.reported.add(entry.call_id)
 
     def _add_request(self, record: _RequestRecord) -> None:
         request = record.entry
-        key = _to_dedup_key(request)
+        key = _to_match_key(request)
         if self.key_by_call_id.setdefault(request.call_id, key) != key:
             self.key_by_call_id[request.call_id] = None
         if request.request_digest is not None:
             duplicates = self.requests_by_key.setdefault(key, [])
-            self.first_indexes.setdefault((key, request.first_id), len(duplicates))
+            self.first_positions.setdefault((key, request.first_id), len(duplicates))
             duplicates.append(record)
             self.succeeded.discard(request.call_id)  # if the call has expired from the log, this request reopens it
 
     def duplicates_before(self, request: CallRequested) -> Iterator[_RequestRecord]:
         """Yield the duplicates that precede this call's first request, newest first."""
-        key = _to_dedup_key(request)
+        key = _to_match_key(request)
         duplicates = self.requests_by_key.get(key, [])
-        end = self.first_indexes.get((key, request.first_id), len(duplicates))
+        end = self.first_positions.get((key, request.first_id), len(duplicates))
         return (duplicates[i] for i in reversed(range(end)))
 
     def abandoned_before(self, request: CallRequested) -> list[_RequestRecord]:
         """Return the unreported duplicates that were abandoned before this call's first request, newest first."""
-        unreported = self.abandoned_at.keys() - self.reported
+        unreported = self.abandoned.keys() - self.reported
         if not unreported:
             return []
-        key = _to_dedup_key(request)
-        first_index = self.first_indexes.get((key, request.first_id))
-        if first_index is not None:
-            request_number = self.requests_by_key[key][first_index].number
-            unreported = {call_id for call_id in unreported if self.abandoned_at[call_id] < request_number}
+        if (first := self._find_first_request(request)) is not None:
+            unreported = {call_id for call_id in unreported if self._was_abandoned_before(call_id, first)}
         return [earlier for earlier in self.duplicates_before(request) if earlier.entry.call_id in unreported]
 
     def directly_follows_abandoned(self, request: CallRequested, first_id: str) -> bool:
         """Whether the duplicate just before `request` is `first_id`, and was already abandoned at that point."""
         earlier = next(self.duplicates_before(request), None)
-        key = _to_dedup_key(request)
-        first_index = self.first_indexes.get((key, request.first_id))
-        if earlier is None or first_index is None or earlier.entry.first_id != first_id:
+        first = self._find_first_request(request)
+        if earlier is None or first is None or earlier.entry.first_id != first_id:
             return False
-        abandoned_at = self.abandoned_at.get(earlier.entry.call_id)
-        return abandoned_at is not None and abandoned_at < self.requests_by_key[key][first_index].number
+        return self._was_abandoned_before(earlier.entry.call_id, first)
+
+    def _find_first_request(self, request: CallRequested) -> _RequestRecord | None:
+        key = _to_match_key(request)
+        position = self.first_positions.get((key, request.first_id))
+        return None if position is None else self.requests_by_key[key][position]
+
+    def _was_abandoned_before(self, call_id: str, record: _RequestRecord) -> bool:
+        return call_id in self.abandoned and self.abandoned[call_id] < record.number
 
     def duplicates_since_abandoned(self, request: CallRequested, abandoned_id: str) -> list[_RequestRecord]:
-        """Return the duplicates that were requested after `abandoned_id` was abandoned, newest first."""
-        abandoned_at = self.abandoned_at.get(abandoned_id, self.entry_count)
-        duplicates = self.requests_by_key.get(_to_dedup_key(request), [])
-        later = (record for record in reversed(duplicates) if record.number > abandoned_at)
+        """Newest first."""
+        abandoned_number = self.abandoned.get(abandoned_id, self.entry_count)
+        duplicates = self.requests_by_key.get(_to_match_key(request), [])
+        later = (record for record in reversed(duplicates) if record.number > abandoned_number)
         return [record for record in later if record.entry.first_id != request.first_id]
 
 
@@ -151,7 +156,6 @@ class DuplicateDetector:
     async def _find_since_abort(
         self, index: DuplicateIndex, request: CallRequested, tool: Tool, aborted_id: str | None
     ) -> CallRequested | None:
-        """If call A was aborted and the model retried it as B, a replay of A's step must get B instead of rerunning."""
         if aborted_id is None:
             return None
         for later in index.duplicates_since_abandoned(request, aborted_id):
@@ -164,11 +168,11 @@ class DuplicateDetector:
     async def _find_latest_unreported(
         self, index: DuplicateIndex, request: CallRequested, tool: Tool
     ) -> CallRequested | None:
-        """Check the latest duplicate that may have started. Its process may have died before marking it abandoned."""
+        """Check only the latest duplicate that may have started."""
         for earlier in index.duplicates_before(request):
             if await self._has_id_collision(earlier.entry, index, tool):
                 continue
-            if earlier.entry.call_id in index.succeeded and earlier.entry.call_id not in index.abandoned_at:
+            if earlier.entry.call_id in index.succeeded and earlier.entry.call_id not in index.abandoned:
                 break  # its caller received the result
             state = await self._fetch_state_unless_awaited(earlier, index, tool)
             if await self._has_unreported_effect(state, index, tool):
@@ -180,7 +184,6 @@ class DuplicateDetector:
     async def _find_any_abandoned(
         self, index: DuplicateIndex, request: CallRequested, tool: Tool
     ) -> CallRequested | None:
-        """Identical calls can run concurrently, so an older one may be abandoned although the latest is not."""
         for earlier in index.abandoned_before(request):
             if await self._has_id_collision(earlier.entry, index, tool):
                 continue
@@ -246,12 +249,12 @@ class DuplicateDetector:
     async def _fetch_state_unless_awaited(
         self, earlier: _RequestRecord, index: DuplicateIndex, tool: Tool
     ) -> CallState | None:
-        """Return the call's state, or None if a caller in this process is still waiting for it.
+        """Return the call's state, or None to rule it out because a caller in this process will get its outcome.
 
         An open call may belong to a process that has died, so wait until its deadline before treating it as abandoned.
         """
         call_id = earlier.entry.call_id
-        if call_id in index.abandoned_at:
+        if call_id in index.abandoned:
             return await self._call_log.fetch_state(call_id)
         if self._open_calls.is_awaited(call_id):
             return None
@@ -269,7 +272,7 @@ class DuplicateDetector:
         if state is None or state.call_id in index.reported or has_no_effect(state):
             return False
         if isinstance(state, Committed):  # succeeded
-            is_abandoned = isinstance(state, KeptAnswer) or state.call_id in index.abandoned_at
+            is_abandoned = isinstance(state, KeptAnswer) or state.call_id in index.abandoned
             # (state, None) means that the call has not expired and has no undo call.
             return is_abandoned and await self._call_log.fetch_with_undo(state) == (state, None)
         if isinstance(state, Compensating | Escalated):  # aborted, but not undone yet

@@ -9,7 +9,7 @@ cancelled. The compensation of that call cancels the flight.
 `execute_plan` loads one step per call, and for each in turn:
 
 1. `_execute_step` reloads the call, and aborts it if it is still running.
-2. `_request_undo` opens the undo call (`_open_undo`) if the call had succeeded (`Committed`).
+2. `_ensure_compensation` opens the undo call (`_open_undo`) if the call had succeeded (`Committed`).
 3. `_wait_for_undo` waits for the compensation. It returns a `Blocker`, the reason, if the call cannot be undone.
 
 `rollbacks.py` calls `execute_plan` for a whole rollback, and the runtime calls `undo` for a single call. If a tool has
@@ -207,12 +207,9 @@ class RollbackExecutor:
         - a result with a blocker if the call cannot be undone;
         - a result without one if it is undone, or if its undo is stored and `execution` says not to wait any longer.
         """
+        if step.loaded is None or step.blocker is not None:  # an expired call cannot be loaded
+            return _to_blocked_result(step)
         call_id = step.listed.call_id
-        if step.loaded is None:  # the call has expired
-            return UndoResult(call_id, step.listed.tool, step.blocker)
-        tool = step.loaded.call.tool
-        if step.blocker is not None:
-            return UndoResult(call_id, tool, step.blocker)
         for tracked_id in (call_id, to_undo_id(call_id)):
             self._open_calls.follow(tracked_id)  # so that background recovery does not time it out
         try:
@@ -244,24 +241,21 @@ class RollbackExecutor:
         if isinstance(state, Failed | Cancelled) and has_no_effect(state):
             return None
         assert not isinstance(state, Cancelled)
-        blocker = await self._request_undo(step._replace(loaded=LoadedCall(state, current.call)), execution)
+        blocker = await self._undo_and_wait(step._replace(loaded=LoadedCall(state, current.call)), execution)
         return UndoResult(call_id, tool, blocker)
 
     async def _refresh_call(self, loaded: LoadedCall, loader: PlanLoader) -> LoadedCall | MissingCall:
-        """Reload the call, unless it succeeded and is too recent to have expired."""
         if isinstance(loaded.state, Committed) and self._call_log.is_within_retention(loaded.call.occurred_at_ms):
             return loaded
         return await loader.read_call(CallListing(loaded.call.call_id))
 
-    async def _request_undo(self, step: UndoStep, execution: _PlanExecution) -> Blocker | None:
-        """Make sure that the call has a compensation, and wait for it. Return the blocker, if any.
+    async def _undo_and_wait(self, step: UndoStep, execution: _PlanExecution) -> Blocker | None:
+        """The first case that applies decides how long to wait:
 
-        The first case that applies decides how long to wait:
-
-            `execution.wait` is False    not at all
-            the wait could deadlock      up to its limit, after which the undo continues in the background
-            this process lacks the tool  up to _PICKUP_TIMEOUT_S for another process to start it, and then as below
-            otherwise                    until the call is undone or blocked
+        `execution.wait` is False    not at all
+        the wait could deadlock      up to its limit, after which the undo continues in the background
+        this process lacks the tool  up to _PICKUP_TIMEOUT_S for another process to start it, and then as below
+        otherwise                    until the call is undone or blocked
         """
         assert step.loaded is not None
         loaded = step.loaded
@@ -273,14 +267,10 @@ class RollbackExecutor:
             # The next undo may start before this one ends, which an audit must not report as a wrong order.
             step = step._replace(group=plan.UNORDERED)
         with CallHistory(self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False) as history:
-            undo_state: CallState = loaded.state  # an aborted call is already being compensated
-            if isinstance(loaded.state, Committed):
-                try:
-                    undo_state = await self._open_undo(step, loaded.state, execution, history)
-                except _ReusedIdError:
-                    return Blocker(NotUndoneReason.UNDO_ID_IN_USE)
-            if isinstance(undo_state, Escalated) and await self._should_retry_undo(loaded, undo_state, execution):
-                await self._retry_undo(undo_state)
+            try:
+                undo_state = await self._ensure_compensation(step, execution, history)
+            except _ReusedIdError:
+                return Blocker(NotUndoneReason.UNDO_ID_IN_USE)
 
             if not execution.wait:
                 return None
@@ -295,23 +285,27 @@ class RollbackExecutor:
                 return await self._wait_for_undo(self._call_log.watch_changes(history), loaded.call)
         return await self._wait_for_undo(self._call_log.watch_states(undo_state.call_id), loaded.call)
 
+    async def _ensure_compensation(self, step: UndoStep, execution: _PlanExecution, history: CallHistory) -> CallState:
+        """Return the state of the call that has the compensation: the aborted call itself, or a success's undo call."""
+        assert step.loaded is not None
+        state: CallState = step.loaded.state
+        if isinstance(state, Committed):
+            state = await self._open_undo(step, state, execution, history)
+        if isinstance(state, Escalated) and await self._should_retry_undo(step.loaded, state, execution):
+            await self._retry_undo(state)
+        return state
+
     async def _open_undo(
         self, step: UndoStep, success: Committed, execution: _PlanExecution, history: CallHistory
     ) -> CallState:
-        """Open and cancel the undo call for a successful call, and return its state.
-
-        The undo call's id is derived from the call's, so a retry or a second process reaches the same undo call.
-        """
+        """Open and cancel the undo call. Its id derives from the call's, so all retries and processes share it."""
         assert step.loaded is not None
-        call_log, loader, call = self._call_log, execution.loader, step.loaded.call
+        call_log, call = self._call_log, step.loaded.call
         needs_notification = asyncio.get_running_loop().time() >= execution.notified_until_s.pop(call.call_id, 0)
         if needs_notification:
             await self._notify_conversations(call, execution)
         undo = _build_undo_call(call, success, step.order)
-        # The compensation can skip looking for nested calls if the plan found none and none can be added. Planning
-        # closes the list against additions, except for ONE_CALL, which is only previewed.
-        is_list_final = call_log.has_ledgers and loader.scope.kind is not ScopeKind.ONE_CALL
-        is_leaf = is_list_final and loader.inputs.nested_calls.get(step.loaded.lineage) == []
+        is_leaf = self._is_proven_leaf(step.loaded, execution.loader)
         self._targets_by_undo_id[undo.call_id] = SuccessfulCall(success, call, may_have_nested_calls=not is_leaf)
         state = await self.open_without_runner(undo, history)
         if not isinstance(state, Permit | Cancelled) and not await call_log.is_undo_of(state, success):
@@ -321,6 +315,11 @@ class RollbackExecutor:
         # The undo call will expire. Without a longer-lived marker, a later rollback could undo the success again.
         state, _ = await asyncio.gather(self.cancel(state, history), mark_undo_opened(call_log, to_call_ref(success)))
         return state
+
+    def _is_proven_leaf(self, loaded: LoadedCall, loader: PlanLoader) -> bool:
+        """Whether planning found no nested calls and barred new ones. A ONE_CALL plan only reads, so it bars none."""
+        is_list_final = self._call_log.has_ledgers and loader.scope.kind is not ScopeKind.ONE_CALL
+        return is_list_final and loader.inputs.nested_calls.get(loaded.lineage) == []
 
     async def open_without_runner(self, call: ToolCall, history: CallHistory) -> CallState:
         """Open a call that no process runs. It exists only for its compensation, which `cancel` triggers."""
@@ -351,7 +350,7 @@ class RollbackExecutor:
         return require_known(await history.submit(event, self._call_log.answer_timeout_ms))
 
     async def _wait_for_undo(self, states: AsyncGenerator[CallState | None, None], call: ToolCall) -> Blocker | None:
-        """Follow a compensation's `states`. Return its blocker, or None once it succeeds or `states` ends.
+        """Follow a compensation's `states`. Return its blocker, or None once it succeeds or `states` times out.
 
         Escalation to an operator does not end the wait by itself, since an undo that merely fails may yet succeed.
         """
@@ -369,7 +368,7 @@ class RollbackExecutor:
                         return Blocker(NotUndoneReason.REFUSED, refusal)
                     if has_no_undo(call):
                         return Blocker(NotUndoneReason.NO_UNDO)
-        return None  # `states` timed out, and the undo continues in the background
+        return None
 
     # ---- single and shared calls -------------------------------------------------------------------------------------
 
@@ -398,10 +397,7 @@ class RollbackExecutor:
         return call_id
 
     async def undo(self, call_id: str, *, wait: bool = True, requester_ids: Collection[str] = ()) -> TakenBack:
-        """Roll back one call, overriding any holds. Without `wait`, report it as undone once the request is stored.
-
-        The report also lists the keyed calls that were released: those still held, and those opened by others.
-        """
+        """Roll back one call, overriding any holds. Without `wait`, report it as undone once that is stored."""
         listed = CallListing(await self.find_latest_run_id(call_id))
         scope = RollbackScope(ScopeKind.ONE_CALL, listed=[listed], requester_ids=requester_ids)
         # A preview, which plans without writing, is enough: the call's own compensation rolls back its nested calls.
@@ -412,18 +408,19 @@ class RollbackExecutor:
         if step is None:
             return TakenBack()
         loaded = step.loaded
-        if loaded is not None and step.blocker is None:
-            if not self._has_tool(loaded.call.tool):
-                step = step._replace(blocker=Blocker(NotUndoneReason.TOOL_NOT_REGISTERED))
-            elif loaded.is_keyed:
-                ledger = HoldsLedger(self._call_log, loaded, is_preview=False)
-                loader.inputs.holds[listed.call_id] = await ledger.update(holding.override_holds)
+        if loaded is None or step.blocker is not None:
+            return build_report([_to_blocked_result(step)])
+        if not self._has_tool(loaded.call.tool):
+            blocker = Blocker(NotUndoneReason.TOOL_NOT_REGISTERED)
+            return build_report([UndoResult(listed.call_id, loaded.call.tool, blocker)])
+        if loaded.is_keyed:
+            ledger = HoldsLedger(self._call_log, loaded, is_preview=False)
+            loader.inputs.holds[listed.call_id] = await ledger.update(holding.override_holds)
         result = await self._execute_step(step, _PlanExecution(loader, wait=wait))
         if result is None:
             return TakenBack()
-        if not wait or loaded is None or step.blocker is not None:
-            return build_report([result])
-        return build_report([result, *await self._finish_released_calls(self._preview_nested_calls(loaded))])
+        released = await self._finish_released_calls(self._preview_nested_calls(loaded)) if wait else []
+        return build_report([result, *released])
 
     async def wait_until_undone(self, aborted: Compensating | Escalated) -> TakenBack:
         """Wait for an aborted transaction's undo. Report like `undo`, plus the keyed calls that it only reused."""
@@ -441,10 +438,10 @@ class RollbackExecutor:
         return PlanLoader(self._call_log, RollbackScope(ScopeKind.NESTED_CALLS, parent.lineage), is_preview=True)
 
     async def _finish_released_calls(self, nested: PlanLoader, excluded_ids: Collection[str] = ()) -> list[UndoResult]:
-        """Collect the results for the keyed calls that a parent's completed undo has released.
+        """After a trip is undone, report what became of the keyed calls that it held, such as the visa.
 
-        Each is either still held by others, or is undone because the parent was its last holder. The parent's undo has
-        finished, so this method retries refused undos and waits for those that are still running.
+        Either another trip still holds the visa, or it has an undo of its own. That undo may have been refused or still
+        be running, so `_execute_step` retries or awaits it.
         """
         execution = _PlanExecution(nested)
         results = []
@@ -457,9 +454,10 @@ class RollbackExecutor:
         return [result for result in results if result is not None]
 
     async def _is_undone_separately(self, step: UndoStep) -> bool:
-        """Whether the step has an undo that is still running, or that is not part of its own parent's undo."""
         undo = await self._call_log.fetch_state(to_undo_id(step.listed.call_id))
-        return undo is not None and (step.parent_lineage is None or isinstance(undo, Compensating))
+        is_part_of_parent_undo = step.parent_lineage is not None
+        is_still_running = isinstance(undo, Compensating)
+        return undo is not None and (is_still_running or not is_part_of_parent_undo)
 
     # ---- hooks for running calls and compensations -------------------------------------------------------------------
 
@@ -546,7 +544,6 @@ class RollbackExecutor:
         return not await self._resources.has_undo_conflict(to_call_ref(loaded.state), to_undo)
 
     async def _retry_undo(self, undo: Escalated) -> None:
-        """Dispatch an escalated call's compensation again, as `epochfence resolve` does."""
         with suppress(NothingToResolveError):
             async for _ in Operator(self._call_log.connection, self._call_log.source).compensate_again(undo.call_id):
                 pass
@@ -580,6 +577,11 @@ def _select_calls_to_undo(steps: Sequence[UndoStep]) -> list[LoadedCall]:
     return [step.loaded for step in steps if step.loaded is not None and step.blocker is None]
 
 
+def _to_blocked_result(step: UndoStep) -> UndoResult:
+    tool = step.listed.tool if step.loaded is None else step.loaded.call.tool
+    return UndoResult(step.listed.call_id, tool, step.blocker)
+
+
 def _locks_resources(call: ToolCall) -> bool:
     return CLAIMS_LABEL in call.labels
 
@@ -597,7 +599,7 @@ def _build_undo_call(call: ToolCall, success: Committed, order: relations.Order)
 
 
 def _is_failure(result: UndoResult) -> bool:
-    """Whether a call should have been undone but was not. Being held by another call is not a failure."""
+    """Whether a call should have been undone but was not. Still being in use is not a failure."""
     return result.blocker is not None and result.blocker.reason is not NotUndoneReason.HELD
 
 

@@ -4,8 +4,8 @@ Every replica of an agent sees that a seat reservation timed out, and sets out t
 seat is reserved again, a slower replica's cancellation would remove the new reservation. So they take turns through a
 *ledger*: a list in the log with compare-and-append, whose newest entry is the state of the lease.
 
-A request can take effect up to the tool's `settle` time after its timeout, so the undo runs up to three times, from
-the IMMEDIATE *stage* to the FINAL one. For each, `CompensationAttempt` calls `complete_stage`:
+A request can take effect up to the tool's `settle` time after its `timeout`. An early undo may thus find nothing, so it
+is repeated in *stages*, the FINAL one after that time. For each, `CompensationAttempt` calls `complete_stage`:
 
 1. `_load_newest` is polled until the lease is free, or another process has completed the stage.
 2. `_run_stage` waits for the call's locks (`claim_resources`) and a concurrency slot, and acquires the lease.
@@ -41,12 +41,11 @@ log = Logger()
 
 AsyncCallback = Callable[[], Awaitable[None]]
 StageFunction = Callable[[AsyncCallback], Awaitable[None]]
-"""Runs one stage. It must await its argument, `_check_before_undo`, immediately before calling the tool's undo."""
+"""Its argument is `_check_before_undo`: see step 3."""
 
-_MIN_UNDO_TIMEOUT_MS = 120_000
-_MAX_TIMEOUT_DOUBLINGS = 10
+_MIN_HANG_LIMIT_MS = 120_000
+_MAX_DOUBLINGS = 10
 _RENEW_AFTER_S = 0.25
-"""`_confirm` renews a lease that is older than this, so that the undo gets the full duration."""
 
 
 class _LeaseUnconfirmedError(NoAnswer):
@@ -75,8 +74,7 @@ class UndoLease:
         self._lease_ms = tool.timeout_ms + tool.settle_ms  # as long as the undo's own request can take effect
         # Most undos have one stage. So the first attempt expects an empty ledger, and does not read it.
         self._assume_empty_ledger = run.attempt == 1 and claim_resources is None
-        self._entry_count = 0
-        """The ledger's length as last seen by this process."""
+        self._last_seen_count = 0
         self._acquired_at_s = 0.0
         self._final_release_task: asyncio.Task[None] | None = None
         self.ran_final_stage = False
@@ -96,14 +94,14 @@ class UndoLease:
             newest = await self._load_newest(self._recovery.require_due(self._run))
             call = self._recovery.require_due(self._run)  # the call may have changed during the read
             self.in_doubt_until_ms = newest.doubt_until_ms
-            state, entry = evaluate_lease(newest, self._run.idempotency_key, stage, self._call_log.now_ms())
+            state, free_lease = evaluate_lease(newest, self._run.idempotency_key, stage, self._call_log.now_ms())
             if state is LeaseState.DONE:
                 return
             has_failed_elsewhere = is_failure_report_pending(newest, call.attempt_seq, self._call_log.now_ms())
             if state is LeaseState.TAKEN or has_failed_elsewhere:
                 next_poll_ms = self._call_log.now_ms() + next(delays_s) * 1000
                 await self._recovery.wait_for_change(self._run, next_poll_ms, newest.lease_until_ms)
-            elif await self._run_stage(call, entry, stage, undo):
+            elif await self._run_stage(call, free_lease, stage, undo):
                 self.ran_final_stage = stage is UndoStage.FINAL
                 return
 
@@ -113,67 +111,65 @@ class UndoLease:
             await asyncio.shield(self._final_release_task)
 
     async def _load_newest(self, call: UnfinishedCall) -> UndoLeaseEntry:
-        """Read the newest entry, and save the ledger's length for the next compare-and-append."""
         head = None if self._assume_empty_ledger else await self._ledger.fetch_head()
         self._assume_empty_ledger = False
-        self._entry_count = 0 if head is None else head.count
+        self._last_seen_count = 0 if head is None else head.count
         newest = await self._ledger.read_newest_record(head)
         return call.lease if newest is None else newest.entry
 
     async def _run_stage(
-        self, call: UnfinishedCall, entry: UndoLeaseEntry, stage: UndoStage, undo: StageFunction | None
+        self, call: UnfinishedCall, free_lease: UndoLeaseEntry, stage: UndoStage, undo: StageFunction | None
     ) -> bool:
-        """Return False if the undo did not run and the ledger must be reread.
-
-        `entry` is the template for each append. It has no `lease_until_ms`, so a copy without one frees the lease.
-        """
+        """Return False if the undo did not run and the ledger must be reread."""
         if undo is None:
-            return await self._compare_and_append(call, replace(entry, completed_stage=stage))
+            return await self._compare_and_append(call, replace(free_lease, completed_stage=stage))
         if self._claim_resources is not None:
             await self._claim_resources()
         async with self._slots.acquire():
             self._recovery.require_undo_needed(self._run)
-            if not await self._acquire(call, entry):
+            if not await self._acquire(call, free_lease):
                 return False
             try:
-                await self._run_undo(call, entry, undo)
+                await self._run_undo(call, free_lease, undo)
             except _LeaseUnconfirmedError:
                 return False
-        release = self._release(call, replace(entry, completed_stage=stage))
+        release = self._release(call, replace(free_lease, completed_stage=stage))
         if stage is UndoStage.FINAL:
             self._final_release_task = self._recovery.spawn(release)
         else:
             await release
         return True
 
-    async def _acquire(self, call: UnfinishedCall, entry: UndoLeaseEntry, margin_s: float = 0) -> bool:
+    async def _acquire(self, call: UnfinishedCall, free_lease: UndoLeaseEntry, margin_s: float = 0) -> bool:
         """Acquire or renew the lease. Return False if another process won the race."""
         self._acquired_at_s = asyncio.get_running_loop().time()
         until_ms = self._call_log.now_ms() + self._lease_ms + round(margin_s * 1000)
-        return await self._compare_and_append(call, replace(entry, lease_until_ms=until_ms))
+        return await self._compare_and_append(call, replace(free_lease, lease_until_ms=until_ms))
 
     @property
     def _age_s(self) -> float:
         return asyncio.get_running_loop().time() - self._acquired_at_s
 
-    async def _check_before_undo(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
+    async def _check_before_undo(self, call: UnfinishedCall, free_lease: UndoLeaseEntry) -> None:
         """Raise NoAnswer unless the undo may start now.
 
-        The lease has `timeout + settle + margin - age` left, which covers the undo's timeout if `age - margin` is at
-        most `settle`. If a slow log used up more, renew with a larger margin, so that the undo eventually starts.
+            the lease:  |-- margin --|-- settle --|-- timeout --|
+                        acquired                  latest start
+
+        If the log is so slow that the check ends after the latest start, renew the lease with a larger margin.
         """
         margin_s = 0.0
         while True:
-            await self._confirm(call, entry, margin_s)
+            await self._renew_and_verify(call, free_lease, margin_s)
             if self._age_s - margin_s <= max(self._tool.settle_ms / 1000, _RENEW_AFTER_S):
                 return
             # Limit the growth, so that a single long stall does not produce a huge lease.
             margin_s = min(2 * self._age_s, 2 * margin_s + self._lease_ms / 1000)
 
-    async def _confirm(self, call: UnfinishedCall, entry: UndoLeaseEntry, margin_s: float) -> None:
+    async def _renew_and_verify(self, call: UnfinishedCall, free_lease: UndoLeaseEntry, margin_s: float) -> None:
         """Raise NoAnswer if the lease is lost, or the undo is no longer wanted."""
         try:
-            if self._age_s > _RENEW_AFTER_S and not await self._acquire(call, entry, margin_s):
+            if self._age_s > _RENEW_AFTER_S and not await self._acquire(call, free_lease, margin_s):
                 raise _LeaseUnconfirmedError
             await self._recovery.wait_until_current()  # an operator may have closed the call
             if await self._is_lost():
@@ -187,30 +183,29 @@ class UndoLease:
         if self._age_s < self._lease_ms / 1000:
             return False
         head = await self._ledger.fetch_head()
-        return head is not None and head.count != self._entry_count
+        return head is not None and head.count != self._last_seen_count
 
-    async def _run_undo(self, call: UnfinishedCall, entry: UndoLeaseEntry, undo: StageFunction) -> None:
-        """Run the undo with a timeout. On failure, release the lease and record whether it may still take effect."""
+    async def _run_undo(self, call: UnfinishedCall, free_lease: UndoLeaseEntry, undo: StageFunction) -> None:
+        """On failure, release the lease and record whether the undo may still take effect."""
         attempt_seq = call.attempt_seq  # the number of the decision that triggered this attempt
-        # A hung undo is retried. The timeout doubles after each failure, so a merely slow undo eventually completes.
-        timeout_ms = max(self._lease_ms, _MIN_UNDO_TIMEOUT_MS) * 2 ** min(call.undo_failures, _MAX_TIMEOUT_DOUBLINGS)
+        # A hung undo is retried. The limit doubles after each failure, so a merely slow undo eventually completes.
+        hang_limit_ms = max(self._lease_ms, _MIN_HANG_LIMIT_MS) * 2 ** min(call.undo_failures, _MAX_DOUBLINGS)
         try:
-            async with timeout(timeout_ms / 1000):
-                await undo(partial(self._check_before_undo, call, entry))
+            async with timeout(hang_limit_ms / 1000):
+                await undo(partial(self._check_before_undo, call, free_lease))
         except Exception as error:
-            failure_entry = entry
+            failure = free_lease
             if not isinstance(error, NoAnswer):
-                failure_entry = replace(entry, failed_attempt_seq=attempt_seq, failed_at_ms=self._call_log.now_ms())
+                failure = replace(free_lease, failed_attempt_seq=attempt_seq, failed_at_ms=self._call_log.now_ms())
             if not isinstance(error, NotCompensated | NoAnswer):  # these two mean that the undo did nothing
                 started_ms = self._call_log.now_ms() - round(self._age_s * 1000)
-                failure_entry = replace(failure_entry, doubt_until_ms=started_ms + self._lease_ms)
-            await retry(partial(self._compare_and_append, call, failure_entry))
+                failure = replace(failure, doubt_until_ms=started_ms + self._lease_ms)
+            await retry(partial(self._compare_and_append, call, failure))
             if isinstance(error, PersonNeeded | NoAnswer):
                 raise
             raise UndoFailedError(error) from None
 
     async def _release(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
-        """Record that a stage is complete. Log an error if the undo was so slow that another process took over."""
         is_accepted = await retry(partial(self._compare_and_append, call, entry))
         if not is_accepted and not await retry(partial(self._is_already_written, entry)):
             log.error(
@@ -222,15 +217,15 @@ class UndoLease:
 
     async def _is_already_written(self, entry: UndoLeaseEntry) -> bool:
         """Whether a rejected entry was in fact written by an earlier append whose acknowledgement was lost."""
-        new_records = await self._ledger.read_records(await self._ledger.fetch_head(), self._entry_count)
+        new_records = await self._ledger.read_records(await self._ledger.fetch_head(), self._last_seen_count)
         return bool(new_records) and new_records[0].entry == entry
 
     async def _compare_and_append(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> bool:
-        """Append an entry to the ledger. Returns False if another process has written to it meanwhile."""
+        """Return False if another process has written to the ledger meanwhile."""
         # `quiet_ms` is how long after a call's start its requests can still take effect.
-        head = await self._ledger.append(entry, expect=self._entry_count, keep_ms=self._tool.quiet_ms)
+        head = await self._ledger.append(entry, expect=self._last_seen_count, keep_ms=self._tool.quiet_ms)
         if head is None:
             call.lease = entry  # a processor on older rules has no ledgers, so keep the lease in memory
         elif head.accepted:
-            self._entry_count = head.count
+            self._last_seen_count = head.count
         return head is None or head.accepted

@@ -113,7 +113,6 @@ class SqlStartJournal:
         self._params = {"topic_id": topic_id, "runner": runner, "owner": owner}
         self._positions = OffsetStore(topic_id, f"starts/{len(runner)}/{runner}/{owner}")
         self._unsettled: dict[tuple[str, FenceToken], tuple[Start, RecordedAnswer | None]] = {}
-        """Unsettled starts and their results, kept in memory so that they can be rewritten after a failover."""
         self._generation: int = store.run(self._take_over)
         self._handled_failovers = store.losses
         self._in_doubt_before_ms = store.in_doubt_before_ms
@@ -232,7 +231,7 @@ class SqlStartJournal:
         return recorded is not None and recorded.execution_id == start.execution_id
 
     def _store_result(self, execute: Execute, start: Start, result: RecordedAnswer) -> bool:
-        """Write the result to the start's row. Return False if this owner has no such row."""
+        """Return False if this owner has no row for the start."""
         updated = execute(
             "UPDATE epochfence_journal_starts SET event_id = :event_id, outcome = :outcome, payload = :payload "
             f"WHERE {_MATCH_TOKEN} AND owner = :owner AND execution_id = :execution_id",
@@ -273,7 +272,6 @@ class SqlStartJournal:
         return self._run_as_owner(lambda execute: execute(statement, params).rowcount)
 
     def _run_as_owner(self, work: Callable[[Execute], Value]) -> Value:
-        """Run `work` in a transaction that locks the owner's row. Raises FencedError after a takeover."""
         failovers = self._handled_failovers
 
         def locked_work(execute: Execute) -> Value:
@@ -289,7 +287,6 @@ class SqlStartJournal:
         return value
 
     def _restore_after_failover(self, execute: Execute) -> None:
-        """Rewrite the owner's row and its unsettled starts, which the new server may be missing."""
         execute(
             "INSERT INTO epochfence_journal_owners (topic_id, runner, owner, generation) "
             "VALUES (:topic_id, :runner, :owner, :generation) ON CONFLICT (topic_id, runner, owner) "

@@ -10,7 +10,7 @@ request, such as a read timeout, so trust depends on who defined the exception:
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from epochfence.clients.lazy_results import to_sync_bool
 from epochfence.clients.tool_errors import user_code
@@ -57,14 +57,22 @@ def parse_error_matchers(option: object) -> tuple[ErrorMatcher, ...]:
     return (option,)
 
 
-def _evaluate(matcher: ErrorMatcher, error: BaseException) -> bool | type[Exception]:
-    """Return whether the error matches or, if the predicate itself raises, the class of that exception."""
+class _MatchResult(NamedTuple):
+    is_match: bool
+    predicate_error: type[Exception] | None = None
+
+
+def _evaluate(matcher: ErrorMatcher, error: BaseException) -> _MatchResult:
     if isinstance(matcher, type):
-        return isinstance(error, matcher)
+        return _MatchResult(isinstance(error, matcher))
     try:
-        return isinstance(error, Exception) and to_sync_bool(matcher(error))
+        return _MatchResult(isinstance(error, Exception) and to_sync_bool(matcher(error)))
     except Exception as failure:  # noqa: BLE001 - a user's predicate may raise anything
-        return type(failure)
+        return _MatchResult(is_match=False, predicate_error=type(failure))
+
+
+def _is_framework_class(library_class: type) -> bool:
+    return not user_code.is_general_purpose_class(library_class)  # not from the stdlib, or a known client or driver
 
 
 class NoEffectDeclaration:
@@ -76,20 +84,20 @@ class NoEffectDeclaration:
 
     def covers(self, error: BaseException) -> bool:
         """Return whether this error can be trusted to mean that the tool had no effect."""
-        matching = [matcher for matcher in self._matchers if _evaluate(matcher, error) is True]
+        matching = [matcher for matcher in self._matchers if _evaluate(matcher, error).is_match]
         if not matching:
             return False
         matched_classes = [matcher if isinstance(matcher, type) else type(error) for matcher in matching]
         if any(map(user_code.is_user_class, matched_classes)):  # rule 1
             return True
         is_deliberate = user_code.is_raised_by_user(error) and extract_http_response(error) is None
-        if is_deliberate and not all(map(user_code.is_general_purpose_class, matched_classes)):
+        if is_deliberate and any(map(_is_framework_class, matched_classes)):
             return classify_single(error) is not ErrorKind.LOST  # rule 2: ignores the exception's chain
         return not indicates_lost_request(error, is_deliberate=is_deliberate)  # rule 3
 
     def warn_if_unchecked(self, error: BaseException) -> None:
         """Warn if a covered error matched only an SDK class and has no readable status, so it could hide a 5xx."""
-        matching = [matcher for matcher in self._matchers if _evaluate(matcher, error) is True]
+        matching = [matcher for matcher in self._matchers if _evaluate(matcher, error).is_match]
         if not all(isinstance(matcher, type) and not user_code.is_user_class(matcher) for matcher in matching):
             return
         is_local = get_top_package(type(error)) in (*sys.stdlib_module_names, "pydantic_core")
@@ -101,11 +109,11 @@ class NoEffectDeclaration:
         """Log a hint on what to declare, after an error that `covers` rejected."""
         results = [_evaluate(matcher, error) for matcher in self._matchers]
         for result in results:
-            if isinstance(result, type):
-                self._warn_once("a predicate of no_effect has raised", result, "let it return a bool for any exception")
+            if (raised := result.predicate_error) is not None:
+                self._warn_once("a predicate of no_effect has raised", raised, "let it return a bool for any exception")
         classification = classify(error)
         kind, response = classification
-        if True in results:
+        if any(result.is_match for result in results):
             message = "no_effect names what may be the error of a lost request, so its call is in doubt"
             self._warn_once(message, type(error), _HINT_RAISE_USER_CLASS)
         elif kind is ErrorKind.UNKNOWN and classify_single(error) is ErrorKind.REFUSED:

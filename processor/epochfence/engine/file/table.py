@@ -109,12 +109,12 @@ class FileTable:
         self._log.write_table(self._partition, self._now_ms(), rows, deleted_keys)
 
     def commit(self) -> None:
-        """Update the count of closed calls. The log's own commit has written the rows."""
+        """The log's own commit has written the rows."""
         self.closed_count += self._closed_count_change
         self._reset_transaction()
 
     def abort(self) -> None:
-        """Reset the per-transaction counts. SQLite rolls back the rows itself."""
+        """SQLite rolls back the rows itself."""
         self._reset_transaction()
 
     def _reset_transaction(self) -> None:

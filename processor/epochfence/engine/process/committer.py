@@ -1,12 +1,11 @@
 """Commits the decisions of all of a worker's tasks (one per partition) in one Kafka transaction.
 
-After deciding events, the worker calls:
+The worker calls `on_decided` after deciding events, and `commit` once `is_due`. Each task ends its decisions with a
+checkpoint of its input offsets, from which a restart resumes. That allows two shortcuts:
 
-1. `on_decided`, and then `is_due`.
-2. Optionally `send_offsets_early`. Events that arrive during that request can still join the transaction, so the
-   group's offsets may lag. That is safe, because a restart resumes from the checkpoint, not from them.
-3. `commit`. Each task ends its decisions with a checkpoint of its input offsets. Only some also flush their *table*
-   (the changelog of their state), since a restart can replay what it lacks. A flush always sends current offsets.
+- Most commits do not flush a task's *table* (the changelog of its state). A restart replays what the table lacks.
+- The consumer group's offsets may lag, except in a commit that flushes a table. So the worker can `send_offsets_early`,
+  and add the events that arrive during that request to this transaction, instead of making them wait for the next.
 """
 
 import time
@@ -52,6 +51,7 @@ class Committer:
         self._observers = observers
         self._metrics = metrics
         self._interval = compute_commit_interval(settings.commit_interval_ms, settings.transaction_timeout_ms)
+        # A state store on disk must never be ahead of the table, so with one, every commit flushes.
         self._defers_table_writes = settings.store_directory is None
         self._first_decision_at_s: float | None = None
         self._early_offsets_duration_s = 0.0
@@ -111,10 +111,7 @@ class Committer:
 
     def commit(self, *, all_tables: bool = False) -> None:
         """Commit all decisions, and the tables that are due. `all_tables` flushes all, even without new decisions."""
-        # Even a halted partition flushes its table (unless that failed too), as the inputs for a replay may be deleted.
-        # An `unverified` one may have outdated state, because a commit that seemed to fail may have succeeded.
-        excluded = self._halted.unflushable | self._partitions.unverified
-        tasks = {partition: task for partition, task in self._partitions.tasks.items() if partition not in excluded}
+        tasks = self._select_writable_tasks()
         if all_tables:
             due_tables = set(tasks)
         else:
@@ -129,6 +126,14 @@ class Committer:
             self._commit_tasks(participants, due_tables)
         self.schedule_table_flushes(tasks.values())
         self._first_decision_at_s = None
+
+    def _select_writable_tasks(self) -> dict[int, PartitionTask]:
+        """Halted tasks are included: unless they flush, retention may delete the inputs that a replay would need.
+
+        A task is unverified after a commit that seemed to fail. If that did succeed, the task's state is outdated.
+        """
+        excluded = self._halted.unflushable | self._partitions.unverified
+        return {partition: task for partition, task in self._partitions.tasks.items() if partition not in excluded}
 
     def schedule_table_flushes(self, tasks: Iterable[PartitionTask]) -> None:
         behind = {task.partition_id for task in tasks if task.is_table_behind}

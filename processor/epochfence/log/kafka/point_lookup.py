@@ -87,8 +87,7 @@ class PointLookup:
         self._config = lookup_config(settings, bootstrap)
         self._admin = open_admin(settings, bootstrap) if admin is None else admin
         self._readers: dict[str, CommittedReader] = {}  # by topic
-        self._anchors: defaultdict[int, list[_SeqAnchor]] = defaultdict(list)
-        """Per partition, the sorted (seq, offset) pairs seen in earlier searches."""
+        self._anchors: defaultdict[int, list[_SeqAnchor]] = defaultdict(list)  # by partition, sorted
         self._prefetched_tool_calls: BoundedDict[tuple[int, int], CommittedRecord] = BoundedDict(_PREFETCH_CACHE_SIZE)
         self._decoder = OutputDecoder(schema_lookup)
         self._decode_tool_call = EventDecoder("tool-calls", schema_lookup)

@@ -102,10 +102,7 @@ def _find_table_range(lines: list[str], name: str) -> range:
 
 
 def insert_into_table(config_text: str, name: str, new_lines: list[str], *, keep_comment: bool, has_undo: bool) -> str:
-    """Return the config with `new_lines` at the top of the tool's table. Raises UsageError if the table is missing.
-
-    Generated comments are removed unless `keep_comment` is set, and `FINISH_LINE` is removed if `has_undo` is set.
-    """
+    """Return the config with `new_lines` at the top of the tool's table. Raises UsageError if it is missing."""
     lines = config_text.splitlines()
     table_range = _find_table_range(lines, name)
     if not table_range.start:

@@ -57,16 +57,19 @@ class FinishingCall(ProxiedCall):
         self._is_blocking = is_blocking
         self.ticket = ticket  # its position in the queue that keeps a client's calls in order
         self.received_at_s = asyncio.get_running_loop().time()
-        self.before_sending: Callable[[str], Awaitable[None]] | None = None
-        """Set by `client_retries`, to look for an identical call on other proxies. If it replies, nothing is sent."""
+
+        # Set while `_call_server` runs.
         self.started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Resolves when the request is sent to the server."""
+        self.has_task_handle = False  # the client polls the server for the result itself
+
+        # Set by `client_retries`.
+        self.before_sending: Callable[[str], Awaitable[None]] | None = None
+        """Looks for an identical call on other proxies. If it replies to the client, nothing is sent."""
         self.repeats: list[FinishingCall] = []
         self.is_repeat = False
-        self.was_reported_pending = False
-        """Set by `client_retries` when it tells the model that this call is still running or in doubt."""
-        self.has_task_handle = False
-        """Whether the client received an MCP task handle, and so polls the server for the result itself."""
+        self.was_reported_pending = False  # the model was told that this call is still running or in doubt
+
+        # The cancellation that is held back.
         self.cancellation: RpcMessage | None = None
         self.is_cancellation_sent = False
         self._wait_started_s = 0.0
@@ -136,12 +139,17 @@ class FinishingCall(ProxiedCall):
         """Also called by the base class when `_call_server` ends, just before the result is logged."""
         if self.run is not None and self.run.tool.finishes:
             self.run.restart_timeout(self.tool.timeout_s)  # a lost request may take effect for that much longer
-            has_lost_client = self.is_cancelled or self.was_reported_pending or bool(self.repeats)
-            if self.has_succeeded and (has_lost_client or not self.session.presence.is_reading(self.request["id"])):
-                # Reports should show that this success missed its client. The runtime labels a result as late only
-                # after the deadline, so move that into the past. The result is kept either way.
-                self.run.extend_deadline(-self.tool.timeout_s - 1)
+            if self.has_succeeded and self._has_client_left():
+                self._mark_result_as_late(self.run)
         super()._stop_waiting_for_server()
+
+    def _has_client_left(self) -> bool:
+        has_moved_on = self.is_cancelled or self.was_reported_pending or bool(self.repeats)
+        return has_moved_on or not self.session.presence.is_reading(self.request["id"])
+
+    def _mark_result_as_late(self, run: Run) -> None:
+        """Move the restarted deadline into the past, so that reports show the result as late. It is still kept."""
+        run.extend_deadline(-self.tool.timeout_s - 1)
 
     def _forward_progress_to_repeats(self, notification: RpcMessage) -> None:
         """Many clients reset their timeout on each progress notification."""
@@ -222,7 +230,7 @@ class FinishingCall(ProxiedCall):
                 original.inherit_cancellation(self)
 
     def inherit_cancellation(self, repeat: "FinishingCall") -> None:
-        """Handle a repeat that stopped waiting. A user who cancels the repeat means to cancel this call."""
+        """A user who cancels the repeat means to cancel this call."""
         if repeat.cancellation is not None and self.reply.done() and not self.is_cancellation_sent:
             params = repeat.cancellation["params"] | {"requestId": self.request["id"]}
             self.cancellation = repeat.cancellation | {"params": params}
@@ -234,9 +242,10 @@ class FinishingCall(ProxiedCall):
         self._poll_cancellation()
 
     def _poll_cancellation(self) -> None:
-        """Forward a user's cancellation at once, and a client's timeout if no repeat comes within `linger_s`.
+        """Advance along this timeline. `settle_s` caps both waits while this call blocks another.
 
-        After another `linger_s` without a response, stop waiting. `settle_s` caps both waits if a call is blocked.
+        client times out --(`linger_s` with no repeat)--> SEND --(`linger_s` with no response)--> ABORT
+        user cancels -----------------------------------> SEND
         """
         if self._cancellation_timer is not None:
             self._cancellation_timer.cancel()

@@ -162,7 +162,6 @@ class McpUndoer:
             raise NotCompensated("the call was made on another machine. If both reach the same data, set `account`")
 
     def _record_waiting(self, effect: Effect, error: EpochfenceError) -> None:
-        """Record that an undo needs a client or a sign-in, backing off after each rejected token."""
         waiting = self.waiting.get(effect.call_id)
         needs_sign_in = isinstance(error, SignInNeededError)
         auth_failures = 0 if waiting is None else waiting.auth_failures
