@@ -1,8 +1,11 @@
 """Detect an `undo` or `lookup` callback that expects a tool argument instead of an `Undo`.
 
-With `undo=cancel` and `def cancel(seat: int)`, the callback would find no such seat and return normally, so the booking
-would wrongly count as undone. A callback is rejected if its annotation rules out `Undo`. It only gets a warning if its
-bytecode suggests that it works anyway, or if its parameter merely shares a name with one of the tool's.
+A callback gets one argument, an `Undo` that describes the call. `def cancel(seat: int)` would take that for a seat,
+find none and return normally, so the booking would wrongly count as undone. For the tool `book(seat)`:
+
+    def cancel(seat: int)   rejected; only a warning if its bytecode suggests that it works anyway
+    def cancel(seat)        a warning, unless it reads an Undo field, such as `seat.args`, or ignores `seat`
+    def cancel(booking)     accepted
 """
 
 import dis
@@ -27,7 +30,7 @@ _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
 def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] | None) -> None:
-    """Raise UsageError, or warn, if the callback for `option` ("undo" or "lookup") seems not to take an `Undo`."""
+    """`option` is "undo" or "lookup". Raises UsageError."""
     if callback is None or callback is UNSET:
         return
     try:
@@ -40,20 +43,21 @@ def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] |
     name = parameter.name
     annotation = _resolve_annotation(parameter, function)
     tool_parameters = [param.name for param in tool.signature.parameters.values() if param.kind not in _VARIADIC]
-    is_ruled_out = _rules_out_undo(annotation)
+    has_wrong_type = _rules_out_undo(annotation)
     has_suspect_name = name in tool_parameters and Undo not in (annotation, *typing.get_args(annotation))
 
+    if not has_wrong_type and not has_suspect_name:
+        return
     # Reading `order.uuid` suggests that `order` is an Undo, unless both its name and its annotation say otherwise.
-    warning_signs = (is_ruled_out, has_suspect_name)
-    expects_tool_argument = all(warning_signs) and name in function.__code__.co_varnames
-    if not any(warning_signs) or (_reads_undo_field(function) and not expects_tool_argument):
+    expects_tool_argument = has_wrong_type and has_suspect_name and name in function.__code__.co_varnames
+    if _reads_undo_field(function) and not expects_tool_argument:
         return
     problem = f"the function in {option}= gets an Undo, but its parameter {name} seems to expect another value"
     fix = _format_fix(option, callback, name, tool_parameters)
     is_named_as_undo = name in _UNDO_PARAMETER_NAMES and not has_suspect_name
-    if is_ruled_out and not is_named_as_undo and not _may_accept_undo(callback, function, name):
+    if has_wrong_type and not is_named_as_undo and not _may_accept_undo(callback, function, name):
         raise UsageError(f"{tool.name}: {problem} ({inspect.formatannotation(annotation)}): {fix}")
-    if is_ruled_out or _may_use_parameter(function, name):
+    if has_wrong_type or _may_use_parameter(function, name):
         tool.warn_once(problem, what_to_do=fix)
 
 
@@ -68,7 +72,7 @@ def _format_fix(option: str, callback: object, name: str, tool_parameters: list[
 
 
 def _find_function(callback: Any) -> FunctionType | None:
-    """Unwrap a partial, fenced tool, method or callable object to its Python function, if it has one."""
+    """Unwrap a partial, fenced tool, method or callable object."""
     while isinstance(callback, partial):
         callback = callback.func
     if not inspect.isroutine(callback):

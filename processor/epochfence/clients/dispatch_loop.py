@@ -280,7 +280,6 @@ class DispatchLoop(ABC):
         return task
 
     def _record_failure(self, task: "asyncio.Task[None]") -> None:
-        """Store the first task error and wake `run`, which raises it."""
         if not task.cancelled() and task.exception() is not None:
             self._failure = self._failure or task.exception()
             if isinstance(self._failure, Exception):  # KeyboardInterrupt and SystemExit need no log line
@@ -376,7 +375,6 @@ class DispatchLoop(ABC):
     # ---- scheduling --------------------------------------------------------------------------------------------------
 
     async def _schedule_loop(self) -> None:
-        """Start each open dispatch when it is due and a slot is free, but only while the reader is caught up."""
         while not self._caught_up:
             await self._sleep_until_woken()
         await self._recover()
@@ -414,7 +412,6 @@ class DispatchLoop(ABC):
         heappush(self._queue, queued)
 
     def _collect_due(self) -> None:
-        """Move dispatches whose delay has elapsed to `_due`, and set the timer for the next one."""
         now_s = asyncio.get_running_loop().time()
         while self._queue and self._queue[0].not_before_s <= now_s:
             self._due.add(heappop(self._queue))
@@ -434,8 +431,7 @@ class DispatchLoop(ABC):
         return None
 
     def _start_draining(self, call_ids: frozenset[str] | None) -> None:
-        """For a subclass's `_drain`: clear all start delays, and from now on start only `call_ids` (None allows
-        all)."""
+        """For a subclass's `_drain`: clear all start delays, and restrict which calls may start."""
         self._allowed_call_ids = call_ids
         self._enqueue_new()
         self._queue = [queued._replace(not_before_s=0.0) for queued in self._queue]
@@ -502,7 +498,6 @@ class DispatchLoop(ABC):
     # ---- saving ---------------------------------------------------------------------------------------------------
 
     async def _save_loop(self) -> None:
-        """Save changed positions at most once per SAVE_INTERVAL_S, retrying on failure."""
         while True:
             await self._positions_changed.wait()
             await asyncio.sleep(SAVE_INTERVAL_S)

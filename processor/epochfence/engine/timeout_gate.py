@@ -28,23 +28,26 @@ from epochfence.wire.schemas import INPUT_TOPICS
 TIMEOUTS_INDEX: Final[int] = INPUT_TOPICS.index("timeouts")
 RESULTS_INDEX: Final[int] = INPUT_TOPICS.index("results")
 REPLY_INPUTS: Final[tuple[int, ...]] = (RESULTS_INDEX, INPUT_TOPICS.index("compensations"))
-_UNKNOWN_WATERMARK: Final[int] = 1 << 60
-"""A placeholder above every offset, so that an unresolved barrier is never reached."""
+_UNRESOLVED: Final[int] = 1 << 60
+"""A watermark that fetching never reaches."""
 _BY_TIMEOUTS_END: Final = attrgetter("timeouts_end")
 _BY_SEEN_S: Final = attrgetter("seen_s")
 
 
 class InputEnd(NamedTuple):
-    """Where fetching an input has stopped. The offsets in [fetched_to, high_watermark) are hidden."""
+    """Where fetching an input has stopped. The offsets in [fetched_to, high_watermark) are hidden.
+
+    If the broker hangs, a new leader may accept records beyond this watermark. So it holds only for the Timeouts that
+    were first seen by `valid_until_s`.
+    """
 
     fetched_to: int
     high_watermark: int
     valid_until_s: float = math.inf
-    """Timeouts first seen later need a newer watermark: a frozen leader's successor may have accepted more records."""
 
 
 class _Barrier(NamedTuple):
-    """An input's high watermark when the Timeouts before the offset `timeouts_end` were first seen."""
+    """Shared by the Timeouts first seen at `seen_s`: those after the previous barrier's, up to `timeouts_end` - 1."""
 
     timeouts_end: int
     high_watermark: int
@@ -58,9 +61,9 @@ def get_awaited_inputs(event: Event | None) -> tuple[int, ...]:
     return (RESULTS_INDEX,) if event.epoch == 1 else REPLY_INPUTS  # epoch 1 runs the tool, so only a result can reply
 
 
-def may_hide_earlier_reply(*, timeout_at_ms: int, barrier: int, fetched_to: int, newest_fetched_ms: int) -> bool:
+def may_hide_earlier_reply(*, timeout_at_ms: int, watermark: int, fetched_to: int, newest_fetched_ms: int) -> bool:
     """Whether an unfetched record may precede the Timeout. None can once a record newer than it has been fetched."""
-    return fetched_to < barrier and newest_fetched_ms <= timeout_at_ms
+    return fetched_to < watermark and newest_fetched_ms <= timeout_at_ms
 
 
 class TimeoutGate:
@@ -69,11 +72,10 @@ class TimeoutGate:
     def __init__(self, merge: Merge, decode: EventDecoder) -> None:
         self._merge = merge
         self._decode = decode
-        self._barriers: dict[int, list[_Barrier]] = {}
-        """Per input, oldest first. A Timeout's barrier is the first that ends after its offset."""
+        self._barriers: dict[int, list[_Barrier]] = {}  # by input, oldest first
         self._cached_offset = -1
         self._cached_inputs: tuple[int, ...] = ()
-        self._waived_up_to = -1  # the offset of the last Timeout released for waiting too long
+        self._last_overdue_offset = -1
         self.waiting_since_s: float | None = None
         """When the oldest held Timeout was first seen."""
 
@@ -93,33 +95,35 @@ class TimeoutGate:
         if not timeouts or not uncertain_ends:
             return 0
         for input_index, end in ends.items():
-            barrier = _Barrier(timeouts[-1].offset + 1, _UNKNOWN_WATERMARK, now_s)
+            barrier = _Barrier(timeouts[-1].offset + 1, _UNRESOLVED, now_s)
             self._add_barrier(input_index, barrier, timeouts[0].offset)
             self._resolve_barriers(input_index, end)
-        expired = 0
+        overdue_count = 0
         for timeout in timeouts:
-            since_s = self._get_wait_start_s(timeout, uncertain_ends) if timeout.offset > self._waived_up_to else None
+            is_released = timeout.offset <= self._last_overdue_offset
+            since_s = None if is_released else self._get_wait_start_s(timeout, uncertain_ends)
             if since_s is None:
                 continue
             if now_s - since_s < max_wait_s:
                 self._merge.hold_from(TIMEOUTS_INDEX, timeout.offset)
                 self.waiting_since_s = since_s
                 break
-            self._waived_up_to = timeout.offset
-            expired += 1
-        return expired
+            self._last_overdue_offset = timeout.offset
+            overdue_count += 1
+        return overdue_count
 
     def _add_barrier(self, input_index: int, barrier: _Barrier, first_undecided: int) -> None:
         barriers = self._barriers.setdefault(input_index, [])
         del barriers[: bisect_right(barriers, first_undecided, key=_BY_TIMEOUTS_END)]
-        if not barriers or barriers[-1].timeouts_end < barrier.timeouts_end:
+        has_new_timeouts = not barriers or barriers[-1].timeouts_end < barrier.timeouts_end
+        if has_new_timeouts:
             barriers.append(barrier)
 
     def _resolve_barriers(self, input_index: int, end: InputEnd) -> None:
         """Assign this high watermark to the unresolved barriers for which it is recent enough."""
         barriers = self._barriers[input_index]
         index = bisect_right(barriers, end.valid_until_s, key=_BY_SEEN_S) - 1
-        while index >= 0 and barriers[index].high_watermark == _UNKNOWN_WATERMARK:
+        while index >= 0 and barriers[index].high_watermark == _UNRESOLVED:
             barriers[index] = _Barrier(barriers[index].timeouts_end, end.high_watermark, barriers[index].seen_s)
             index -= 1
 
@@ -130,7 +134,7 @@ class TimeoutGate:
             barrier = barriers[bisect_right(barriers, timeout.offset, key=_BY_TIMEOUTS_END)]
             may_hide = may_hide_earlier_reply(
                 timeout_at_ms=timeout.timestamp_ms,
-                barrier=barrier.high_watermark,
+                watermark=barrier.high_watermark,
                 fetched_to=end.fetched_to,
                 newest_fetched_ms=self._merge.get_newest_ms(input_index),
             )

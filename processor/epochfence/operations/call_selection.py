@@ -1,16 +1,14 @@
 """Select the calls for a bulk `epochfence resolve`.
 
-Only escalated calls qualify: those that the console and `audit find` show as waiting for an operator. A `Story` is a
-call's summary, and `seq` numbers the decisions of a partition.
-
-A dry run prints a *review token* with the `seq` it reached in each partition. From the token alone, a later run can
-tell which calls the operator has reviewed:
+Only *escalated* calls qualify: those that wait for an operator. Say a dry run lists 12, and the operator refunds them
+by hand. A 13th that escalates meanwhile must not be closed with them. So the dry run prints a *review token* with the
+newest decision number (`seq`) of an escalated call in each partition, and `_filter_reviewed` drops what changed since:
 
     12-3f.0.a1-5d41c0    12 calls; seq 0x3f, 0 and 0xa1; a checksum of these, the log and the filter
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import NamedTuple
 
@@ -37,7 +35,10 @@ class CallFilter(NamedTuple):
 
 
 class EscalatedCall(NamedTuple):
-    """A call that needs an operator. If a successful call is being rolled back, `record` is its undo call."""
+    """`record` is the processor's stored state, and `summary` is built from the decisions.
+
+    A success is rolled back by a separate undo call. `record` is then that call's, and `summary` the original's.
+    """
 
     partition: int
     record: CallRecord
@@ -45,7 +46,7 @@ class EscalatedCall(NamedTuple):
 
     @property
     def seq(self) -> int:
-        """The seq of the call's newest decision. The table record may lag behind the summary."""
+        """The seq of the newest decision about `record`'s call. A summary of the same call may be ahead."""
         if self.summary.undo_call_id is not None:
             return self.record.seq
         return max(self.record.seq, self.summary.seq)
@@ -74,8 +75,7 @@ def select_calls(
 ) -> CallSelection:
     """Select the escalated calls among `unresolved` that match the filter.
 
-    `unresolved` is a fresh result of `Operator.standing` for the filter's tool and time range. With a `token`, only the
-    calls listed by that dry run are selected. Raises UsageError if the token is for another log or filter.
+    `unresolved` is fresh, and already filtered by tool and time. Raises UsageError for another log's or filter's token.
     """
     review = None if token is None else _parse_token(token, log, call_filter)
     escalated = _find_escalated(log, unresolved)
@@ -89,10 +89,7 @@ def select_calls(
         being_undone = list(filter(matcher.match, being_undone))
         matched = [matcher.match(call.record, call.summary.uuid) for call in calls]
         unmatched_ids = sorted(set(call_filter.ids).difference(*matched, *map(matcher.match, being_undone)))
-    seqs = [0] * log.facts.partition_count
-    for call in escalated:
-        seqs[call.partition] = max(seqs[call.partition], call.seq)
-    new_token = _format_token(_ReviewToken(len(calls), seqs), log, call_filter)
+    new_token = _format_token(_ReviewToken(len(calls), _find_newest_seqs(log, escalated)), log, call_filter)
     selection = CallSelection(calls, new_token, len(being_undone), unmatched_ids)
     if review is None:
         return selection
@@ -101,13 +98,24 @@ def select_calls(
     return selection._replace(calls=reviewed, unreviewed_count=len(calls) - len(reviewed), missing_count=missing)
 
 
+def _find_newest_seqs(log: Archive, calls: list[EscalatedCall]) -> list[int]:
+    seqs = [0] * log.facts.partition_count
+    for call in calls:
+        seqs[call.partition] = max(seqs[call.partition], call.seq)
+    return seqs
+
+
+def _index_by_record_id(summaries: Iterable[Story]) -> dict[str, Story]:
+    return {summary.undo_call_id or summary.call_id: summary for summary in summaries}
+
+
 def _find_escalated(log: Archive, unresolved: Sequence[CallRecord]) -> list[EscalatedCall]:
-    """Read the decisions, because a table record cannot tell a running final undo attempt from a failed one."""
+    """Read the decisions, because a record cannot tell a running final undo attempt from a failed one."""
     if not unresolved:
         return []
     escalated = EscalatedCalls(log)
     escalated.refresh()
-    summaries = {summary.undo_call_id or summary.call_id: summary for summary in escalated.summaries}
+    summaries = _index_by_record_id(escalated.summaries)
     return [
         EscalatedCall(partition_for_key(key_of(record.call_id), log.facts.partition_count), record, summary)
         for record in unresolved
@@ -125,8 +133,7 @@ def _filter_reviewed(
     """
     updated = {call.record.call_id: call for call in calls if call.seq > seqs[call.partition]}
     since_ms = max(0, min((call.record.opened_at_ms for call in updated.values()), default=0) - MAX_CLOCK_SKEW_MS)
-    replayed = read_summaries(log, updated, since_ms, seqs)
-    at_review = {summary.undo_call_id or summary.call_id: summary for summary in replayed}
+    at_review = _index_by_record_id(read_summaries(log, updated, since_ms, seqs))
     changed = {
         call_id for call_id, call in updated.items() if not _is_unchanged(at_review.get(call_id), call.summary, cause)
     }

@@ -4,12 +4,8 @@ A delayed commit or abort request can end a producer's *next* transaction, expos
 transaction ends with a checkpoint, and readers buffer a *run* of decisions until its checkpoint *seals* it. Decisions
 that are discarded instead are *void*: clients must not act on them, and the processor decides their inputs again.
 
-- If the sequence number `seq` repeats or decreases, the buffered run is void.
-- A run that does not extend the sealed hash chain is void despite its checkpoint, and so is any run built on it.
-- If `seq` otherwise skips ahead, decisions were lost. The run is returned, with `missing_seq` set so the reader can
-  fail.
-
-Example, with `*` for a checkpoint: in `1 2* 3 4 3 4 5*`, the first `3 4` is void.
+Decisions are numbered by `seq`. With `*` for a checkpoint, in `1 2* 3 4 3 4 5*` the first `3 4` is void: the processor
+has started over. Even a run with a checkpoint is void if it does not extend the sealed ones (`_is_void_run`).
 """
 
 from typing import Final, Generic, NamedTuple, TypeVar
@@ -50,15 +46,13 @@ class Seal(Generic[Item]):
     def __init__(self, head: SealHead | None = None) -> None:
         self.head = head
         self.unsealed: list[Item] = []
-        """The current run. It has no checkpoint yet."""
         self.missing_seq: int | None = None
-        """The first missing seq in the newest sealed run or before it, or None."""
+        """Set if the newest sealed run has or follows a gap. Decisions were lost, so the reader should fail."""
         self.cut_off_seq: int | None = None
-        """The missing seq that has made all runs since then void. Cleared when a run is sealed again."""
+        """Set while a gap makes every run void. The processor may yet fill it by deciding again."""
         self._first_seq = 0
         self._last_seq = 0
-        self._gap_seq: int | None = None
-        """The first missing seq in the run."""
+        self._first_skipped_seq: int | None = None
         self._void: list[Item] = []
         self._void_chain: bytes | None = None
         """The chain hash of the newest void checkpoint."""
@@ -68,14 +62,14 @@ class Seal(Generic[Item]):
         if self.unsealed and seq <= self._last_seq:
             self._void_current_run()
         if not self.unsealed:
-            self._first_seq, self._gap_seq = seq, None
-        elif seq != self._last_seq + 1 and self._gap_seq is None:
-            self._gap_seq = self._last_seq + 1
+            self._first_seq, self._first_skipped_seq = seq, None
+        elif seq != self._last_seq + 1 and self._first_skipped_seq is None:
+            self._first_skipped_seq = self._last_seq + 1
         self.unsealed.append(item)
         self._last_seq = seq
         if checkpoint is None:
             return []
-        missing_seq = self._gap_seq
+        missing_seq = self._first_skipped_seq
         if self.head is not None and self._first_seq > self.head.seq + 1:
             missing_seq = self.head.seq + 1  # the first gap is before the run
         if self._is_void_run(checkpoint):
@@ -97,19 +91,22 @@ class Seal(Generic[Item]):
         self.unsealed = []
 
     def _is_void_run(self, checkpoint: Checkpoint) -> bool:
-        """Return whether the run ending in this checkpoint fails to extend the sealed log."""
+        """Judge a run by the previous checkpoint, whose hash its own checkpoint names (except in rules version 1).
+
+        previous checkpoint   no seq is missing   a seq is missing
+        the head              sealed              void: a delayed abort removed the run's start
+        the last void one     void                void
+        any other             void                sealed, with `missing_seq`: that checkpoint was lost too
+        """
         head = self.head
         if head is None:
             return False
         if self._first_seq <= head.seq:
-            return True
+            return True  # it repeats sealed decisions
         previous_chain = checkpoint.continues
         if previous_chain is None or head.chain is None:
             return False
-        is_complete = self._first_seq == head.seq + 1 and self._gap_seq is None
+        is_complete = self._first_seq == head.seq + 1 and self._first_skipped_seq is None
         if previous_chain == head.chain:
-            # If incomplete, a delayed abort removed the start of the run.
             return not is_complete
-        # The run follows a checkpoint other than the head. It is void, unless that checkpoint is unknown and seqs are
-        # missing, which means that decisions were lost.
         return is_complete or previous_chain == self._void_chain

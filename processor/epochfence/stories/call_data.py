@@ -14,10 +14,12 @@ booking that times out:
 An aborted call can also end as KEPT, with its effect left in place. Either an operator (`Closer.PERSON`) chooses that,
 or the agent's runtime (`Closer.FENCE`) accepts a late success, which it does for tools with `in_doubt="finish"`.
 
+A slow booking can also go through after its undo has closed the call. If the processor requests no second undo, it
+only *reports* that effect, and an operator must act.
+
 A call that has succeeded is rolled back by a second call, with its own `CallData`. `with_undo` merges the two.
 
-The fields are flat and their order is fixed, because the public subclass `Story` exposes them in its constructor and in
-stored data.
+The fields' names and order are fixed, because the public subclass `Story` exposes them.
 """
 
 from dataclasses import KW_ONLY, dataclass, field, replace
@@ -58,18 +60,18 @@ class CallData:
     given_up_by: str | None = None
     """`timeout`, `watchdog`, `cancelled`, `operator`, `error`, or `request` for a rollback."""
     tool_outcome: Outcome | None = None
-    """SUCCESS or FAILURE if the tool reported a result, on time or late. UNKNOWN if it raised."""
+    """SUCCESS or FAILURE if the tool sent a result, on time or late. UNKNOWN if it raised."""
     answered_at_ms: int | None = None
     tool_error: str | None = None
     undo_failures: int = 0
     undo_error: str | None = None
     """The undo's latest error."""
     has_undo: bool = True
-    """False if the ToolCall or the process that runs undos reported that the tool has no undo."""
+    """False if the ToolCall or the process that runs undos says that the tool has no undo."""
     is_reported: bool = False
-    """Whether the tool reported an effect after the call had closed, and no undo was requested since."""
+    """Whether there is a reported effect for which no undo has been requested yet."""
     is_only_flagged: bool = False
-    """Whether that effect must be undone by hand: it was logged under rules version 1, or `lost_arguments` is set."""
+    """Whether it must be undone by hand, because an old processor (rules version 1) handled the call."""
     resolved_by: str | None = None
     """The unverified name that an operator gave with `resolve --done` or `--keep`."""
     note: str | None = None
@@ -95,7 +97,7 @@ class CallData:
     live_epoch: int = 0
     """A counter that rises when an attempt is abandoned. Results from earlier epochs are rejected as late."""
     unsettled: bool = False
-    """Whether an effect that was reported late still awaits its undo."""
+    """Whether the effect of such a late result still awaits its undo."""
 
     @property
     def conversation(self) -> str | None:
@@ -138,7 +140,7 @@ class CallData:
 
     @property
     def is_answered(self) -> bool:
-        """Whether the tool reported a definite outcome. If not, its request may have landed after the undo."""
+        """Whether the tool sent a definite outcome. If not, its request may have landed after the undo."""
         return self.tool_outcome in (Outcome.SUCCESS, Outcome.FAILURE) or not self.has_tool
 
     @property
@@ -185,7 +187,7 @@ class CallData:
 
     @property
     def refusal(self) -> str | None:
-        """The reason, if the undo reported that retrying cannot help now."""
+        """The reason, if the undo declared that retrying cannot help now."""
         if self.undo_failure not in (UndoFailure.REFUSED, UndoFailure.INNER_NO_UNDO):
             return None
         return (self.undo_error or "").partition(": ")[2]  # the format is "kind: reason"
@@ -196,8 +198,6 @@ class CallData:
         return self.has_undo and self.undo_failure is not UndoFailure.INNER_NO_UNDO
 
     # ---- an effect that is reported after the call has closed --------------------------------------------------------
-    # A slow request can land after its undo. With `orphans = REPORT`, the processor then requests no second undo, and
-    # leaves the effect to an operator. `is_reported` and `is_only_flagged` above belong to this case too.
 
     reported_in_epoch: int | None = None
     """The live epoch at the latest report. Cleared when an undo in a later epoch succeeds."""
@@ -222,11 +222,12 @@ class CallData:
         return decision.status is None or decision.incarnation == self.incarnation
 
     def is_continued_by(self, decision: Decision) -> bool:
-        """Like `is_about`, but also exclude the first decision of any call, whose `call_seq` is 1.
+        """Like `is_about`, but also exclude the first decision of any call.
 
         Calls that were cancelled before they opened have no incarnation, so only this tells two of them apart.
         """
-        return decision.call_seq != 1 and self.is_about(decision)
+        starts_new_call = decision.call_seq == 1
+        return not starts_new_call and self.is_about(decision)
 
     def with_undo(self, undo: "CallData") -> Self:
         """Return this successful call's data merged with that of the call that rolls it back.

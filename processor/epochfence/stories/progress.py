@@ -1,8 +1,9 @@
 """Tracks an unfinished call, so that clients can schedule its recovery and undo retries.
 
-Times here are those of the decisions, because deadlines and backoffs start when an event is decided. `CallView` uses
-event times, which can be much earlier. A dispatch is a decision's instruction to run the tool or its undo. Each one
-starts an epoch, and a call has a limited number of epochs. It is `unsettled` while a late effect awaits its undo.
+The processor *dispatches* a booking, then its undo after a timeout, and the undo again if that fails. Each dispatch
+uses one of the call's limited *epochs*. Every replica passes these decisions to `apply`, so any of them can take over.
+
+Times are those of the decisions, because deadlines and backoffs start when an event is decided, not when it is sent.
 """
 
 from dataclasses import dataclass
@@ -20,7 +21,7 @@ class CallProgress:
     opened_at_ms: int | None = None
     """None if reading started after the call opened."""
     is_finishing: bool = False
-    """Whether the call is known to use forward recovery: if in doubt, it is completed instead of undone."""
+    """Whether the call is known to be one that is completed instead of undone if in doubt."""
     aborted_at_ms: int | None = None
     is_cancelled: bool = False
     """Whether the caller or an operator no longer wants the effect."""
@@ -43,7 +44,7 @@ class CallProgress:
             self._apply_dispatch(decision, decision.dispatch.action, at_ms)
         if decision.event is EventType.RESULT:
             self._apply_result(decision, at_ms)
-        elif decision.event is EventType.COMPENSATION and decision.verdict in (Verdict.FENCE, Verdict.ESCALATE):
+        elif _is_undo_failure(decision):
             self._apply_undo_failure(decision, at_ms)
         self.is_cancelled |= is_cancellation(decision)
         self.is_escalated |= decision.verdict is Verdict.ESCALATE or decision.status is Status.ESCALATED
@@ -64,7 +65,8 @@ class CallProgress:
         self.last_result_at_ms = at_ms
         self.is_finishing |= parse_finished_by(decision) is not None
         is_late = decision.verdict is Verdict.REJECT and decision.epoch == 1  # epoch 1 is the tool's first dispatch
-        self.has_failed_late = is_late and decision.outcome is Outcome.FAILURE and not decision.unsettled
+        had_no_effect = decision.outcome is Outcome.FAILURE
+        self.has_failed_late = is_late and had_no_effect and not _has_late_effect_to_undo(decision)
         self.needs_epoch |= is_out_of_epochs(decision)
 
     def _apply_undo_failure(self, decision: Decision, at_ms: int) -> None:
@@ -75,18 +77,26 @@ class CallProgress:
         self.attempt_seq = decision.seq
 
 
+def _is_undo_failure(decision: Decision) -> bool:
+    return decision.event is EventType.COMPENSATION and decision.verdict in (Verdict.FENCE, Verdict.ESCALATE)
+
+
+def _has_late_effect_to_undo(decision: Decision) -> bool:
+    return decision.unsettled
+
+
 def ends_call(decision: Decision) -> bool:
     """Whether neither the tool nor the undo of a call has work left after this decision."""
-    return decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not decision.unsettled
+    return decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not _has_late_effect_to_undo(decision)
 
 
 def is_out_of_epochs(decision: Decision) -> bool:
     """Whether the decision reports a late effect, and could not dispatch its undo because no epoch was left."""
-    return decision.orphaned_effect and decision.unsettled and decision.dispatch is None
+    return decision.orphaned_effect and _has_late_effect_to_undo(decision) and decision.dispatch is None
 
 
 def is_new_undo_request(decision: Decision) -> bool:
-    """Whether the undo that this decision dispatches is a new request and not a retry."""
+    """False for a retry: after an undo failed, or the processor's watchdog found it overdue."""
     return decision.event is not EventType.COMPENSATION and decision.cause is not Cause.WATCHDOG
 
 

@@ -9,12 +9,9 @@ conversation, a *bookmark* records the log position up to which the messages are
 2. Before the next model request, `langchain_replay` calls `describe_messages`. That finds the bookmarked reply, and
    lists the tool results that follow it.
 3. `restoring` reads the log from the bookmark on, and returns the calls that are missing from that list.
-
-The adapter also calls `build_history`, e.g. to undo all calls made after an earlier state, and `find_turn`, to tag
-each call with the user message that led to it.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from itertools import islice
@@ -74,8 +71,8 @@ def describe_messages(
 ) -> History:
     """Build the History. `tools` has the names of the model's tools, or is None to allow any.
 
-    This runs before every model request, so it avoids reading old messages. The caller passes the index of the last
-    bookmarked reply as `stable_count` if it has checked that every call before it has a result, and otherwise 0.
+    This runs before every model request, so it avoids reading the first `stable_count` messages, in which the caller
+    has found nothing to repair. That count is either 0 or the index of the last bookmarked reply.
 
         stored:  user, reply, result, ..., user, | bookmarked reply, result, user
                  stable: read only on demand     | recent
@@ -90,7 +87,6 @@ def describe_messages(
     start = 0 if bookmark_index is None else bookmark_index
     after_bookmark = recent[start:]
     answered = _list_answered_calls(after_bookmark, config)
-    get_unverified_results = partial(_get_unverified_results, after_bookmark)
     return History(
         conversation=get_thread_id(config),
         bookmark=bookmark,
@@ -105,9 +101,8 @@ def describe_messages(
         # A rollback to this state uses `messages` to find where the state ends in the log. If there is a bookmark, it
         # assumes that the first message carries it.
         messages=() if is_bookmark_only_in_state else recent_wrapped[start:],
-        answers_to=get_unverified_results,
-        # The calls with an unverified result that the model has not read yet.
-        bypassed=set(filter(get_unverified_results, ordering.find_unread_result_ids(recent_wrapped))),
+        answers_to=partial(_get_unverified_results, after_bookmark),
+        bypassed=_select_unverified(after_bookmark, ordering.find_unread_result_ids(recent_wrapped)),
         list_calls=partial(_list_calls, stored),
     )
 
@@ -182,6 +177,10 @@ def _get_unverified_results(messages: Sequence[BaseMessage], tool_call_id: str) 
     return [result.content for result in results] if any(map(_is_unverified, results)) else []
 
 
+def _select_unverified(messages: Sequence[BaseMessage], tool_call_ids: Iterable[str]) -> set[str]:
+    return {tool_call_id for tool_call_id in tool_call_ids if _get_unverified_results(messages, tool_call_id)}
+
+
 def find_turn(state: Any, config: RunnableConfig) -> Turn | None:
     """Identify the current turn: the latest user message and everything up to the model's final reply."""
     try:
@@ -208,16 +207,20 @@ def _find_turn(messages: list[BaseMessage], config: RunnableConfig) -> Turn | No
 
 
 def _iter_dialogue_reversed(messages: Sequence[BaseMessage]) -> Iterator[WrappedMessage]:
-    """Yield each user message and the model's last reply to it, newest first. Skip what epochfence added."""
+    """Yield each user message and the model's last reply to it, newest first."""
     has_reply = False
     for message in reversed(messages):
         kind = _KIND_BY_TYPE.get(message.type)
-        if kind is None or (kind is MessageKind.MODEL and (has_reply or REPLAY_KEY in message.response_metadata)):
-            continue
-        is_generated = isinstance(message.content, str) and rules.classify_text(kind, message.content) is not kind
-        if not is_generated:
+        is_earlier_reply = kind is MessageKind.MODEL and has_reply
+        if kind is not None and not is_earlier_reply and not _is_added_by_epochfence(message, kind):
             has_reply = kind is MessageKind.MODEL
             yield Message(kind, message)
+
+
+def _is_added_by_epochfence(message: BaseMessage, kind: MessageKind) -> bool:
+    if kind is MessageKind.MODEL and REPLAY_KEY in message.response_metadata:
+        return True
+    return isinstance(message.content, str) and rules.classify_text(kind, message.content) is not kind
 
 
 def _get_text(message: BaseMessage) -> str:

@@ -1,14 +1,13 @@
 """Decide whether the running code is still inside a `with fence.step(…)` or `with fence.transaction(…)` block.
 
 A tool call finds its block in a context variable, which can be stale. Suppose a generator yields inside a transaction.
-Its consumer shares its context, so the consumer's own calls would be rolled back with that transaction. The variable
-also stays set after a *foreign exit*, one in another context, as when Python closes an abandoned async generator.
+Its consumer shares its context, so the consumer's own calls would be rolled back with that transaction.
 
 1. On entry, `find_block_frame` finds the frame with the `with` statement, and a `Block` is created for it.
 2. Before it trusts the variable, `call_sites` asks `Block.is_caller_outside`.
 
-The consumer does count as inside a context manager or injected dependency, which yields for that very purpose (unknown
-injectors need `covers_reader=True`), and, for backward compatibility, inside an open step.
+Some generators yield precisely so that other code runs inside their block: context managers, fixtures and injected
+dependencies. Step 1 skips their frames.
 """
 
 import asyncio
@@ -89,7 +88,8 @@ def _skip_wrapper_frames(caller: FrameType, modules: tuple[str, ...]) -> FrameTy
 class Block:
     """The extent of a `with` statement running in `frame`.
 
-    `covers_consumer`: a generator's consumer counts as inside. `is_declared`: the application asked for that.
+    With `covers_consumer`, a generator's consumer counts as inside. That holds for every step, for compatibility, and
+    for a transaction if the application passed `covers_reader=True` (`is_declared`).
     """
 
     def __init__(self, frame: FrameType, *, covers_consumer: bool, is_declared: bool = False) -> None:
@@ -112,20 +112,29 @@ class Block:
 
     def is_caller_outside(self) -> bool:
         """Return whether the running code is outside the block, even though its context still holds the block."""
-        if not self._has_ended and (self.generator is None or self._covers_consumer):
-            return False
-        runner = _get_task_or_thread()
+        if self._has_ended:
+            return not self._is_caller_spawned_inside()
+        return self.generator is not None and not self._covers_consumer and self._is_caller_the_consumer()
+
+    def _is_caller_the_consumer(self) -> bool:
         # The opening task runs both the generator and its consumer. Only the stack tells them apart.
-        if runner is self._opener:
-            return self._has_ended or all(frame is not self.generator for frame in walk_stack(sys._getframe()))
+        if _get_task_or_thread() is self._opener:
+            return all(frame is not self.generator for frame in walk_stack(sys._getframe()))
         # Another task works for the consumer if the opening task awaits it while the generator is paused.
-        if not self._has_ended:
-            return self.is_suspended_at_yield() and self._is_awaited_by_opener()
-        # A normal exit resets the variable, so a task that still sees the block was spawned from inside it.
-        if self._tasks_at_foreign_exit is None:
+        return self.is_suspended_at_yield() and self._is_awaited_by_opener()
+
+    def _is_caller_spawned_inside(self) -> bool:
+        """A normal exit resets the variable, so any other task that still sees the block was spawned inside it.
+
+        A *foreign* exit runs in another context, as when Python closes an abandoned async generator. It cannot reset
+        the variable, so the consumer's later tasks inherit the block too.
+        """
+        runner = _get_task_or_thread()
+        if runner is self._opener:
             return False
-        # After a foreign exit, new tasks inherit the stale variable too.
-        return runner not in self._tasks_at_foreign_exit or self._is_awaited_by_opener()
+        if self._tasks_at_foreign_exit is None:
+            return True
+        return runner in self._tasks_at_foreign_exit and not self._is_awaited_by_opener()
 
     def is_opener_done(self) -> bool:
         return isinstance(self._opener, asyncio.Task) and self._opener.done()
@@ -136,7 +145,7 @@ class Block:
     def is_suspended_at_yield(self) -> bool:
         """Return whether the generator is paused at a `yield`, as opposed to running or paused at an `await`."""
         frame = self.generator
-        if frame is None or frame.f_back is not None:
+        if frame is None or frame.f_back is not None:  # only a running generator has a caller
             return False
         instructions = dis.get_instructions(frame.f_code)
         opnames = [instruction.opname for instruction in instructions if instruction.offset <= frame.f_lasti]

@@ -43,23 +43,23 @@ Shape = Any
 """The type information that a JSON form lacks. One of:
 
 - None: nothing to add. From `pack_value`, the value is plain JSON. In a `StoredValue`, the annotation restores it.
-- A string: a scalar type's name, "json" (use as is), "typed" (needs the annotation) or "lost" (not logged).
+- A string: a scalar type's name, "json" (use as is), "typed" (e.g. a model) or "lost" (not logged).
 - `{container type: {key or index: shape}}`.
 - A list, `[shape, exact form, exact shape]`. The *exact* pair records each class and its raw fields, so that objects
   can be rebuilt without validation.
 """
 
 _PLAIN_SHAPE, _EXACT_FORM, _EXACT_SHAPE = range(3)
-"""Indexes into a shape that is a list."""
 
 BYTES = "bytes"
 _JSON = "json"
-_TYPED = "typed"
+_NEEDS_ANNOTATION = "typed"
 _INT_KEYS = "int keys"
 _VALIDATION_OPTIONS: tuple[dict[str, Any], ...] = ({"by_name": True}, {})
 """The JSON uses field names, not aliases. The empty fallback is for Pydantic before 2.11, which lacks `by_name`."""
 _CLASS_PREFIX = "class "
 _OMITTED = "lost"
+_PLAIN_JSON_TAG = _NO_TAG = ""
 _NO_CLASSES: Mapping[str, Any] = {}
 _INVALID: Any = object()
 _NO_FALLBACK: Any = object()
@@ -118,12 +118,12 @@ def pack_value(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
     if exact and (packed_instance := _pack_instance(value)) is not None:
         return packed_instance
     try:
-        return json.loads(as_bytes([value]))[0], _TYPED
+        return json.loads(as_bytes([value]))[0], _NEEDS_ANNOTATION
     except NoBodyError:
         if (fields := get_field_values(value)) is None:
             raise NoBodyError(value) from None
         form, shapes = _pack_fields(fields)  # it may hold bytes
-        return form, {_TYPED: shapes}
+        return form, {_NEEDS_ANNOTATION: shapes}
 
 
 def _pack_instance(value: Any) -> tuple[Any, Shape] | None:
@@ -185,7 +185,7 @@ def _finish_model(model: Any, fields: dict[str, Any], extra: dict[str, Any]) -> 
 
 def get_classes_by_path(shape: Shape, path: str = "") -> dict[str, str]:
     """Return the class names in an exact shape, keyed by paths such as "/items/0"."""
-    if isinstance(shape, list):
+    if _is_exact(shape):
         return get_classes_by_path(shape[_EXACT_SHAPE])
     if not isinstance(shape, dict):
         return {}
@@ -197,13 +197,14 @@ def get_classes_by_path(shape: Shape, path: str = "") -> dict[str, str]:
 
 
 def _pack_fields(fields: dict[str, Any], *, exact: bool = False) -> tuple[dict[str, Any], dict[str, Shape]]:
-    pairs = {name: pack_value(item, exact=exact) for name, item in fields.items()}
-    return {name: pair[0] for name, pair in pairs.items()}, {name: pair[1] for name, pair in pairs.items() if pair[1]}
+    packed = {name: pack_value(item, exact=exact) for name, item in fields.items()}
+    forms = {name: form for name, (form, _) in packed.items()}
+    return forms, {name: shape for name, (_, shape) in packed.items() if shape}
 
 
 def unpack_value(form: Any, shape: Shape, namespace: Mapping[str, Any] = _NO_CLASSES) -> Any:
     """Restore a value from its shape alone. Models stay dicts unless the shape is exact."""
-    if isinstance(shape, list):
+    if _is_exact(shape):
         return unpack_value(shape[_EXACT_FORM], shape[_EXACT_SHAPE], namespace)
     if shape == _OMITTED:
         return _NotStored()
@@ -226,8 +227,11 @@ def unpack_value(form: Any, shape: Shape, namespace: Mapping[str, Any] = _NO_CLA
 
 
 def needs_annotation(shape: Shape) -> bool:
-    """Return whether some part of the value, such as a model, can be restored only from an annotation."""
-    return _has_marker(shape, _TYPED)
+    return _has_marker(shape, _NEEDS_ANNOTATION)
+
+
+def _is_exact(shape: Shape) -> bool:
+    return isinstance(shape, list)
 
 
 def has_omitted_fields(shape: Shape) -> bool:
@@ -235,7 +239,7 @@ def has_omitted_fields(shape: Shape) -> bool:
 
 
 def _has_marker(shape: Shape, marker: str) -> bool:
-    if isinstance(shape, list):
+    if _is_exact(shape):
         return _has_marker(shape[_EXACT_SHAPE], marker)
     if isinstance(shape, dict):
         children = (child for fields in shape.values() for child in fields.values())
@@ -315,7 +319,7 @@ class ValueCodec:
         With `exact=False`, settle for the second.
         """
         if type(value) is self.annotation and type(value) in _PRIMITIVES:
-            return StoredValue(value, shape=None, kind="")
+            return StoredValue(value, shape=None, kind=_PLAIN_JSON_TAG)
         try:
             form, shape = pack_value(value)
         except RecursionError:
@@ -324,10 +328,10 @@ class ValueCodec:
         if not _has_marker(shape, BYTES):
             validated = self._validate(form, fallback_json=form)
             if _is_strictly_equal(validated, value):
-                return StoredValue(form, None, "" if shape is None else compute_type_tag(validated))
+                return StoredValue(form, None, _PLAIN_JSON_TAG if shape is None else compute_type_tag(validated))
         # 2. The shape alone, as for a Decimal in a plain `dict`.
-        if not exact or not _has_marker(shape, _TYPED):
-            return StoredValue(form, shape or _JSON, "")
+        if not exact or not needs_annotation(shape):
+            return StoredValue(form, shape or _JSON, _NO_TAG)
         # 3. The shape and then the annotation, as for a model that holds bytes.
         rebuilt = self.deserialize(form, shape)
         if not _is_strictly_equal(rebuilt, value):
@@ -341,14 +345,14 @@ class ValueCodec:
     def is_lossless(self, value: Any, form: Any, shape: Shape) -> bool:
         if has_omitted_fields(shape):
             return False
-        return not _has_marker(shape, _TYPED) or _is_strictly_equal(self.deserialize(form, shape), value)
+        return not needs_annotation(shape) or _is_strictly_equal(self.deserialize(form, shape), value)
 
     def deserialize(self, form: Any, shape: Shape) -> Any:
         """Restore a value on a best-effort basis. Parts that fail validation stay JSON."""
-        if isinstance(shape, list):
+        if _is_exact(shape):
             return unpack_value(form, shape, self.class_namespace)
         value = unpack_value(form, shape)
-        if shape is not None and not _has_marker(shape, _TYPED):
+        if shape is not None and not needs_annotation(shape):
             return value
         validated = self._validate(value, _NO_FALLBACK if _has_marker(shape, BYTES) else form)
         return value if validated is _INVALID else validated
@@ -359,17 +363,17 @@ class ValueCodec:
         if shape is None and form is None:
             return None
         value = self._deserialize_same_json(form, shape)
-        # Without a shape, "" is the tag of plain JSON. With one, it means that `serialize` computed no tag.
-        has_type_tag = type_tag is not None and (type_tag != "" or shape is None)
-        if has_type_tag and not matches_type_tag(value, type_tag or "", self._annotated_classes):
+        if type_tag is None or (type_tag == _NO_TAG and shape is not None):  # without a shape, it is _PLAIN_JSON_TAG
+            return value
+        if not matches_type_tag(value, type_tag or _PLAIN_JSON_TAG, self._annotated_classes):
             raise ValueChangedError("today's code gives it another type, or another member of an enum")
         return value
 
     def _deserialize_same_json(self, form: Any, shape: Shape) -> Any:
-        """Restore a value, and raise ValueChangedError unless it serializes back to `form`."""
+        """Restore a value. In the first two cases, it must serialize back to `form`."""
         if shape is None:
             value = self._validate(form, fallback_json=form)
-        elif not isinstance(shape, list) and _has_marker(shape, _TYPED) and _has_marker(shape, BYTES):
+        elif not _is_exact(shape) and needs_annotation(shape) and _has_marker(shape, BYTES):
             value = self._validate(unpack_value(form, shape), _NO_FALLBACK)  # the JSON has base64 instead of bytes
         else:
             return self.deserialize(form, shape)  # the shape says what the value is
@@ -386,7 +390,7 @@ class ValueCodec:
         return value
 
     def normalize(self, form: Any) -> Any:
-        """Round-trip JSON through the current annotation. Invalid input is returned unchanged."""
+        """Round-trip JSON through the current annotation, if that accepts it."""
         value = self._validate(form, fallback_json=form)
         if value is _INVALID:
             return form
@@ -416,12 +420,12 @@ def _compute_exact_tag(form: Any, shape: Shape) -> str:
     try:
         return compute_type_tag(unpack_value(form, shape))
     except ValueChangedError:
-        return ""
+        return _NO_TAG
 
 
 def decode_bytes(form: Any, shape: Shape) -> Any:
     """Return the JSON form with its base64 strings decoded to bytes, and nothing else restored."""
-    if isinstance(shape, list):
+    if _is_exact(shape):
         return decode_bytes(form, shape[_PLAIN_SHAPE])
     if shape == BYTES:
         return base64.b64decode(form)

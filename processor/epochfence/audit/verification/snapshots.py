@@ -1,8 +1,10 @@
 """Verifies a partition's snapshots against its decisions, since the hash chain does not cover them.
 
-A snapshot is an index, attached to the last decision of some transactions, that lists the seqs of the decisions about
-each unfinished call. Clients start from it instead of reading the whole partition. So it must not omit a decision about
-an unfinished call, or make a finished call look open. An *unsettled* call is unfinished: a late effect awaits its undo.
+A snapshot lists the sequence numbers (seqs) of the decisions about each unfinished call. Clients start from it instead
+of reading the whole partition, so if it omitted a booking's timeout, they would miss that its undo is due.
+
+For each transaction, `_apply` updates the expected list. If the transaction carries a snapshot, `_find_mismatch` checks
+that it omits nothing, and makes no finished call look open.
 """
 
 from typing import Final
@@ -20,12 +22,12 @@ _MAX_TRACKED_CALLS: Final = 20_000
 
 
 class SnapshotChecker:
-    """Rebuilds the expected snapshot. Calls are keyed by incarnation, the offset of the event that opened them."""
+    """Calls are keyed by incarnation, the offset of the event that opened them."""
 
     def __init__(self) -> None:
-        self._unfinished: dict[int, SnapshotEntry] = {}
-        self._late_effect_ms: dict[int, int] = {}
-        """The stream time at which a finished call had a late effect reported. It is listed until it expires."""
+        self._expected: dict[int, SnapshotEntry] = {}
+        self._reported_at_ms: dict[int, int] = {}
+        """Closed calls that had a late effect, with no undo. They count as unfinished until they expire."""
         self._finished_seq: dict[int, int] = {}
         """The final seq of each call that finished since the last snapshot."""
         self._expiry_cutoff_ms = 0
@@ -53,41 +55,44 @@ class SnapshotChecker:
         return fault
 
     def _apply(self, decision: Decision, stream_time_ms: int) -> None:
-        # The mark is the decision's seq, negated for a failed undo that escalates, or 0 if snapshots omit it.
+        # A mark is the seq if a snapshot must list it, -seq if it may (an escalating undo failure), or else 0.
         mark = to_snapshot_mark(decision)
         if not mark:
             return
         incarnation = decision.incarnation or 0
-        if decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not decision.unsettled:
-            self._unfinished.pop(incarnation, None)
-            self._late_effect_ms.pop(incarnation, None)
+        awaits_undo = decision.unsettled
+        finishes_call = decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not awaits_undo
+        if finishes_call:
+            self._expected.pop(incarnation, None)
+            self._reported_at_ms.pop(incarnation, None)
             if len(self._finished_seq) < _MAX_TRACKED_CALLS:
                 self._finished_seq[incarnation] = decision.seq
-        elif incarnation in self._unfinished:
-            self._unfinished[incarnation].add(mark)
-        elif len(self._unfinished) < _MAX_TRACKED_CALLS:
-            is_open = decision.status is not Status.COMMITTED or decision.unsettled or decision.dispatch is not None
-            has_late_effect = not is_open and decision.orphaned_effect and decision.rules_version > 1
+        elif incarnation in self._expected:
+            self._expected[incarnation].add(mark)
+        elif len(self._expected) < _MAX_TRACKED_CALLS:
+            is_open = decision.status is not Status.COMMITTED or awaits_undo or decision.dispatch is not None
+            tracks_late_effects = decision.rules_version > 1
+            has_late_effect = not is_open and decision.orphaned_effect and tracks_late_effects
             if is_open or has_late_effect:
-                self._unfinished[incarnation] = SnapshotEntry(decision.tool or "", incarnation, [mark])
-            if has_late_effect:  # only reported, with no undo. Rules version 1 did not track these
-                self._late_effect_ms[incarnation] = stream_time_ms
+                self._expected[incarnation] = SnapshotEntry(decision.tool or "", incarnation, [mark])
+            if has_late_effect:
+                self._reported_at_ms[incarnation] = stream_time_ms
 
     def _evict_expired(self) -> None:
-        for incarnation, reported_ms in list(self._late_effect_ms.items()):
+        for incarnation, reported_ms in list(self._reported_at_ms.items()):
             if reported_ms < self._expiry_cutoff_ms:
-                del self._late_effect_ms[incarnation]
-                del self._unfinished[incarnation]
+                del self._reported_at_ms[incarnation]
+                del self._expected[incarnation]
 
     def _find_mismatch(self, snapshot: Snapshot) -> str | None:
         entries = {entry.incarnation: entry for entry in snapshot.entries}
-        for incarnation, expected in self._unfinished.items():
-            # Clients read everything from `read_from_seq` on, so newer calls need no entry.
+        for incarnation, expected in self._expected.items():
+            # Clients read everything from `read_from_seq` on, so this call and the newer ones after it need no entry.
             if expected.first_seq >= snapshot.read_from_seq:
                 break
             entry = entries.get(incarnation)
             listed_seqs = entry.seqs if entry is not None and expected.tool in ("", entry.tool) else []
-            # A snapshot may omit repeated undo failures (negative marks), but never the latest decision.
+            # The latest decision is required, whatever its mark.
             required_seqs = [mark for mark in expected.marks if mark > 0] + expected.seqs[-1:]
             for seq in required_seqs:
                 if seq < snapshot.read_from_seq and seq not in listed_seqs:

@@ -7,7 +7,7 @@ valid checkpoint. All readers ignore its decisions as *void*, and they are only 
 
 Start reading at `prove`, which runs a `_PartitionVerifier` per partition. Its `_check_decision` checks that:
 
-1. The decision's `seq` is the partition's next one. (`call_seq` counts per call, from 1, and is 0 without a call.)
+1. The decision's `seq` is the partition's next one.
 2. It refers to the next record of its input topic (`InputVerifier`).
 3. Replaying that input gives the same decision (`_ReplayChecker`).
 4. It satisfies the per-call invariants (`CallInvariantChecker`).
@@ -26,9 +26,6 @@ checks in `partly`:
     inputs were deleted                                  check 1 and parts of 4 and 5 still run
     payloads were *erased* (`archive --without-bodies`)  checks 1, 2 and 4 still run
     the oldest decisions were deleted                    starts after a checkpoint, and replays only newer calls
-
-Memory holds one transaction, the encoded epoch table, the unexpired calls, and a small entry per undo call. `on_disk`
-moves the table and the closed calls to temporary files.
 """
 
 import sqlite3
@@ -100,13 +97,13 @@ class DecisionCounter:
     def __init__(self, proof: Proof) -> None:
         self._proof = proof
         self.newest_ms = 0
-        """The largest broker timestamp of the decided inputs."""
 
     def count(self, decision: Decision) -> None:
         counts = self._proof.counts
         counts["decisions"] += 1
         counter_name = _COUNTER_BY_VERDICT.get(decision.verdict)
-        if counter_name is not None and (decision.call_seq or not is_ledger_decision(decision)):
+        is_about_call = decision.call_seq != 0  # a call's decisions are numbered from 1
+        if counter_name is not None and (is_about_call or not is_ledger_decision(decision)):
             counts[counter_name] += 1
         if decision.orphaned_effect:
             counts["orphaned_effects"] += 1
@@ -137,7 +134,7 @@ class InputVerifier:
         self.deleted_count = 0
 
     def find(self, logged: LoggedDecision, decision: Decision) -> tuple[FoldInput | None, bool]:
-        """Return (input, is_lost). An input that the cursor has already passed is None, but does not count as lost."""
+        """Return (input, is_input_lost). An input that was read earlier is None too, but is not lost."""
         ref = decision.input
         topic_index = self._matcher.find_topic_index(decision.input)
         expected_offset = 0 if topic_index is None else self._matcher.inputs.next_offsets[topic_index]
@@ -201,8 +198,7 @@ class CheckpointChecker:
     def __init__(self, metadata: TopicFacts, reporter: FindingReporter) -> None:
         self._metadata = metadata
         self._report = reporter.report_decision
-        self._recreated_topics: set[str] = set()
-        """Already reported. Otherwise every checkpoint would repeat the finding."""
+        self._reported_topics: set[str] = set()
 
     def check_topics(self, last: LoggedDecision, checkpoint: Checkpoint) -> None:
         """Check that the checkpoint belongs to these topics. Run this first: a mismatch explains later findings."""
@@ -215,8 +211,8 @@ class CheckpointChecker:
         current_ids[metadata.decisions_topic] = metadata.decisions_topic_id
         logged_ids = checkpoint.topic_ids(metadata.decisions_topic)
         for topic, topic_id in logged_ids.items():
-            if topic_id != current_ids.get(topic, topic_id) and topic not in self._recreated_topics:
-                self._recreated_topics.add(topic)
+            if topic_id != current_ids.get(topic, topic_id) and topic not in self._reported_topics:
+                self._reported_topics.add(topic)
                 detail = f"{topic} is not the topic that was decided: it was deleted and created again"
                 self._check_equal(last, detail, f"{topic} topic_id", topic_id, current_ids[topic])
 
@@ -351,7 +347,10 @@ class _ReplayChecker:
     """Decides each input again, and compares the result with the logged decision.
 
     The state consists of calls and *ledgers* (named lists that clients append to). If one lacks an earlier input, its
-    replayed state is wrong and valid decisions would be reported. So it is skipped as *unreplayable* until it expires.
+    replayed state is wrong and valid decisions would be reported. So it is skipped as *unreplayable* until it expires:
+
+    - if it was created before the verified part (`is_opened_before_range`);
+    - if one of its inputs is lost, erased, or has an unknown schema (`_mark_unreplayable`).
     """
 
     def __init__(
@@ -364,47 +363,45 @@ class _ReplayChecker:
         self._proof = proof
         self.state = Partition(Parameters())
         self._calls = ReplayedCalls(self.state, on_disk)
-        self._diverged: set[str] = set()
-        """Table keys of the calls and ledgers whose replay has diverged. Each is reported only once."""
+        self._diverged_keys: set[str] = set()
         self._unreplayable_ledgers = UnreplayableLedgers()
         self.unreplayable_calls = UnreplayableCalls(on_disk)
-        self.unknown_schemas: Counter[str] = Counter()
-        """The number of inputs per writer schema that can no longer be resolved."""
+        self.inputs_by_unknown_schema: Counter[str] = Counter()
         self.base_seq = 0
         """The seq before the first verified decision; 0 if the log is complete from its beginning."""
         self._table_base_seq = 0
         """The table's records up to this seq are not compared."""
-        self._first_incarnation = self._first_ledger_incarnation = 0
-        """Offsets in `tool-calls`. Calls and ledgers created at a lower one (their `incarnation`) are unreplayable."""
-        self._may_have_ledgers = False
+        self._min_call_incarnation = self._min_ledger_incarnation = 0
+        """Older ones are unreplayable. An `incarnation` is the offset of the creating event in `tool-calls`."""
+        self._has_replayed_since_drop = False
 
     def start_after(self, checkpoint: Checkpoint, next_offsets: list[int]) -> None:
         self.base_seq = self._table_base_seq = self.state.seq = checkpoint.seq
-        self._first_incarnation = self._first_ledger_incarnation = next_offsets[INPUT_TOPICS.index("tool-calls")]
+        self._min_call_incarnation = self._min_ledger_incarnation = next_offsets[INPUT_TOPICS.index("tool-calls")]
         self.state.stream_time_ms = checkpoint.stream_time_ms
         self.state.parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         self.state.commit()
 
     def drop_all_ledgers(self, checkpoint: Checkpoint, next_offsets: list[int]) -> None:
         """Stop replaying all existing ledgers, since an erased request no longer shows which one it changed."""
-        self._first_ledger_incarnation = next_offsets[INPUT_TOPICS.index("tool-calls")]
+        self._min_ledger_incarnation = next_offsets[INPUT_TOPICS.index("tool-calls")]
         self._table_base_seq = checkpoint.seq
-        if self._may_have_ledgers:
+        if self._has_replayed_since_drop:
             for key in [key for key in self._calls if is_ledger_key(key)]:
                 self._calls.drop_ledger(key)
-        self._may_have_ledgers = False
+        self._has_replayed_since_drop = False
 
     def is_opened_before_range(self, decision: Decision) -> bool:
-        """Whether the decision continues a call whose first decision precedes the verified part of the log."""
-        if not self.base_seq or decision.call_seq < 2 or decision.call_id in self._calls:
+        continues_call = decision.call_seq > 1
+        if not self.base_seq or not continues_call or decision.call_id in self._calls:
             return False
-        return decision.incarnation is None or decision.incarnation < self._first_incarnation
+        return decision.incarnation is None or decision.incarnation < self._min_call_incarnation
 
     def check(
-        self, logged: LoggedDecision, decision: Decision, fold_input: FoldInput | None, is_lost: bool
+        self, logged: LoggedDecision, decision: Decision, fold_input: FoldInput | None, is_input_lost: bool
     ) -> Event | None:
         """Add the input to the hash chain and replay it, as far as it is intact. Return its event, if available."""
-        if is_lost or self._chain.is_erased:
+        if is_input_lost or self._chain.is_erased:
             self._mark_unreplayable(decision)
         if fold_input is None:
             return None
@@ -416,15 +413,15 @@ class _ReplayChecker:
         # The processor could decode this input and we cannot. That is no fault of the log if the schema is gone.
         unreadable = fold_input.event is None and decision.reason is not Reason.UNDECODABLE
         if unreadable and (schema := describe_unknown_schema(record.value, self._schemas)) is not None:
-            self.unknown_schemas[schema] += 1
+            self.inputs_by_unknown_schema[schema] += 1
             self._mark_unreplayable(decision)
             return None
         self._replay_and_compare(logged, decision, fold_input)
         return fold_input.event
 
     def _mark_unreplayable(self, decision: Decision) -> None:
-        """Stop replaying the decision's call or ledger, because its input is unavailable."""
-        if decision.call_seq:
+        is_about_call = decision.call_seq != 0
+        if is_about_call:
             self.unreplayable_calls.add_missing_input(decision.call_id, self.state.get_record(decision.call_id))
         elif is_ledger_decision(decision):
             can_replay = self._unreplayable_ledgers.apply(decision, first_incarnation=0, is_input_missing=True)
@@ -434,18 +431,21 @@ class _ReplayChecker:
     def _replay_and_compare(self, logged: LoggedDecision, decision: Decision, fold_input: FoldInput) -> None:
         """Report if the fold decides differently. `decision` must have its unhashed fields stripped."""
         key = decision.call_id
-        if not decision.call_seq and is_ledger_decision(decision):
+        is_about_ledger = not decision.call_seq and is_ledger_decision(decision)
+        if is_about_ledger:
             key = to_table_key(key)
-            if not self._unreplayable_ledgers.apply(decision, self._first_ledger_incarnation, is_input_missing=False):
-                return  # this ledger cannot be replayed
+            ledgers = self._unreplayable_ledgers
+            can_replay = ledgers.apply(decision, self._min_ledger_incarnation, is_input_missing=False)
+            if not can_replay:
+                return
         elif key in self.unreplayable_calls:
             return
         replayed = fold_input.replay(self.state, decision)
         self._proof.refolded += 1
-        self._may_have_ledgers = True  # until then, `drop_all_ledgers` can skip its scan
-        if replayed == decision or key in self._diverged:
+        self._has_replayed_since_drop = True
+        if replayed == decision or key in self._diverged_keys:
             return
-        self._diverged.add(key)
+        self._diverged_keys.add(key)
         diff = find_first_difference(_DECISION_FIELDS, decision, replayed)
         detail = f"{diff.field}: the log says {diff.logged}, the fold {diff.computed}"
         self._report(FindingKind.REFOLD, logged.offset, decision, detail, *diff)
@@ -461,14 +461,14 @@ class _ReplayChecker:
         unreplayable_ids, expired_ids = self.unreplayable_calls.end_transaction(state.stream_time_ms, retention_ms)
         for call_id in unreplayable_ids:
             self._calls.drop_call(call_id)
-        self._diverged.difference_update(changes.expired)
+        self._diverged_keys.difference_update(changes.expired)
         return (*changes.expired, *expired_ids)
 
     def compare_table(self, table: TableChecker, checkpoint: Checkpoint | None) -> None:
         self._proof.table_calls += table.compare(checkpoint, self._calls, self._has_unknown_state, self._table_base_seq)
 
     def _has_unknown_state(self, key: str) -> bool:
-        return key in self._diverged or key in self.unreplayable_calls or key in self._unreplayable_ledgers
+        return key in self._diverged_keys or key in self.unreplayable_calls or key in self._unreplayable_ledgers
 
 
 # ---- final checks of a partition -------------------------------------------------------------------------------------
@@ -511,11 +511,11 @@ def check_table_position(
     """Report an epoch table that is ahead of or behind the decisions, or that could not be compared.
 
     The table is written with or after its decisions. So it may lag a little, but can be ahead only if the last
-    transaction was torn. It is compared when the replay reaches its seq. If that never happened, the table is at fault,
-    unless its seq precedes the verified part or another finding may explain it.
+    transaction was torn. It is compared when the replay reaches its seq.
     """
     position = f"{topic}[{end.partition}] ends at seq {table.checkpoint_seq}"
     table_seq = table.checkpoint_seq
+    is_before_verified_part = table_seq is not None and 0 < table_seq <= end.base_seq
     if table_seq is None:
         _report_table_without_checkpoint(end, table, topic, proof, reporter)
     elif table_seq > end.seq and end.has_void_tail:
@@ -523,14 +523,14 @@ def check_table_position(
         proof.unverified.append(f"{position}, which no sealed decision has: the next start builds it again")
     elif table_seq > end.seq:
         reporter.report_table(None, "it is ahead of the last decision: decisions were lost", "seq", table_seq, end.seq)
-    elif not table.compared and end.is_consistent and not 0 < table_seq <= end.base_seq:
+    elif not table.compared and end.is_consistent and not is_before_verified_part:
         reporter.report_table(None, "no transaction ends at its seq", "seq", table_seq, None)
     elif table.is_behind(end.seq):
         detail = "it is behind the last decision: its newest records were lost"
         reporter.report_table(None, detail, "seq", table_seq, end.seq)
     elif not table.compared and end.is_consistent:
         proof.unverified.append(f"{position}, before the verified part: it was not compared")
-    elif not table.compared:
+    elif not table.compared:  # a fault that is already reported may be the reason
         proof.partly.add(FindingKind.TABLE)
 
 
@@ -611,7 +611,7 @@ def prove(
     """Verify the given partitions of a log, or all of them.
 
     `at_rest` asserts that no processor is running, so an undecided input is a finding instead of lag. `on_disk` is
-    slower, but keeps memory use independent of the number of calls.
+    slower, but saves memory by moving the epoch table and the closed calls to temporary files.
 
     Raises ClusterError if the cluster is unreachable, LogError if records are deleted while reading or an export file
     was modified, and UsageError for a newer rules version.
@@ -740,7 +740,6 @@ class _PartitionVerifier:
         progress(self._partition, total_offsets, total_offsets)
 
     def _start_at_first_checkpoint(self, last: LoggedDecision, decision: Decision) -> None:
-        """Start verifying a truncated log after its first remaining checkpoint."""
         checkpoint = decision.checkpoint
         assert checkpoint is not None
         self._checkpoints.check_topics(last, checkpoint)
@@ -748,7 +747,6 @@ class _PartitionVerifier:
         self._start_after(replace(checkpoint, seq=decision.seq))
 
     def _start_after(self, checkpoint: Checkpoint) -> None:
-        """Initialize the checkers from a trusted checkpoint."""
         self._checkpoint_offsets = self._checkpoints.get_next_offsets(checkpoint)
         self._replay.start_after(checkpoint, self._checkpoint_offsets)
         self._counter.newest_ms = checkpoint.stream_time_ms
@@ -843,9 +841,10 @@ class _PartitionVerifier:
             state.rules_version = decision.rules_version
             self._repairs.add(logged, decision, state.decide_repair(decision.input))
         else:
-            fold_input, is_lost = self._inputs.find(logged, decision)
-            event = self._replay.check(logged, decision, fold_input, is_lost)
-        if decision.call_seq and decision.call_id in unreplayable:
+            fold_input, is_input_lost = self._inputs.find(logged, decision)
+            event = self._replay.check(logged, decision, fold_input, is_input_lost)
+        is_about_call = decision.call_seq != 0
+        if is_about_call and decision.call_id in unreplayable:
             unreplayable.apply(decision)
 
         def report(kind: FindingKind, violation: str) -> None:
@@ -875,7 +874,7 @@ class _PartitionVerifier:
         check_table_position(end, self._table, self._log.facts.table_topic, proof, self._reporter)
         topic = self._log.facts.decisions_topic
         deleted_inputs = self._inputs.deleted_count
-        report_unverified(proof, end, topic, replay.unreplayable_calls, deleted_inputs, replay.unknown_schemas)
+        report_unverified(proof, end, topic, replay.unreplayable_calls, deleted_inputs, replay.inputs_by_unknown_schema)
         if self._chain.erased_count:
             proof.partly |= _CHECKS_NEEDING_BODIES
             proof.unverified.append(f"{self._partition}: {self._chain.erased_count:,} decisions {NOT_RECOMPUTED}")

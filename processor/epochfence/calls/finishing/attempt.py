@@ -37,6 +37,7 @@ from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
 
 _SHUTDOWN_REASON = "stopped: its planner was closed"
+_UNSCHEDULED = 0
 
 
 class WaitingCaller(Protocol):
@@ -57,10 +58,10 @@ class _ToolOutcome(NamedTuple):
 
 
 class FinishingAttempt:
-    """Attempt number `running.attempt` of a call.
+    """One attempt is one lease. It may contain several *executions* of the tool, e.g. after a rate limit.
 
-    `is_retry` means that an earlier attempt may have had an effect. `before` is the state that was saved before the
-    tool first ran, and `previous` is this caller's previous attempt.
+    `is_retry` is False for the first attempt, and for one that follows a lookup which ruled out any effect. `before` is
+    the state that was saved before the tool first ran, and `previous` is this caller's previous attempt.
     """
 
     def __init__(
@@ -78,12 +79,12 @@ class FinishingAttempt:
         self._request = request
         self._call = call
         self._running = running
-        self._is_retry = is_retry
+        self._is_earlier_attempt_in_doubt = is_retry
         self._lease = AttemptLease(call.call_log, call.ledger, running.run)
         self._before_state = before
 
-        # Updated by `_run_tool`, which may execute the tool several times within this attempt.
-        self._may_have_prior_effect = is_retry
+        # Updated by `_run_tool`.
+        self._is_earlier_execution_in_doubt = is_retry
         earlier_executions = 0 if previous is None else previous._execution_count
         self._execution_count: int = max(running.attempt, earlier_executions + 1)  # over all attempts
         self._is_found_by_lookup = False
@@ -91,7 +92,7 @@ class FinishingAttempt:
         self._retry_after_ends_ms = 0
 
         # Read by `RetryLoop` afterwards.
-        self.retry_at_ms = 0
+        self.retry_at_ms = _UNSCHEDULED
         self.error_reason = ""
 
     async def run(self, caller: WaitingCaller) -> FailureAction:
@@ -114,12 +115,7 @@ class FinishingAttempt:
         return action
 
     async def _run_tool(self, caller: WaitingCaller) -> _ToolOutcome:
-        """Execute the tool until it returns, or `choose_failure_action` says anything but REPEAT.
-
-        - REPEAT: wait out a rate limit, or a 404 from a read that may lag behind the tool's own write.
-        - DROP (undo or escalate the call) and STOP_WAITING (return "unknown") give up, so try the lookup first.
-        - Any other action is passed on.
-        """
+        """Execute the tool. REPEAT it after a rate limit, or a 404 from a read that may lag behind its own write."""
         has_lookup = self._call.options.has_lookup
         while True:
             result, error = await run_and_capture(self._request.execute, self._running)
@@ -127,7 +123,8 @@ class FinishingAttempt:
                 return _ToolOutcome(result)
             failure = self._schedule_retry_and_classify(error, caller)
             action = choose_failure_action(failure, has_lookup=has_lookup)
-            if action in (FailureAction.DROP, FailureAction.STOP_WAITING) and has_lookup:
+            is_giving_up = action in (FailureAction.DROP, FailureAction.STOP_WAITING)
+            if is_giving_up and has_lookup:
                 result = await self._look_up(error, failure.verdict)
                 if result is not None:
                     self._is_found_by_lookup = True
@@ -135,15 +132,15 @@ class FinishingAttempt:
             if action is not FailureAction.REPEAT:
                 return _ToolOutcome(error=error, action=action)
             # REFUSED: the backend rejected one request, but the tool's earlier requests may have worked.
-            self._may_have_prior_effect |= failure.verdict is AttemptVerdict.REFUSED
+            self._is_earlier_execution_in_doubt |= failure.verdict is AttemptVerdict.REFUSED
             if not await self._wait_to_repeat(caller):
-                action = choose_failure_action(failure._replace(is_last=True), has_lookup=False)
+                action = choose_failure_action(failure._replace(is_last=True), has_lookup=has_lookup)
                 return _ToolOutcome(error=error, action=action)
 
     async def _look_up(self, error: BaseException, verdict: AttemptVerdict) -> bytes | None:
         """Check the backend for the effect: once, or repeatedly if a rejection is about to trigger the undo."""
         tool = self._call.tool
-        should_poll = verdict is AttemptVerdict.REFUSED and not self._is_retry
+        should_poll = verdict is AttemptVerdict.REFUSED and not self._is_earlier_attempt_in_doubt
         # NoEffect can be ignored here, because the lookup runs again before any undo.
         with suppress(NoEffect):
             return await poll_lookup(
@@ -159,28 +156,28 @@ class FinishingAttempt:
         """Describe the error for `choose_failure_action`, and set three times on the log's clock:
 
         _retry_after_ends_ms   now + the backend's `Retry-After`, or 0 without one
-        retry_at_ms            now + the retry delay, or 0 if `Retry-After` is too long for the caller
+        retry_at_ms            now + the retry delay, unless `Retry-After` is too long for the caller
         _read_lag_ends_ms      the first error + `settle_ms`, the time that an effect may need to appear
         """
         now_ms = self._call.call_log.now_ms()
         classified = classify(error)
-        requested_delay_ms = classified.retry_after_ms(now_ms)
-        delay_ms = retry_delay_ms(self._call, self._execution_count, requested_delay_ms)
-        can_wait = requested_delay_ms is not None and caller.can_wait_ms(delay_ms)
-        self._retry_after_ends_ms = 0 if requested_delay_ms is None else now_ms + requested_delay_ms
-        self.retry_at_ms = now_ms + delay_ms if requested_delay_ms is None or can_wait else 0
+        retry_after_ms = classified.retry_after_ms(now_ms)
+        delay_ms = retry_delay_ms(self._call, self._execution_count, retry_after_ms)
+        can_honor_retry_after = retry_after_ms is not None and caller.can_wait_ms(delay_ms)
+        self._retry_after_ends_ms = 0 if retry_after_ms is None else now_ms + retry_after_ms
+        self.retry_at_ms = now_ms + delay_ms if retry_after_ms is None or can_honor_retry_after else _UNSCHEDULED
         self._read_lag_ends_ms = self._read_lag_ends_ms or now_ms + self._call.tool.settle_ms
         can_repeat = self._call.tool.idempotent and now_ms < self._read_lag_ends_ms and caller.can_wait_ms(delay_ms)
         return FailedAttempt(
             classify_attempt(
                 error,
                 is_declared_no_effect=isinstance(error, NoEffect),
-                earlier_in_doubt=self._may_have_prior_effect,
+                earlier_in_doubt=self._is_earlier_execution_in_doubt,
                 trusts_own_status=self._call.tool.trusts_own_status,
             ),
-            is_retry=self._is_retry,
+            is_retry=self._is_earlier_attempt_in_doubt,
             is_last=not self._call.tool.has_attempt_after(self._execution_count),
-            can_wait_out_rate_limit=can_wait and classified.is_rate_limit,
+            can_wait_out_rate_limit=can_honor_retry_after and classified.is_rate_limit,
             can_wait_out_lag=can_repeat and may_be_lagging_read(error),
             is_permanent=isinstance(error, NoBodyError) or is_caused_by(error, self._running.run.failed_nested_ids),
         )
@@ -207,7 +204,7 @@ class FinishingAttempt:
         if self._is_found_by_lookup:
             await self._call.send_success(result, FinishedBy.LOOKUP)
         elif self._running.attempt > 1:
-            follows_empty_lookup = not self._is_retry
+            follows_empty_lookup = not self._is_earlier_attempt_in_doubt
             await self._call.send_success(result, FinishedBy.ANOTHER_TRY, is_resent=follows_empty_lookup)
         elif run.is_late:
             with tracing.span("late answer", run.tool.name, call_id=run.call_id):
@@ -215,23 +212,24 @@ class FinishingAttempt:
         else:
             await self._call.send_success(result, finished_by=None)
 
-    async def _report_no_effect(self, refusal: NoEffect) -> None:
+    async def _report_no_effect(self, no_effect: NoEffect) -> None:
         """Fail the call, unless an earlier execution may have had an effect: NoEffect speaks only for the latest."""
         await self._lease.stop_renewing()
-        if self._may_have_prior_effect:
-            self.error_reason = f"{ERROR_PREFIX}{type(refusal.__cause__ or refusal).__name__}"
+        if self._is_earlier_execution_in_doubt:
+            self.error_reason = f"{ERROR_PREFIX}{type(no_effect.__cause__ or no_effect).__name__}"
             await self._record_attempt_end(effect_possible_until_ms=0)
         else:
-            await report_refusal(self._services, self._call, self._running, refusal)
+            await report_refusal(self._services, self._call, self._running, no_effect)
 
     async def _report_error(self, reason: str, *, drop: bool = False) -> None:
-        """Record the error and how long the request may still take effect. `drop` ends all retrying."""
+        """Record the error and how long the request may still take effect. With `drop`, give up on finishing."""
         self.error_reason = reason
         await self._lease.stop_renewing()
         until_deadline_s = max(self._running.run.deadline_s - asyncio.get_running_loop().time(), 0)
         deadline_ms = self._call.call_log.now_ms() + round(until_deadline_s * 1000)
         attempts = await self._record_attempt_end(deadline_ms + self._call.tool.settle_ms, drop=drop)
-        if attempts.outcome not in (None, AttemptOutcome.KEPT):  # retrying has ended, and no result was kept
+        has_ended_without_result = attempts.outcome not in (None, AttemptOutcome.KEPT)
+        if has_ended_without_result:
             # The undo may already have run. This triggers it again, so that it covers this attempt.
             await self._call.send_unknown(reason)
 
@@ -242,7 +240,7 @@ class FinishingAttempt:
         """
         attempt_number = self._running.attempt
         until_ms = max(effect_possible_until_ms, rules.reserved_until_ms(self._call.options, self.retry_at_ms))
-        if self.retry_at_ms:
+        if self.retry_at_ms != _UNSCHEDULED:
             until_ms = max(until_ms, self._retry_after_ends_ms)
 
         def transition(attempts: Attempts) -> Attempts:
@@ -252,7 +250,7 @@ class FinishingAttempt:
         return await retry(partial(self._call.ledger.update, transition))
 
 
-async def report_refusal(services: Services, call: OpenedCall, running: RunningCall, refusal: NoEffect) -> None:
+async def report_refusal(services: Services, call: OpenedCall, running: RunningCall, no_effect: NoEffect) -> None:
     """Fail a call whose current attempt raised NoEffect and whose earlier attempts had no effect.
 
     Update the ledger first, because another caller may have just started a new attempt.
@@ -262,9 +260,9 @@ async def report_refusal(services: Services, call: OpenedCall, running: RunningC
     if attempts.outcome is AttemptOutcome.KEPT or attempts.started_count != running.attempt:
         return
     try:
-        await retry(partial(roll_back_nested_calls, services, running.run, refusal))
+        await retry(partial(roll_back_nested_calls, services, running.run, no_effect))
     except InnerCallsStandError as error:  # a nested call's effect remains
         await call.send_unknown(warn_unknown_outcome("a tool", running.tool, running.call_id, error))
         return
     running.run.apply(RunEvent.REFUSED)
-    await call.send_refusal(refusal.payload)
+    await call.send_refusal(no_effect.payload)

@@ -29,7 +29,7 @@ from epochfence.calls.call_log import ROLLBACK, CallLog, LedgerRecord, parse_jso
 from epochfence.calls.exclusive_runs import drop_superseded_requests, find_new_owner
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.rollback.execution import RollbackExecutor
-from epochfence.calls.rollback.plan import CallListing, RollbackScope, ScopeKind, build_replaced_steps
+from epochfence.calls.rollback.plan import CallListing, RollbackScope, ScopeKind, UndoStep, build_replaced_steps
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, TakenBack, UndoResult, build_report
 from epochfence.calls.rollback.reused_ids import read_opening_records
@@ -114,7 +114,6 @@ class _RollbackResults(NamedTuple):
 def find_first_requests(
     entries: Iterable[LedgerRecord[ConversationEntry]], agent: str
 ) -> list[LedgerRecord[CallRequested]]:
-    """Return the first record of each of the agent's calls, skipping repeated requests."""
     first_by_id: dict[str, LedgerRecord[CallRequested]] = {}
     for record in entries:
         entry = record.entry
@@ -136,6 +135,22 @@ def to_listed_call(requested: LedgerRecord[CallRequested], conversation: str) ->
         return _legacy_is_owned(call)
 
     return CallListing(entry.call_id, entry.tool, requested.at_ms, is_owned, requested.number)
+
+
+def _split_selected_and_kept(
+    openings: Iterable[LedgerRecord[CallRequested]], selection: RollbackRange
+) -> tuple[list[CallListing], set[str]]:
+    selected = []
+    kept_ids = set() if selection.after is None else {selection.after}
+    for opening in openings:
+        requested = opening.entry
+        is_nested_in_kept_call = requested.parent_id in kept_ids
+        is_rerun_of_kept_call = requested.first_run in kept_ids
+        if is_nested_in_kept_call or is_rerun_of_kept_call:
+            kept_ids.add(requested.call_id)
+        elif selection.covers(opening.number) and requested.call_id not in selection.asking:
+            selected.append(to_listed_call(opening, selection.conversation))
+    return selected, kept_ids
 
 
 def _find_rollbacks_with_reusable_outcomes(entries: Iterable[LedgerRecord[ConversationEntry]]) -> list[str]:
@@ -162,7 +177,7 @@ def _find_rollbacks_with_reusable_outcomes(entries: Iterable[LedgerRecord[Conver
 
 
 class Rollbacks:
-    """Selects, stores and runs rollbacks in one process. `agent` is the prefix of the agent's tool names."""
+    """Runs one agent's rollbacks. `agent` is the prefix of the agent's tool names."""
 
     def __init__(self, call_log: CallLog, agent: str, open_calls: OpenCalls, executor: RollbackExecutor) -> None:
         self._call_log = call_log
@@ -234,11 +249,10 @@ class Rollbacks:
     def _is_call_entry(self, entry: ConversationEntry) -> bool:
         return isinstance(entry, CallRequested | ledgers.CallWaiting) and entry.agent == self._agent
 
-    async def load_scope(self, selection: RollbackRange, call_id: str = "") -> RollbackScope | None:
-        """Resolve a range to its calls, for the rollback `call_id`. Return None if the conversation has expired.
+    async def load_scope(self, selection: RollbackRange, rollback_id: str = "") -> RollbackScope | None:
+        """Resolve a range to its calls. Return None if the conversation has expired.
 
         A call may be requested several times, and only the entry that opened it decides whether it is in the range.
-        `openings.current` has that entry for each id's newest call, and `openings.replaced` for an expired predecessor.
         """
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         head = await ledger.require_head("a rollback")
@@ -246,26 +260,19 @@ class Rollbacks:
             return None
         entries = await ledger.read_records(head)
         rolled_back_ids = {record.entry.call_id for record in entries if isinstance(record.entry, CallRolledBack)}
-        kept_ids = set() if selection.after is None else {selection.after}
-        calls_to_undo = []
         entries_before_rollback = [record for record in entries if record.number <= selection.until_entry]
         openings = await read_opening_records(self._call_log, entries_before_rollback, self._agent, head.now_ms)
-        for opening in openings.current:
-            requested = opening.entry
-            is_nested_in_kept_call = requested.parent_id in kept_ids
-            is_rerun_of_kept_call = requested.first_run in kept_ids
-            if is_nested_in_kept_call or is_rerun_of_kept_call:
-                kept_ids.add(requested.call_id)
-            elif selection.covers(opening.number) and requested.call_id not in selection.asking:
-                call = to_listed_call(opening, selection.conversation)
-                calls_to_undo.append(call._replace(may_have_undo_call=call.call_id in rolled_back_ids))
-        other_rollbacks = [other for other in _find_rollbacks_with_reusable_outcomes(entries) if other != call_id]
-        replaced = [
+        selected, kept_ids = _split_selected_and_kept(openings.current, selection)
+        to_undo = [call._replace(may_have_undo_call=call.call_id in rolled_back_ids) for call in selected]
+        other_rollbacks = [other for other in _find_rollbacks_with_reusable_outcomes(entries) if other != rollback_id]
+        expired_with_reused_id = [
             to_listed_call(opening, selection.conversation)
             for opening in openings.replaced
             if selection.covers(opening.number) and opening.entry.call_id not in kept_ids
         ]
-        return RollbackScope(ScopeKind.ROLLBACK, call_id, calls_to_undo, selection.asking, other_rollbacks, replaced)
+        return RollbackScope(
+            ScopeKind.ROLLBACK, rollback_id, to_undo, selection.asking, other_rollbacks, expired_with_reused_id
+        )
 
     async def complete_since(self, selection: RollbackRange) -> datetime | None:
         """Return the time of the first known entry if earlier ones in the range may have expired, otherwise None."""
@@ -367,11 +374,11 @@ class Rollbacks:
     async def run(self, selection: RollbackRange, *, supersedes: bool = False) -> TakenBack:
         """Roll back the selected calls. Cancelling this coroutine does not stop the rollback."""
         existing = await self.find_matching_rollback(selection, supersedes=supersedes)
-        call_id = new_rollback_id() if existing is None else existing.call_id
-        self._open_calls.follow(call_id)  # so that crash recovery does not time it out
+        rollback_id = new_rollback_id() if existing is None else existing.call_id
+        self._open_calls.follow(rollback_id)  # so that crash recovery does not time it out
         try:
-            rollback = existing or await self.open(selection, call_id, supersedes=supersedes)
-            joins_running_task = existing is not None and call_id in self._tasks_by_id
+            rollback = existing or await self.open(selection, rollback_id, supersedes=supersedes)
+            joins_running_task = existing is not None and rollback_id in self._tasks_by_id
             report = build_report((await self._execute_or_join(rollback)).results)
             # That task started before this request, so what kept it from undoing a call may have been resolved since.
             if joins_running_task and report.not_undone:
@@ -379,7 +386,7 @@ class Rollbacks:
             report.complete_since = await retry(lambda: self.complete_since(selection))
             return report
         finally:
-            self._open_calls.unfollow(call_id)
+            self._open_calls.unfollow(rollback_id)
 
     async def compensate(self, call_id: str, arguments: bytes | None) -> None:
         """Execute a rollback as its call's compensation. Escalate to an operator if calls expired after it started."""
@@ -401,17 +408,12 @@ class Rollbacks:
         if scope is None:
             all_expired = [UndoResult(f"conversation {rollback.selection.conversation}", "", _EXPIRED)]
             return _RollbackResults(all_expired, all_expired)
-        renewal_task = asyncio.create_task(self._retain_conversation(rollback.selection.conversation))
+        renewal_task = asyncio.create_task(self._keep_ledger_alive(rollback.selection.conversation))
         try:
             step_results = await self._executor.execute_plan(PlanLoader(self._call_log, scope, is_preview=False))
         finally:
             await cancel_and_wait([renewal_task])
-        expired = [(step, result) for step, result in step_results if result.blocker == _EXPIRED]
-        expired_meanwhile = []
-        if expired:
-            # A call requested less than one retention period before the rollback started must still have existed then.
-            since_ms = await retry(lambda: self._fetch_started_ms(rollback)) - self._call_log.guaranteed_retention_ms
-            expired_meanwhile = [result for step, result in expired if (step.listed.at_ms or 0) > since_ms]
+        expired_meanwhile = await self._find_expired_meanwhile(rollback, step_results)
         # The plan finds calls by id, so it misses an expired call whose id now belongs to a newer one. Report it too.
         for step in build_replaced_steps(scope, [step for step, _ in step_results]):
             step_results.append((step, UndoResult(step.listed.call_id, step.listed.tool, step.blocker)))
@@ -420,15 +422,25 @@ class Rollbacks:
             log.warning("a rollback has left an effect", rollback=rollback.call_id, call_id=call_id, why=reason)
         return _RollbackResults(results, expired_meanwhile)
 
-    async def _retain_conversation(self, conversation: str) -> None:
-        """Extend the lifetime of the conversation's ledger once a day until cancelled."""
+    async def _find_expired_meanwhile(
+        self, rollback: StoredRollback, step_results: Iterable[tuple[UndoStep, UndoResult]]
+    ) -> list[UndoResult]:
+        """A call requested less than one retention period before the rollback started must still have existed then."""
+        expired = [(step, result) for step, result in step_results if result.blocker == _EXPIRED]
+        if not expired:
+            return []
+        started_ms = await retry(lambda: self._fetch_started_ms(rollback))
+        retained_since_ms = started_ms - self._call_log.guaranteed_retention_ms
+        return [result for step, result in expired if (step.listed.at_ms or 0) > retained_since_ms]
+
+    async def _keep_ledger_alive(self, conversation: str) -> None:
         ledger = self._call_log.ledger(ledgers.conversation(conversation))
         while self._call_log.expires_by_time:
             await asyncio.sleep(_RENEWAL_INTERVAL_S)
             await retry(lambda: ledger.fetch_head(keep_ms=ledgers.UNDO_KEEP_MS))
 
     async def _fetch_started_ms(self, rollback: StoredRollback) -> int:
-        """Fetch the timestamp of the rollback's entry in the conversation's ledger."""
+        """Fetch the time of the range's last entry, the rollback's own."""
         ledger = self._call_log.ledger(ledgers.conversation(rollback.selection.conversation))
         entries = await ledger.read_records(await ledger.fetch_head(), rollback.selection.until_entry - 1)
         return entries[0].at_ms if entries else 0

@@ -7,7 +7,7 @@ The processor orders this with a *dispatch*, which each replica's compensator pa
 Replicas coordinate through *ledgers*, append-only lists in the log. `CompensationAttempt.run` has the steps:
 
 1. `_try_to_keep_effect`: for a tool with `in_doubt="finish"`, recover the result instead of undoing, if possible.
-2. `_prevent_tool_start`: a stalled process must not start the tool after its undo.
+2. `_close_start_ledger`: a stalled process must not start the tool after its undo.
 3. `_roll_back_nested_calls`: undo the hotel.
 4. `_remove_effect`: run the stages of `book_trip`'s own undo.
 5. `_wait_before_ok`: once this returns, the compensator sends the OK that closes the call.
@@ -181,11 +181,13 @@ class CompensationAttempt:
         self._dispatch = dispatch
         self._tool = tool
         self._target = target
+        self._undoes_success = is_undo(dispatch.call_id)
+        self._has_resources = CLAIMS_LABEL in target.labels
         self._effect = replace(target.effect, check_last=partial(_require_current_epoch, recovery, dispatch))
 
         # Filled in by steps 1, 2 and 3 respectively.
-        self._attempts: Attempts | None = None
-        """The final state of the tool's attempts, if it can have more than one."""
+        self._tool_attempts: Attempts | None = None
+        """None for a tool that is never retried."""
         self._start_entry: StartEntry | None = None
         """If the call locks resources: its locks (`claims`), and the old value to restore (`before`)."""
         self._paused_ms = 0
@@ -198,14 +200,14 @@ class CompensationAttempt:
 
     async def run(self) -> None:
         if is_finishing(self._target.labels):
-            self._attempts = await self._try_to_keep_effect()
+            self._tool_attempts = await self._try_to_keep_effect()
         elif self._tool.idempotent:
             ledger = AttemptLedger(self._call_log, self._target.ref, Attempts(), finishes=False)
-            self._attempts = await ledger.set_outcome(AttemptOutcome.DROPPED)  # no new attempt can start after this
+            self._tool_attempts = await ledger.set_outcome(AttemptOutcome.DROPPED)  # no retry can start after this
         tool_run = self._services.open_calls.runs.get(self._dispatch.call_id)
         if tool_run is not None:
             tool_run.apply(RunEvent.ABORTED)
-        has_started = await self._prevent_tool_start()
+        has_started = await self._close_start_ledger() and self._get_local_phase() is not RunPhase.NOT_STARTED
         lease = self._create_lease()
         kind = parse_call_kind(self._effect.call_id)
 
@@ -236,47 +238,47 @@ class CompensationAttempt:
         await _require_current_epoch(self._recovery, self._dispatch)
 
     def _opened_ms(self, call: UnfinishedCall) -> int:
-        """Return when the call was opened on the log's clock, or an upper bound if that is unknown."""
-        if call.opened_at_ms is None or is_undo(self._dispatch.call_id):
+        """Return when the target was opened on the log's clock, or an upper bound if that is unknown."""
+        if call.opened_at_ms is None or self._undoes_success:  # `call` would be the undo call
             return self._target.occurred_ms + MAX_START_WINDOW_MS
         return call.opened_at_ms
 
     # ---- steps 1 to 3: before the call's own undo --------------------------------------------------------------------
 
     async def _try_to_keep_effect(self) -> Attempts:
-        """Raises NoAnswer if the effect is kept."""
+        """Raises NoAnswer if the effect is kept. A success that is being rolled back never is."""
         call = self._recovery.require_live_call(self._dispatch)
         timeout_ms, _ = call.timeouts_ms
         ledger = AttemptLedger(self._call_log, self._target.ref, initial_attempts(self._opened_ms(call), timeout_ms))
-        if is_undo(self._dispatch.call_id):
+        if self._undoes_success:
             return (await ledger.read()).attempts
-        has_resources = CLAIMS_LABEL in self._target.labels
-        opened = OpenedCall(self._call_log, self._tool, self._target.ref, ledger, has_resources)
+        opened = OpenedCall(self._call_log, self._tool, self._target.ref, ledger, self._has_resources)
         open_calls = self._services.open_calls
         reconciler = Reconciler(self._recovery, open_calls, opened, self._dispatch, self._target.nested_ledger_id)
         return await reconciler.reconcile(self._effect)
 
-    async def _prevent_tool_start(self) -> bool:
-        """Close the call's start ledger, load the old value from it, and return whether the tool may have started.
+    async def _close_start_ledger(self) -> bool:
+        """Return False if the ledger proves that the tool never starts. Otherwise load the old value from it.
 
-        A tool with resources must append to that ledger before it starts. So if it is closed while empty, the tool
-        never runs. But it is also empty once it has expired, and then an operator is needed.
+        A tool that locks resources must append to this ledger before it starts, which fails once it is closed.
         """
-        if CLAIMS_LABEL in self._target.labels:
-            start_ledger = self._call_log.ledger(ledgers.tool_start(self._target.ref))
-            start = await start_ledger.read_newest_record(await start_ledger.close(keep_ms=UNDO_KEEP_MS))
-            if start is None and (self._effect.answer is not None or self._may_have_expired()):
+        if not self._has_resources:
+            return True
+        start_ledger = self._call_log.ledger(ledgers.tool_start(self._target.ref))
+        start = await start_ledger.read_newest_record(await start_ledger.close(keep_ms=UNDO_KEEP_MS))
+        if start is None:
+            # An expired ledger is empty too.
+            if self._effect.answer is not None or self._may_have_expired():
                 raise PersonNeeded("the log has forgotten the state before the call")
-            if start is None:
-                return False
-            self._start_entry = start.entry
-            self._effect = replace(self._effect, before=start.entry.before)
-        return self._get_local_phase() is not RunPhase.NOT_STARTED
+            return False
+        self._start_entry = start.entry
+        self._effect = replace(self._effect, before=start.entry.before)
+        return True
 
     def _get_local_phase(self) -> RunPhase | None:
         """Return the tool's phase if this process ran its only attempt, otherwise None."""
         tool_run = self._services.open_calls.runs.get(self._dispatch.call_id)
-        has_several_attempts = self._attempts is not None and self._attempts.started_count > 1
+        has_several_attempts = self._tool_attempts is not None and self._tool_attempts.started_count > 1
         return None if tool_run is None or has_several_attempts else tool_run.phase
 
     def _may_have_expired(self) -> bool:
@@ -296,7 +298,7 @@ class CompensationAttempt:
         is_transaction = parse_call_kind(self._effect.call_id) == relations.TRANSACTION
         if nested.is_empty and is_transaction and self._may_have_expired():
             return PersonNeeded("the log has forgotten its calls")
-        if not nested.is_empty and not is_undo(self._dispatch.call_id):
+        if not nested.is_empty and not self._undoes_success:
             heartbeat = await self._call_log.ledger(ledgers.heartbeats(self._target.ref)).fetch_newest_entry()
             self._paused_ms = 0 if heartbeat is None else heartbeat.paused_ms
         return nested.error
@@ -312,17 +314,12 @@ class CompensationAttempt:
             if step.action is UndoAction.ESCALATE:
                 raise PersonNeeded(ReasonCode.NO_UNDO.value)
             await self._require_no_later_duplicate()
-            if step.action is UndoAction.RUN:
-                await self._require_no_expired_duplicate()
             if step.action is UndoAction.WAIT:
                 await self._recovery.wait_for_change(self._dispatch, step.until_ms, step.final_stage_ms)
             elif step.action is UndoAction.LOOKUP:
                 await self._run_lookup()
-            elif await self._try_stage(lease, step.stage):
+            elif step.action is UndoAction.RUN and await self._try_stage(lease, step.stage):
                 completed_stage = step.stage
-            else:
-                next_poll_ms = self._call_log.now_ms() + _CAN_UNDO_POLL_MS
-                await self._recovery.wait_for_change(self._dispatch, next_poll_ms, math.inf)
 
     def _build_inputs(self, completed_stage: int) -> UndoInputs:
         """Collect the facts from which `rules` schedules the stages. For a tool that has not returned, typically:
@@ -347,29 +344,31 @@ class CompensationAttempt:
             linger_until_ms=min(deadline_ms, aborted_ms) + tool.linger_ms if tool.linger_ms else 0,
             tool_ended_ms=call.last_result_at_ms,
             has_result=self._effect.answer is not None,
-            settles_after_result=tool.settles_after_answer and not is_undo(call.call_id),
+            settles_after_result=tool.settles_after_answer and not self._undoes_success,
             had_no_effect=call.had_no_effect or self._get_local_phase() is RunPhase.NO_EFFECT,
             is_effect_found=self._is_effect_found,
             next_lookup_ms=self._next_lookup_ms,
             completed_stage=completed_stage,
             head_start_ms=self._recovery.head_start_ms(call),
         )
-        return inputs if self._attempts is None else self._adjust_for_attempts(inputs, self._attempts)
+        return inputs if self._tool_attempts is None else self._adjust_for_attempts(inputs, self._tool_attempts)
 
     def _adjust_for_attempts(self, inputs: UndoInputs, attempts: Attempts) -> UndoInputs:
         """Allow for retries: one attempt's result or failure does not stop another's request from taking effect."""
-        has_other_requests = not inputs.has_result or (attempts.started_count > 1 and self._tool.idempotent)
-        had_no_effect = inputs.had_no_effect
-        had_no_effect |= attempts.outcome is AttemptOutcome.NO_EFFECT and not self._is_caused_by_late_result()
+        if self._have_all_attempts_failed(attempts):
+            inputs = replace(inputs, had_no_effect=True)
+        effect_possible_until_ms = attempts.lands_until_ms
         if is_finishing(self._target.labels):
-            inputs = replace(inputs, deadline_ms=0)  # the ledger covers the deadlines of all attempts
-            lands_ms = settled_at_ms(attempts, inputs.settle_ms)
-        else:
-            if attempts.started_count == 1:
-                had_no_effect |= self._recovery.require_live_call(self._dispatch).has_failed_late
-            lands_ms = attempts.lands_until_ms
-        other_attempts_land_ms = lands_ms if has_other_requests else 0
-        return replace(inputs, other_attempts_land_ms=other_attempts_land_ms, had_no_effect=had_no_effect)
+            inputs = replace(inputs, deadline_ms=0)  # `attempts` covers the deadlines of all of them
+            effect_possible_until_ms = settled_at_ms(attempts, inputs.settle_ms)
+        may_be_in_flight = not inputs.has_result or (attempts.started_count > 1 and self._tool.idempotent)
+        return replace(inputs, other_attempts_land_ms=effect_possible_until_ms if may_be_in_flight else 0)
+
+    def _have_all_attempts_failed(self, attempts: Attempts) -> bool:
+        is_one_failure_enough = not is_finishing(self._target.labels) and attempts.started_count == 1
+        if is_one_failure_enough and self._recovery.require_live_call(self._dispatch).has_failed_late:
+            return True
+        return attempts.outcome is AttemptOutcome.NO_EFFECT and not self._is_caused_by_late_result()
 
     def _is_caused_by_late_result(self) -> bool:
         """The initial idempotency key ends in ":compensate", and only a late Result replaces it."""
@@ -387,7 +386,7 @@ class CompensationAttempt:
         Say "book seat 12" was undone, and a new call booked it again. Another undo would cancel the new booking.
         """
         dispatch = self._dispatch
-        if self._start_entry is not None or is_undo(dispatch.call_id) or not self._is_caused_by_late_result():
+        if self._has_resources or self._undoes_success or not self._is_caused_by_late_result():
             return  # for a call with resources, `_claim_resources` detects later calls
         dedup_key = compute_target(self._tool, dispatch.arguments)
         if dedup_key is None:
@@ -406,31 +405,29 @@ class CompensationAttempt:
     async def _run_lookup(self) -> None:
         """Check whether the effect has appeared. Errors are ignored, because the final stage checks again."""
         assert self._tool.lookup is not None
-        is_refused = False
+        reports_no_effect = False
         with suppress(Exception):
             try:
                 async with timeout(self._tool.timeout_ms / 1000):
                     self._is_effect_found = await self._tool.lookup(replace(self._effect, is_last=False)) is not None
             except NoEffect:
-                is_refused = True
+                reports_no_effect = True
         self._lookup_count += 1
         backoff_ms = compute_backoff_ms(self._tool, self._lookup_count)
-        self._next_lookup_ms = None if is_refused else self._call_log.now_ms() + backoff_ms
+        self._next_lookup_ms = None if reports_no_effect else self._call_log.now_ms() + backoff_ms
 
     async def _try_stage(self, lease: UndoLease, stage: UndoStage) -> bool:
-        """Run a stage. Return False if this process cannot run the undo right now, e.g. without credentials."""
+        """Run a stage. If this process cannot do so now, e.g. without credentials, wait briefly and return False."""
+        await self._require_no_expired_duplicate()
         can_undo = self._tool.can_undo
         with suppress(CannotUndoNow):
             if can_undo is None or await can_undo(self._effect, self._dispatch.call_id):
                 await lease.complete_stage(stage, partial(self._run_undo, is_last=stage is UndoStage.FINAL))
                 return True
+        await self._recovery.wait_for_change(self._dispatch, self._call_log.now_ms() + _CAN_UNDO_POLL_MS, math.inf)
         return False
 
     async def _run_undo(self, final_check: AsyncCallback, *, is_last: bool) -> None:
-        """Run the tool's undo once, after looking up the call's result if it is missing.
-
-        PersonNeeded from an early stage's undo is ignored, because the final stage may still succeed.
-        """
         tool = self._tool
         effect = replace(self._effect, is_last=is_last)
         with tracing.span("undo", tool.name, call_labels=self._target.labels, call_id=effect.call_id):
@@ -438,15 +435,15 @@ class CompensationAttempt:
                 effect = await self._look_up_missing_result(effect)
             except NoEffect:
                 return
-            if tool.undo is None and effect.answer is not None:
-                raise PersonNeeded(ReasonCode.NO_UNDO.value)
             if tool.undo is None:
+                if effect.answer is not None:
+                    raise PersonNeeded(ReasonCode.NO_UNDO.value)
                 return
             await final_check()
             try:
                 await tool.undo(replace(effect, check_last=final_check))
             except PersonNeeded:
-                if is_last:
+                if is_last:  # otherwise the final stage may still succeed
                     raise
 
     async def _look_up_missing_result(self, effect: Effect) -> Effect:
@@ -456,7 +453,7 @@ class CompensationAttempt:
         try:
             result = await self._tool.lookup(effect)
         except NoEffect:
-            if self._attempts is None or self._attempts.started_count == 1:
+            if self._tool_attempts is None or self._tool_attempts.started_count == 1:
                 raise
             # A refused retry says nothing about the first attempt.
             return effect

@@ -195,7 +195,6 @@ class Restorer:
         return Assignment(tasks, reused=set(), gained=[])
 
     def _find_reusable(self, tasks: dict[int, PartitionTask]) -> dict[int, PartitionTask]:
-        """Return the tasks whose partitions no other worker has written to."""
         if not tasks:
             return {}
         positions = self._wait_for_group_offsets(list(tasks))

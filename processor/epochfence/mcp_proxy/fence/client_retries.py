@@ -40,8 +40,16 @@ log = Logger()
 _MAX_NOTICES_PER_RESPONSE = 5
 
 
+def _is_client_waiting(call: FinishingCall) -> bool:
+    return not call.reply.done()
+
+
+def _was_sent_to_server(call: FinishingCall) -> bool:
+    return call.started.done()
+
+
 class FinishingCoordinator:
-    """One per proxy daemon. A call's `reply` future is done once its client has a reply or has stopped waiting."""
+    """One per proxy daemon."""
 
     def __init__(self, read_body: ReadBody) -> None:
         self.deliveries = DeliveryTracker()
@@ -50,7 +58,7 @@ class FinishingCoordinator:
         self._read_body = read_body
 
     async def reply_if_repeat(self, call: FinishingCall) -> None:
-        """Reply if the call repeats one known to this daemon. If it should run, `call.reply` stays unresolved."""
+        """Reply if the call repeats one known to this daemon. A call that gets no reply goes on to run."""
         # Some clients time out without sending a cancellation, so their call is still running and not yet pending.
         abandoned = [other.delivery for other in self.running.values() if other.appears_abandoned(call)]
         await self._reply_from_candidates(call, dict.fromkeys([*self.deliveries.pending.values(), *abandoned]))
@@ -61,7 +69,7 @@ class FinishingCoordinator:
         if call.delivery.call_id != call_id:  # it was recorded before the runtime chose its final id
             call.delivery.call_id = call_id
             await self.deliveries.record_request(call.delivery)
-        while not call.reply.done() and (other := await self.deliveries.find_running_duplicate(call.delivery)):
+        while _is_client_waiting(call) and (other := await self.deliveries.find_running_duplicate(call.delivery)):
             await self._wait_for_original(other, call, timeout_s=None)
         # Reading the log may have added pending calls of other daemons. Those have no client object here.
         without_client = [other for other in self.deliveries.pending.values() if other.client() is None]
@@ -73,7 +81,7 @@ class FinishingCoordinator:
         originals = [other for other in identical if may_be_same_client(call.session, other)]
         originals.sort(key=lambda other: len(self.running[other].repeats) if other in self.running else 0)
         for original in originals:
-            if call.reply.done():
+            if not _is_client_waiting(call):
                 return
             original_call = self.running.get(original)
             # Compare before waiting: a write made during the wait does not come between the two calls.
@@ -85,7 +93,7 @@ class FinishingCoordinator:
                 await self.deliveries.read_outcome(original)  # an operator may have rolled it back
                 if original.call_id not in self.deliveries.pending:
                     continue  # its outcome was delivered to another call in the meantime
-            if not call.reply.done():
+            if _is_client_waiting(call):
                 status = self._compare_with_original(call, original).original_status
                 self._apply_repeat_action(call, original, original_call, comparison._replace(original_status=status))
 
@@ -100,7 +108,6 @@ class FinishingCoordinator:
         )
 
     async def _wait_for_original(self, original: Delivery, repeat: FinishingCall, timeout_s: float | None) -> None:
-        """Wait until the original finishes or the repeat's client stops waiting."""
         # A retry still wants the result, so it registers with the original to defer that call's cancellation.
         original_call = self.running.get(original) if self._compare_with_original(repeat, original).is_retry else None
         with repeat.waiting_as_repeat(original_call):
@@ -109,7 +116,7 @@ class FinishingCoordinator:
     def _apply_repeat_action(
         self, repeat: FinishingCall, original: Delivery, original_call: FinishingCall | None, comparison: RepeatedCall
     ) -> None:
-        """Carry out `comparison.action`. `original_call` is set if the original was running in this daemon."""
+        """`original_call` is set if the original was running in this daemon."""
         if comparison.action is RepeatAction.REPLAY:
             response = {"result": self._read_body(original.payload)}
             if result_notices.can_append_notices(response):
@@ -121,12 +128,13 @@ class FinishingCoordinator:
             repeat.send_reply(model_messages.format_still_running(repeat.name))
         elif comparison.action is RepeatAction.REJECT:
             self._reject_once(repeat, original, comparison)
-        elif comparison.is_retry and original_call and (refusal := original_call.reusable_refusal):
-            # The action is RUN, but the original failed while this retry waited for it, so it gets the same error.
-            self._reply_with_outcome(repeat, original, repeat.encode_response(refusal.message))
-        elif comparison.is_same_account:
-            self.deliveries.mark_received(original)  # the repeat runs, so the original needs no notice
-        if original_call is not None and repeat.reply.done():
+        elif comparison.action is RepeatAction.RUN:
+            if comparison.is_retry and original_call and (refusal := original_call.reusable_refusal):
+                # The original failed while this retry waited for it, so the retry gets the same error instead.
+                self._reply_with_outcome(repeat, original, repeat.encode_response(refusal.message))
+            elif comparison.is_same_account:
+                self.deliveries.mark_received(original)  # the repeat runs, so the original needs no notice
+        if original_call is not None and not _is_client_waiting(repeat):
             original_call.was_reported_pending = True  # so that even its failure gets a notice
 
     def _reject_once(self, repeat: FinishingCall, original: Delivery, comparison: RepeatedCall) -> None:
@@ -160,7 +168,7 @@ class FinishingCoordinator:
             call.before_sending = partial(self._reply_if_remote_repeat, call, record_task)
         try:
             await wait_for_first(runtime_task, call.started)
-            if not call.started.done():
+            if not _was_sent_to_server(call):
                 call.send_reply(call.build_reply(runtime_task.result(), self._read_body))
                 return
             await wait_for_first(call.server_wait_done, timeout_s=call.tool.max_timeout_s)
@@ -170,36 +178,35 @@ class FinishingCoordinator:
             self._report_outcome(call, await _wait_for_decision(call, runtime_task))
         finally:
             del self.running[call.delivery]
-            if not call.started.done():
+            if not _was_sent_to_server(call):
                 call.delivery.set_outcome(EffectStatus.FAILED)
 
     def _reply_still_running(self, call: FinishingCall) -> None:
-        if not call.reply.done():
+        if _is_client_waiting(call):
             call.was_reported_pending = True
             call.send_reply(model_messages.format_still_running(call.name))
             self.record_abandoned(call)
 
     def record_abandoned(self, call: FinishingCall) -> None:
-        """Record that the client stopped waiting without a result. From now on, an identical call is a repeat."""
         # A client with an MCP task handle polls the server for the result itself.
-        if call.started.done() and call.delivery in self.running and not call.has_task_handle:
+        if _was_sent_to_server(call) and call.delivery in self.running and not call.has_task_handle:
             self.deliveries.mark_pending(call.delivery)
 
     def _report_outcome(self, call: FinishingCall, call_result: Ended | None) -> None:
-        """Take the outcome from the log (`call_result`), the server's response, or a lookup in the backend."""
+        """Take the outcome from the log, the server's response, or a lookup in the backend."""
         delivery = call.delivery
-        outcome = None if call_result is None else call_result.outcome
+        logged_outcome = None if call_result is None else call_result.outcome
         reply: bytes | str = model_messages.format_undecided(call.name)
         if call_result is not None:
             reply = call.build_reply(call_result, self._read_body)
-        if isinstance(outcome, Committed):
-            delivery.set_outcome(EffectStatus.SUCCEEDED, outcome.payload)
+        if isinstance(logged_outcome, Committed):
+            delivery.set_outcome(EffectStatus.SUCCEEDED, logged_outcome.payload)
         elif call.proven_status is not None:  # the server's response is conclusive, whatever the log decides
             delivery.set_outcome(call.proven_status, call.payload)
             reply = call.encode_server_response()
         elif call.runtime_call is not None and call.runtime_call.advice_inputs.lookup_found_nothing:
             delivery.set_outcome(EffectStatus.FAILED)
-        elif isinstance(outcome, UnderWay):
+        elif isinstance(logged_outcome, UnderWay):
             # The lookup is still checking whether the call took effect.
             self._reply_still_running(call)
         else:
@@ -207,18 +214,14 @@ class FinishingCoordinator:
         is_being_undone = delivery.status is EffectStatus.UNKNOWN and call_result is not None and call.can_be_undone
         if not is_being_undone:
             self.deliveries.watch(delivery)  # in the background, until its outcome is known
-        self._notify_client(call, reply, is_being_undone=is_being_undone)
+        if _is_client_waiting(call):
+            self._send_final_reply(call, reply)
+        else:
+            self._queue_or_drop_notice(call, is_being_undone=is_being_undone)
 
-    def _notify_client(self, call: FinishingCall, reply: bytes | str, *, is_being_undone: bool) -> None:
-        """Send `reply` if the client is still waiting. Otherwise decide whether it needs a notice later."""
+    def _send_final_reply(self, call: FinishingCall, reply: bytes | str) -> None:
         delivery = call.delivery
-        if call.reply.done():
-            if is_being_undone or (delivery.status is EffectStatus.FAILED and not call.was_reported_pending):
-                # No notice is needed: the model correctly assumes that the call had no effect.
-                self.deliveries.mark_received(delivery)
-            elif delivery.status is not EffectStatus.UNKNOWN and delivery.call_id not in self.deliveries.pending:
-                self.record_abandoned(call)
-        elif delivery.status is EffectStatus.UNKNOWN and call.has_ambiguous_error:  # and no undo will follow
+        if delivery.status is EffectStatus.UNKNOWN and call.has_ambiguous_error:
             # Forward the server's error. An "in doubt" notice is appended to it, or to a later result.
             self.deliveries.mark_pending(delivery)
             call.send_reply(call.encode_server_response())
@@ -226,6 +229,15 @@ class FinishingCoordinator:
             call.send_reply(reply)  # not tracked: if this reply is lost, a repeat can safely run
         else:
             self._reply_with_outcome(call, delivery, reply)
+
+    def _queue_or_drop_notice(self, call: FinishingCall, *, is_being_undone: bool) -> None:
+        """A model that got no result assumes that nothing happened. It needs no notice if that is right."""
+        delivery = call.delivery
+        failed_as_assumed = delivery.status is EffectStatus.FAILED and not call.was_reported_pending
+        if is_being_undone or failed_as_assumed:
+            self.deliveries.mark_received(delivery)
+        elif delivery.status is not EffectStatus.UNKNOWN and delivery.call_id not in self.deliveries.pending:
+            self.record_abandoned(call)
 
     def add_notices(self, session: Session, request_id: object, line: bytes) -> bytes:
         """Return a tool's response line with notices about the pending calls that have finished."""
