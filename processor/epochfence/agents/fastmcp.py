@@ -1,6 +1,7 @@
 """Adapter for FastMCP servers.
 
-Register retry middleware before `FenceMiddleware`. See `epochfence.agents.mcp` for how clients retry safely.
+A client that times out and retries could book twice. So `FenceMiddleware` gives each call an identity, and a retry with
+the same idempotency key gets the first result (see `epochfence.agents.mcp`). Register retry middleware before it.
 
 Example:
 
@@ -92,23 +93,30 @@ class FenceMiddleware(Middleware):
     async def on_call_tool(
         self, context: MiddlewareContext[CallToolRequestParams], call_next: CallNext[CallToolRequestParams, ToolResult]
     ) -> ToolResult:
-        """Run a tool call through the fence, and append the conversation's rollback notices to the result."""
+        """Run a tool call through the fence, and append the conversation's rollback notices to the result.
+
+        This is re-entered, with a `parent`, if a tool calls another through the server or a mounted server takes over.
+        """
         params = context.message
         fastmcp_context = context.fastmcp_context
         request_context = None if fastmcp_context is None else fastmcp_context.request_context
         meta, request_handle = get_meta_and_handle(request_context) if request_context else (None, fastmcp_context)
         request = McpToolRequest(self._fence, params.name, meta, request_handle)
-        call = client_call = request.to_model_call(params.arguments)
-        parent = _CURRENT_CALL.get()
-        if parent is not None and parent.request_handle is not request_handle:
-            parent = None
+        call = request.to_model_call(params.arguments)
+        parent = _find_parent(request_handle)
         is_client_request = parent is None and request_context is not None
         if is_client_request and request.has_idempotency_key and fastmcp_context is not None:
             await self._reject_keyless_task(params.name, fastmcp_context)
         server = None if fastmcp_context is None else fastmcp_context.fastmcp
+        is_nested = False
         if parent is not None:
-            call = _to_nested_call(parent, server, call, request.has_idempotency_key)
-        token = _CURRENT_CALL.set(_ServedCall(request_handle, server, call, is_nested=call is not client_call))
+            digest = _hash_call(call)
+            occurrence = parent.nested_counts[digest]
+            parent.nested_counts[digest] += 1
+            is_nested = occurrence != 0 or not _is_forwarded_client_call(call, server, parent)
+            if is_nested:
+                call = _to_nested_call(call, parent.call, digest, occurrence, request.has_idempotency_key)
+        token = _CURRENT_CALL.set(_ServedCall(request_handle, server, call, is_nested))
         try:
             result: Any = await request.run_fenced(call, lambda: call_next(context))
         except NotDone as error:
@@ -163,26 +171,25 @@ def _find_task_call_site(fence: FenceInterface) -> call_sites.CallSite | None:
 call_sites.SITE_FINDERS.append(_find_task_call_site)
 
 
-def _is_forwarded_to_mount(call: ModelCall, parent: ModelCall) -> bool:
-    """Return whether `call` is `parent` forwarded to a mounted server, which strips the name's prefix."""
-    return call.arguments == parent.arguments and f"_{parent.name}".endswith(f"_{call.name}")
+def _find_parent(request_handle: object) -> _ServedCall | None:
+    current = _CURRENT_CALL.get()
+    return current if current is not None and current.request_handle is request_handle else None
+
+
+def _is_forwarded_client_call(call: ModelCall, server: object, parent: _ServedCall) -> bool:
+    """Whether this is still the client's own call, as when `trips_book` reaches a mounted server as `book`."""
+    if server is parent.server or call.arguments != parent.call.arguments:
+        return False
+    return f"_{parent.call.name}".endswith(f"_{call.name}") and not parent.is_nested
 
 
 def _hash_call(call: ModelCall) -> str:
     return hashlib.sha256(json.dumps([call.name, call.arguments], sort_keys=True, default=repr).encode()).hexdigest()
 
 
-def _to_nested_call(parent: _ServedCall, server: object, call: ModelCall, has_idempotency_key: bool) -> ModelCall:
-    """Identify a call that a tool makes through its server by parent, tool, arguments and occurrence.
-
-    Version 0.2.0 identified it like a client request, so only the first occurrence can exist under that identity.
-    """
-    digest = _hash_call(call)
-    occurrence = parent.nested_counts[digest]
-    parent.nested_counts[digest] += 1
-    is_forwarded = server is not parent.server and not occurrence and _is_forwarded_to_mount(call, parent.call)
-    if is_forwarded and not parent.is_nested:
-        return call
-    identity = CallIdentity(parent.call.identity().call_id, step=digest, tool_call_id="inside", ordinal=occurrence)
-    legacy_identities = [call.identity()] if has_idempotency_key and not occurrence else []
+def _to_nested_call(call: ModelCall, parent: ModelCall, digest: str, occurrence: int, has_key: bool) -> ModelCall:
+    """Nested calls share the request's idempotency key, so identify them by parent, content and occurrence instead."""
+    identity = CallIdentity(parent.identity().call_id, step=digest, tool_call_id="inside", ordinal=occurrence)
+    # Version 0.2.0 did use the key, so a retry may find the first occurrence logged under it.
+    legacy_identities = [call.identity()] if has_key and not occurrence else []
     return replace(call, identity=lambda: identity, earlier=lambda: legacy_identities)

@@ -92,17 +92,17 @@ class FencedCall:
         self.tool = tool
         self._runtime_tool = runtime_tool
 
-        # Where the call is made. The site describes what encloses it: a tool call requested by the model, another
-        # fenced tool, or a transaction. The call is direct if the model requested this very tool, rather than one that
-        # uses it as a helper.
+        # What encloses the call: a tool call of the model, another fenced tool, a transaction, or nothing. `book` is
+        # called directly if the model asked for `book`, and not if it asked for a `plan_trip` that calls `book`.
         self._site = site = call_sites.get_current_site()
         self._running_model_call = site.model_calls[-1] if site is not None and site.is_model_call else None
         model_call = None if self._running_model_call is None else self._running_model_call.call
-        self.is_direct = model_call is not None and model_call.tool is not None and model_call.tool.name == tool.name
-        direct_call = model_call if self.is_direct else None
+        requested_tool = None if model_call is None else model_call.tool
+        self.is_direct = requested_tool is not None and requested_tool.name == tool.name
         self._conversation = None if site is None else site.conversation()
 
         # What identifies the call, so that a retry is recognized.
+        direct_call = model_call if self.is_direct else None
         self._arguments = CallArguments(
             tool,
             arguments,
@@ -115,15 +115,14 @@ class FencedCall:
         self._identity = resolve_identity(fence, self._arguments, site, direct_call)
 
         # How it runs, and how the result returns to the caller.
-        self._caller_loop = find_running_loop()
+        self._tool_loop = find_running_loop()  # where an async tool runs. None means the fence's loop
         transaction = site.transaction if site is not None and site.parent_fence is fence else None
         key_id = self._identity.first_id if self._identity.is_key else ""
         self._waiter = CallWaiter(bridge, site, transaction, key_id=key_id, is_direct=self.is_direct)
         self.invocation = ToolInvocation(fence, bridge, tool, self._arguments, site, self._waiter.tracker)
         self.results = ResultConverter(bridge, self.invocation, self._waiter, model_call, is_direct=self.is_direct)
 
-        # When the model's tool call returns, `Fence` chooses which of its `fenced_calls` to roll back (step 5), based
-        # on `is_direct`, `has_ended`, `is_abandoned` and `not_done`.
+        # Register for step 5, which runs when the model's tool call ends.
         self.has_ended = False
         if self._running_model_call is not None:
             self._running_model_call.fenced_calls.append(self)
@@ -138,32 +137,32 @@ class FencedCall:
     def not_done(self) -> NotDone | None:
         return self.results.not_done
 
-    async def run(self, body: Callable[[RunningCall], Any]) -> Ended:
-        """Wait for the outcome. `body` runs the tool and serializes its result. Raises NotDone and FenceAwayError."""
+    async def run(self, run_tool: Callable[[RunningCall], Any]) -> Ended:
+        """Wait for the outcome. `run_tool` returns the serialized result. Raises NotDone and FenceAwayError."""
         resources = self._evaluate_option(self.tool.resource)
         if inspect.isawaitable(resources):
             with self._convert_option_errors("its resource="):
                 resources = await resources
-        request = self._build_request(body, resources)
+        request = self._build_request(run_tool, resources)
         with self._handle_wait_errors():
             return await self._bridge.run(partial(self._waiter.start_and_wait, self.tool.name, request), self.tool.name)
 
-    def run_blocking(self, body: Callable[[RunningCall], Any]) -> Ended:
+    def run_blocking(self, run_tool: Callable[[RunningCall], Any]) -> Ended:
         resources = self._evaluate_option(self.tool.resource)
         if inspect.isawaitable(awaitable := resources):
             with self._convert_option_errors("its resource="):
                 resources = self._bridge.run_blocking(lambda: _to_coroutine(awaitable), self.tool.name)
-        request = self._build_request(body, resources)
-        self._caller_loop = None  # about to be blocked, so it cannot run the tool
+        request = self._build_request(run_tool, resources)
+        self._tool_loop = None  # the caller's loop is about to be blocked
         with self._handle_wait_errors():
             return self._bridge.run_blocking(
                 partial(self._waiter.start_and_wait, self.tool.name, request), self.tool.name
             )
 
-    def submit(self, body: Callable[[RunningCall], Any]) -> "Future[Ended]":
+    def submit(self, run_tool: Callable[[RunningCall], Any]) -> "Future[Ended]":
         """Schedule `run` on the fence's loop, for a caller that is about to block its own event loop."""
-        self._caller_loop = None
-        return asyncio.run_coroutine_threadsafe(self.run(body), self._bridge.owner.loop)
+        self._tool_loop = None
+        return asyncio.run_coroutine_threadsafe(self.run(run_tool), self._bridge.owner.loop)
 
     def _evaluate_option(self, function: Callable[[dict[str, Any]], Any] | None) -> Any:
         if function is None:
@@ -184,7 +183,7 @@ class FencedCall:
             self.results.not_done = build_no_effect_error(self.tool.name, outcome=None, message=reason)
             raise self.results.not_done from error
 
-    def _build_request(self, body: Callable[[RunningCall], Any], resources: Any) -> Request:
+    def _build_request(self, run_tool: Callable[[RunningCall], Any], resources: Any) -> Request:
         tool = self.tool
         site = self._site
         arguments = self._arguments
@@ -194,9 +193,9 @@ class FencedCall:
         labels = self._evaluate_option(tool.labels) or {}
         if not isinstance(labels, Mapping):
             raise UsageError(f"{tool.name}: its labels= must give a dict of texts, not a {type(labels).__name__}")
-        run_attempt = partial(self._run_attempt, body)
+        run_attempt = partial(self._run_attempt, run_tool)
         request = Request(self._runtime_tool, arguments.body, run_attempt, self._identity, self._conversation)
-        request.needs_thread = needs_thread(body) or (tool.before is not None and needs_thread(tool.before))
+        request.needs_thread = needs_thread(run_tool) or (tool.before is not None and needs_thread(tool.before))
         # The runtime first waits for aborted calls with the same target, whose undo could remove the new effect.
         request.target = arguments.fingerprint.encode()
         request.resources = {format_key(name, "resource", arguments.hidden_texts) for name in resource_names}
@@ -232,21 +231,21 @@ class FencedCall:
         """
         return self._runtime_tool.finishes and (self._conversation is not None or self._identity.is_key)
 
-    async def _run_attempt(self, body: Callable[[RunningCall], Any], call: RunningCall) -> bytes:
+    async def _run_attempt(self, run_tool: Callable[[RunningCall], Any], call: RunningCall) -> bytes:
         """Run the tool once. The runtime limits its threads with slots, so keep the slot only while using a thread."""
         slot = call.run.slot
-        if slot is None or not needs_thread(body):
+        if slot is None or not needs_thread(run_tool):
             # Any slot was only needed for `before`.
             call.run.release_slot()
-            return await self._run_in_caller_context(body, call)
+            return await self._run_in_caller_context(run_tool, call)
         with slot:
-            return await self._run_in_caller_context(with_early_slot_release(body, slot), call)
+            return await self._run_in_caller_context(with_early_slot_release(run_tool, slot), call)
 
     async def _run_in_caller_context(self, function: Callable[[Any], Any], argument: Any) -> bytes:
         """Run an async function on the caller's loop, or a sync one in a thread, with the caller's contextvars."""
         try:
-            if self._caller_loop is not None and self._caller_loop is not self._bridge.owner.loop:
-                return await LoopBoundFunction(function, self._caller_loop)(argument) or b""
+            if self._tool_loop is not None and self._tool_loop is not self._bridge.owner.loop:
+                return await LoopBoundFunction(function, self._tool_loop)(argument) or b""
             outcome = await run_and_capture(function, argument)
             if outcome.error is not None:
                 raise outcome.error
@@ -279,7 +278,7 @@ class FencedCall:
     @contextmanager
     def _handle_wait_errors(self) -> Iterator[None]:
         """Convert failures to start the call into NotDone, and abandon the call if the wait is interrupted."""
-        self._waiter.watch_step()
+        self._waiter.watch_step()  # cancelling an enclosing `fence.step(on_cancel="undo")` now aborts the call
         try:
             yield
         except (*_NOT_STARTED_ERRORS, CallRefusedError, TooLargeError) as error:
@@ -328,7 +327,7 @@ class FencedCall:
             end_call = runtime.stop_waiting if self._outlives_caller else runtime.take_back
             with suppress(*_NOT_STARTED_ERRORS, SupersededError):
                 call_result = await end_call(waiter.runtime_call)
-        if call_result is None or isinstance(call_result.outcome, Failed):
+        if call_result is None or isinstance(call_result.outcome, Failed):  # never started, or had no effect
             return None
         if isinstance(waiter.runtime_call, Started):
             # The wait never completed, so it has not set the details that choose the wording for the model.

@@ -35,7 +35,7 @@ from epochfence.protocol.vocabulary import Action, Reason, Verdict
 from epochfence.stories.progress import CallProgress, ends_call, is_new_undo_request, is_out_of_epochs
 from epochfence.system.bounded_dict import BoundedDict
 
-_MAX_WATCHED_TARGETS = 10_000
+_MAX_AT_RISK_TARGETS = 10_000
 _MAX_DUPLICATES_PER_TARGET = 16
 
 Target = tuple[str, bytes]
@@ -97,7 +97,7 @@ class UnfinishedCall(CallProgress):
         """Whether a late failure proves that the call had no effect.
 
         It does not for an idempotent tool, which may have been started again: the failure then covers only one attempt.
-        A finishing call is the exception, because it reports a failure only if no earlier attempt had an effect either.
+        But with `in_doubt="finish"`, a failure is reported only if no earlier attempt had an effect either.
         """
         return self.has_failed_late and (self.is_finishing or not self.tool.idempotent)
 
@@ -121,31 +121,24 @@ class UnfinishedCall(CallProgress):
 
 
 class OpenCalls:
-    """Tracks the unfinished calls of `tools`, which is keyed by each tool's name in the log.
-
-    | collection            | has an entry from                       | until                                         |
-    |-----------------------|-----------------------------------------|-----------------------------------------------|
-    | `calls`               | a dispatch, to any replica              | `drop`                                        |
-    | `followed`            | `follow`, by a task of this process     | its `unfollow`                                |
-    | `runs`                | the start of the tool in this process   | the call has ended and the tool has returned  |
-    | `_call_ids_by_target` | an abort, or another replica's dispatch | the same, or a waiter calls `drop_target`     |
-    | `_watched_targets`    | `drop` of a call undone with no result  | newer targets evict it                        |
-    """
+    """Tracks the unfinished calls of `tools`, which is keyed by each tool's name in the log."""
 
     def __init__(self, tools: Mapping[str, Tool]) -> None:
         self.tools = tools
         self.calls: dict[str, UnfinishedCall] = {}
+        self.missing_tools: set[str] = set()  # added by a rollback that hands a call of such a tool to an operator
+        self.older_replicas = LegacyReplicaActivity()
+
         self.runs: dict[str, Run] = {}
         """Local executions of tools, by call_id. The code that starts a tool adds the entry."""
         self.followed: Counter[str] = Counter()
         """By call_id, the number of local tasks that are opening, awaiting or rolling back the call."""
-        self.missing_tools: set[str] = set()
-        """Tools that are not registered here. A rollback adds one when it hands such a call to an operator."""
-        self.older_replicas = LegacyReplicaActivity()
+
+        # The calls that a new duplicate may have to wait for (step 2).
         self._call_ids_by_target: dict[Target, set[str]] = {}
         self._target_by_call_id: dict[str, Target] = {}
-        self._watched_targets: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_MAX_WATCHED_TARGETS)
-        """For each target that may get a second undo: (opened_ms, call_id) of the newest calls on it."""
+        self._at_risk_targets: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_MAX_AT_RISK_TARGETS)
+        """The targets that may get a second undo (step 4), each with (opened_ms, call_id) of its newest calls."""
 
     def __iter__(self) -> Iterator[UnfinishedCall]:
         return iter(self.calls.values())
@@ -200,7 +193,8 @@ class OpenCalls:
             call.undo_decision = committed
             if is_new_undo_request(committed.decision):  # e.g. by an operator, as opposed to an automatic retry
                 call.is_undo_refused = False
-        # A call that this process is running is indexed only if it is aborted.
+        # Duplicates wait only for a call that may get undone. Another replica can crash unnoticed at any time, but
+        # a call running here need not be indexed until it is aborted.
         is_running_here = is_tool_dispatch and call_id in self.followed
         if not is_running_here:
             self.add_target(call_id, compute_target(tool, dispatch.arguments))
@@ -229,11 +223,12 @@ class OpenCalls:
 
     def drop(self, call: UnfinishedCall) -> None:
         """Stop tracking a call that needs no more work from any process."""
-        self._watch_target_if_no_result(call)
+        self._record_target_if_at_risk(call)
         del self.calls[call.call_id]
         self.evict_if_finished(call.call_id)
 
     def evict_if_finished(self, call_id: str) -> None:
+        """A dropped call keeps blocking duplicates while its tool runs here, as its result can cause another undo."""
         if call_id not in self.calls and not self.is_tool_running(call_id):
             self.runs.pop(call_id, None)
             self.drop_target(call_id)
@@ -260,7 +255,7 @@ class OpenCalls:
         return run is not None and run.is_running
 
     def track_attempt(self, run: Run) -> None:
-        """Register `run.task` as a new attempt of a finishing call. Its completion sets the call's `changed`."""
+        """Register `run.task` as a new attempt of an `in_doubt="finish"` call. Its end sets the call's `changed`."""
         assert run.task is not None
         self.runs[run.call_id] = run
         run.task.add_done_callback(partial(self._on_attempt_done, run.call_id))
@@ -277,7 +272,6 @@ class OpenCalls:
         return [] if target is None else sorted(self._call_ids_by_target.get(target, ()))
 
     def add_target(self, call_id: str, target: Target | None) -> None:
-        """Index the call by target, so that its duplicates can wait for it."""
         if target is not None and call_id not in self._target_by_call_id:
             self._target_by_call_id[call_id] = target
             self._call_ids_by_target.setdefault(target, set()).add(call_id)
@@ -291,15 +285,15 @@ class OpenCalls:
 
     def find_duplicates_since(self, call_id: str, target: Target | None, since_ms: int) -> list[str]:
         """Return the duplicates opened after `since_ms`, whose effects a repeated undo of `call_id` could remove."""
-        duplicates = [] if target is None else self._watched_targets.get(target, [])
+        duplicates = [] if target is None else self._at_risk_targets.get(target, [])
         return [later_id for opened_ms, later_id in duplicates if opened_ms > since_ms and later_id != call_id]
 
     def may_get_late_result(self, tool: Tool, arguments: bytes) -> bool:
         """Return whether a call with this target was undone before its tool returned."""
-        return bool(self._watched_targets) and compute_target(tool, arguments) in self._watched_targets
+        return bool(self._at_risk_targets) and compute_target(tool, arguments) in self._at_risk_targets
 
-    def _watch_target_if_no_result(self, call: UnfinishedCall) -> None:
-        """Watch the target of an undone call whose tool never returned, since its request may still land."""
+    def _record_target_if_at_risk(self, call: UnfinishedCall) -> None:
+        """If the call was undone before its tool returned, start recording its duplicates."""
         if call.undo_decision is None or call.last_result_at_ms is not None:
             return
         if is_undo(call.call_id):  # a rollback opened it only to undo another call, so it ran no tool
@@ -310,15 +304,15 @@ class OpenCalls:
         target = compute_target(call.tool, dispatch.arguments)
         if target is not None:
             # Assign even if the target is present, because the least recently written one is evicted first.
-            self._watched_targets[target] = self._watched_targets.get(target, [])
+            self._at_risk_targets[target] = self._at_risk_targets.get(target, [])
 
     def _record_duplicate(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
-        if not self._watched_targets or is_undo(call.call_id):
+        if not self._at_risk_targets or is_undo(call.call_id):
             return
         target = compute_target(call.tool, arguments)
-        if target is not None and target in self._watched_targets:
-            duplicates = sorted([*self._watched_targets[target], (opened_ms, call.call_id)])
-            self._watched_targets[target] = duplicates[-_MAX_DUPLICATES_PER_TARGET:]
+        if target is not None and target in self._at_risk_targets:
+            duplicates = sorted([*self._at_risk_targets[target], (opened_ms, call.call_id)])
+            self._at_risk_targets[target] = duplicates[-_MAX_DUPLICATES_PER_TARGET:]
 
     # ---- compatibility -----------------------------------------------------------------------------------------------
 

@@ -129,7 +129,7 @@ class CallHistory:
         return committed
 
     def _cache_decision(self, committed: CommittedDecision) -> None:
-        """Cache a decision. An undo's OK is exempt from the limit, because `_fetch_view_with_closing_ok` needs it."""
+        """An undo's OK is exempt from the limit, because `_resolve_final_outcome` needs it."""
         if len(self._cache) < _MAX_CACHED_DECISIONS or committed.decision.outcome is Outcome.OK:
             self._cache[committed.decision.call_seq] = _strip_large_bodies(committed)
 
@@ -204,24 +204,24 @@ class CallHistory:
         return Permit(decision.call_id, incarnation, epoch, key, timeout_ms, deadline_s, new_id(), opened_here)
 
     async def _resolve_final_outcome(self, committed: CommittedDecision) -> PermitOrOutcome:
-        """Return the outcome of a call whose status is COMMITTED. The cases, in order:
+        """Return the outcome of a call whose status is COMMITTED.
 
-        - KeptAnswer: it was aborted, but its result arrived late and the effect was kept instead of undone.
-        - Kept: it was aborted, and an operator chose to keep the effect.
-        - Compensated: it was aborted and undone.
-        - Failed or Committed: the tool's own failure or success was accepted.
+        An undo dispatch is answered with OK even if the effect was deliberately kept, by an operator (`Kept`) or
+        because its late result was used after all (`KeptAnswer`). Only the decision on that OK records this. If it
+        cannot be read, raise rather than report an existing effect as undone.
         """
         decision = committed.decision
         call_id = decision.call_id
         incarnation = _require_incarnation(decision)
         epoch = decision.committed_epoch
         assert epoch is not None, "a committed call has a committed epoch"
-        closed_view = await self._fetch_view_with_closing_ok(committed)
-        if closed_view is not None and closed_view.state is State.KEPT and closed_view.kept_answer_seq is not None:
-            result = await self._fetch_kept_result(committed, closed_view.kept_answer_seq)
-            return KeptAnswer(call_id, incarnation, epoch, result, seq=decision.commit_seq or 0)
-        if closed_view is not None and closed_view.state is State.KEPT:
-            return Kept(call_id, incarnation, decision.live_epoch, await self._find_abort_reason())
+        if _has_ended_with_undo_ok(decision):
+            view = await self._fetch_view_with_undo_ok(committed)
+            if view.state is State.KEPT and view.kept_answer_seq is not None:
+                result = await self._fetch_kept_result(committed, view.kept_answer_seq)
+                return KeptAnswer(call_id, incarnation, epoch, result, seq=decision.commit_seq or 0)
+            if view.state is State.KEPT:
+                return Kept(call_id, incarnation, decision.live_epoch, await self._find_abort_reason())
         if decision.committed_by is CommittedBy.COMPENSATION:
             return Compensated(call_id, incarnation, epoch, decision.unsettled, await self._find_abort_reason())
         payload = await self._fetch_result_payload(committed)
@@ -238,46 +238,31 @@ class CallHistory:
             raise LogError(f"call {self._call_id!r} is kept, but decision {seq} does not have its answer")
         return decision.dispatch.evidence
 
-    async def _fetch_view_with_closing_ok(self, committed: CommittedDecision) -> CallView | None:
-        """Return a summary of the call that tells "undone" from "kept", or None if the question does not arise.
+    async def _fetch_view_with_undo_ok(self, committed: CommittedDecision) -> CallView:
+        """Return a summary of the call that includes its last OK. Raises ClusterError, LogError or TimeoutError.
 
-        An undo dispatch is closed by a reply with outcome OK, even if the effect was deliberately kept. Only the
-        decision on that OK records which it was. Guessing could report an existing effect as undone, so this raises
-        ClusterError, LogError or TimeoutError if that decision cannot be read.
+        If the OK is not cached, where to find it depends on the call's history:
+
+            timeout, undo, OK                           at `commit_seq`, where the outcome became final
+            timeout, undo, OK, late result, undo, OK    somewhere after `commit_seq`
         """
         decision = committed.decision
-        closed_by_tool_result = (
-            decision.committed_by is CommittedBy.RESULT and decision.committed_epoch == decision.live_epoch
-        )
-        if decision.unsettled:
-            return None  # the undo of a late effect has no OK yet
-        if closed_by_tool_result:
-            return None  # the newest dispatch was not an undo
         view = self._build_view(committed)
-        if view.closed_by is not None:
-            return view  # the OK has already been read
+        if _includes_ok(view):
+            return view
         assert decision.commit_seq is not None, "a committed call has a commit_seq"
-        if decision.committed_epoch == decision.live_epoch:
-            # Nothing was dispatched after the outcome became final, so the OK is the decision that made it final.
-            commit_decision = await self._connection.decision(committed.partition, decision.commit_seq)
-            return self._build_view(committed, commit_decision)
-        return await self._fetch_view_with_later_ok(committed, decision.commit_seq)
-
-    async def _fetch_view_with_later_ok(self, committed: CommittedDecision, commit_seq: int) -> CallView:
-        """Search for the OK of an undo that a late effect triggered after the outcome became final at `commit_seq`."""
-        decision = committed.decision
+        if not _has_dispatch_after_commit(decision):
+            ok = await self._connection.decision(committed.partition, decision.commit_seq)
+            return self._build_view(committed, ok)
         earlier = await self._fetch_history(partial(_closes_epoch, decision.live_epoch))
         view = self._build_view(committed)  # from the cache, which the search has just filled
         is_history_complete = len(earlier) >= decision.call_seq - 1
-        if view.closed_by is not None or is_history_complete:
+        if _includes_ok(view) or is_history_complete:
             return view
-        return self._build_view(committed, await self._scan_for_closing_ok(committed, commit_seq))
+        return self._build_view(committed, await self._scan_for_undo_ok(committed, decision.commit_seq))
 
-    async def _scan_for_closing_ok(self, committed: CommittedDecision, commit_seq: int) -> CommittedDecision:
-        """Return the decision that closed the live epoch after the commit, or `committed` if there is none.
-
-        This linear scan is the fallback when the connection cannot search, or its search was incomplete.
-        """
+    async def _scan_for_undo_ok(self, committed: CommittedDecision, commit_seq: int) -> CommittedDecision:
+        """As a last resort, read the partition's decisions one by one. Return the OK, or `committed` if none."""
         for seq in range(commit_seq + 1, committed.decision.seq):
             if seq > commit_seq + _MAX_SCANNED_DECISIONS:
                 raise ClusterError("the decision that says whether the effect was undone or kept was not found")
@@ -287,7 +272,7 @@ class CallHistory:
         return committed
 
     def _build_view(self, last: CommittedDecision, *extra: CommittedDecision) -> CallView:
-        """Fold the cached decisions and `extra`, up to and including `last`."""
+        """Summarize the cached decisions and `extra`, up to and including `last`."""
         by_seq = {committed.decision.seq: committed.decision for committed in (*self._cache.values(), *extra, last)}
         return CallView.of(self._call_id, (by_seq[seq] for seq in sorted(by_seq) if seq <= last.decision.seq))
 
@@ -361,6 +346,20 @@ def _strip_large_bodies(committed: CommittedDecision) -> CommittedDecision:
         return committed
     decision = replace(committed.decision, dispatch=replace(dispatch, arguments=None, evidence=None))
     return committed._replace(decision=decision)
+
+
+def _has_ended_with_undo_ok(decision: Decision) -> bool:
+    is_undo_pending = decision.unsettled
+    has_ended_with_result = decision.committed_by is CommittedBy.RESULT and not _has_dispatch_after_commit(decision)
+    return not is_undo_pending and not has_ended_with_result
+
+
+def _has_dispatch_after_commit(decision: Decision) -> bool:
+    return decision.committed_epoch != decision.live_epoch
+
+
+def _includes_ok(view: CallView) -> bool:
+    return view.closed_by is not None
 
 
 def _has_dispatch(committed: CommittedDecision) -> bool:

@@ -1,12 +1,13 @@
-"""The call states that a planner returns. docs/clients/planner.md has a table of them.
+"""The states of a tool call, as returned by a planner (the client that requests calls).
 
-Each comes from a committed decision, except `Unknown`: no decision arrived in time. That is not a failure, because the
-call may have opened, run or committed. Retry with the same ids.
+A booking that times out may still go through, so it is aborted and undone. `reason` then says why. The usual paths:
 
-A call is *fenced* when a new epoch starts, after which results from older epochs are rejected. A *finishing* call is
-one that is completed, rather than undone, if its outcome is in doubt. `reason` tells users and models why a call was
-aborted, and is ignored in comparisons. `incarnation` distinguishes calls that reuse a call_id after it has expired.
-`unsettled` means that the effect of another epoch is still being undone.
+    Permit -> Committed or Failed           the tool returned in time
+    Permit -> Compensating -> Compensated   aborted, then undone
+    Permit -> Compensating -> Escalated     aborted, and the undo did not succeed
+
+`epoch` numbers a call's attempts to run the tool or its undo. Only a result of the newest epoch is accepted. A late one
+may need another undo, during which even a final state is `unsettled`.
 """
 
 from dataclasses import dataclass, field
@@ -20,13 +21,13 @@ from epochfence.wire.call_uuid import HasUuid
 class Permit(HasUuid):
     """The call is open, and its runner may execute the tool under `epoch`.
 
-    `deadline_s` is on the event loop's monotonic clock (`loop.time()`). At the deadline the planner requests a fence.
+    `deadline_s` is on the event loop's monotonic clock (`loop.time()`). At the deadline the planner sends a Timeout.
     Every result sent under this permit carries `execution_id`, so duplicates count once. `opened_here` is False if the
     call was already open, for instance because this planner opened it before a crash.
     """
 
     call_id: str
-    incarnation: int
+    incarnation: int  # distinguishes calls that reuse a call_id after it has expired
     epoch: int
     idempotency_key: str
     timeout_ms: int
@@ -45,10 +46,7 @@ class Permit(HasUuid):
 
 @dataclass(frozen=True, slots=True)
 class Committed:
-    """The tool succeeded, and `payload` is the call's final result.
-
-    `unsettled`: the effect of another epoch is still being undone.
-    """
+    """The tool succeeded, and `payload` is the call's final result."""
 
     call_id: str
     incarnation: int
@@ -61,7 +59,7 @@ class Committed:
 
 @dataclass(frozen=True, slots=True)
 class KeptAnswer(Committed):
-    """A finishing call returned after it was fenced. The processor rejected the result, but the effect was kept.
+    """A tool with `in_doubt="finish"` returned too late, and its effect was kept instead of undone.
 
     Subclasses `Committed`, because the result is final and the effect can be rolled back like any other success.
     """
@@ -82,7 +80,7 @@ class Failed:
 
 @dataclass(frozen=True, slots=True)
 class Compensated:
-    """The call was fenced, and its compensator has confirmed that no effect remains."""
+    """The call was aborted, and its undo has confirmed that no effect remains."""
 
     call_id: str
     incarnation: int
@@ -93,7 +91,7 @@ class Compensated:
 
 @dataclass(frozen=True, slots=True)
 class Compensating:
-    """The call is fenced, and no result will be accepted. Its undo is dispatched but has not completed."""
+    """The call was aborted, and no result will be accepted. Its undo is requested but has not completed."""
 
     call_id: str
     incarnation: int
@@ -103,7 +101,7 @@ class Compensating:
 
 @dataclass(frozen=True, slots=True)
 class UnderWay(Compensating):
-    """A finishing call is fenced, but is not being undone. If its result still arrives, the effect is kept."""
+    """An aborted call with `in_doubt="finish"`. It is not being undone: a late result makes it `KeptAnswer`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +115,7 @@ class Cancelled:
 class Escalated:
     """The call has used up its epochs, so an operator must resolve it (`epochfence resolve`).
 
-    A late OK from the compensator still commits it.
+    If its undo succeeds after all, it still becomes `Compensated`.
     """
 
     call_id: str
@@ -136,7 +134,7 @@ class Kept(Escalated):
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """No committed decision arrived in time. `why` is a diagnostic message. Retry with the same ids."""
+    """The processor did not respond in time. The call may still have run or succeeded, so retry with the same ids."""
 
     call_id: str
     why: str

@@ -46,8 +46,7 @@ from epochfence.system.threads import NESTING_DEPTH
 
 log = Logger()
 
-_HELD_ELSEWHERE = "another's"
-"""Stands for the holder of a right to start that this planner cannot get. It matches no event_id."""
+_FOREIGN_EVENT_ID = "another's"  # matches none of this process's events
 
 
 def build_timeout_event(permit: Permit, source: str, now_ms: int) -> Timeout:
@@ -230,13 +229,13 @@ class CallDriver:
         self._tools = tools
         self._local_tool: tuple[ToolFunction, ToolCall] | None = None
         """The function and the call, if this planner runs the tool."""
-        self._own_ids: set[str] = set()
-        """Recognizes decisions that this driver caused: its tools' execution_ids and its Timeouts' event_ids."""
+        self._own_execution_ids: set[str] = set()
+        self._own_timeout_ids: set[str] = set()
 
     # ---- starting the tool -------------------------------------------------------------------------------------------
 
     async def open(self, call: ToolCall, function: ToolFunction | None, *, idempotent: bool) -> PermitOrOutcome:
-        """Open the call and return its state. Start the tool if this planner has the right, or if `idempotent`.
+        """Open the call and return its state. Start the tool if this planner has the right.
 
         The right normally goes to the ToolCall that opened the call. If that was decided so late that its sender may
         have stopped waiting, it goes to the first state query that claims it.
@@ -249,6 +248,7 @@ class CallDriver:
         try:
             state = await self._history.submit(call, self._decision_timeout_ms)
             while isinstance(state, Permit):
+                # An idempotent tool may run twice, so every requester counts as the holder.
                 holder_id = call.event_id if idempotent else await self._find_start_right_holder(state)
                 if isinstance(function, LoopBoundFunction) and function.is_loop_closed:
                     state = Unknown(call.call_id, "the event loop of the tool was closed before the tool began")
@@ -271,8 +271,10 @@ class CallDriver:
         """Return the event_id that holds the right to start, or None if it is unclaimed."""
         decisions = await self._history.fetch_decision_metadata()
         first_dispatch = decisions[0].dispatch if decisions else None
-        if permit.epoch != 1 or first_dispatch is None or first_dispatch.runner != self._source:
-            return _HELD_ELSEWHERE  # fenced already, or not dispatched to this planner's name
+        was_fenced = permit.epoch != 1
+        is_dispatched_here = first_dispatch is not None and first_dispatch.runner == self._source
+        if was_fenced or not is_dispatched_here:
+            return _FOREIGN_EVENT_ID
         return find_winning_event_id(decisions)
 
     async def _start_unless_fenced(self, permit: Permit) -> PermitOrOutcome:
@@ -289,7 +291,7 @@ class CallDriver:
         self._start(permit, attempt)
 
     def _start(self, permit: Permit, attempt: int) -> None:
-        self._own_ids.add(permit.execution_id)
+        self._own_execution_ids.add(permit.execution_id)
         if self._local_tool is None:
             return
         function, call = self._local_tool
@@ -309,58 +311,58 @@ class CallDriver:
 
     @property
     def has_started(self) -> bool:
-        """Whether `open` has started the tool. Read it before `wait_for_outcome`, which adds to `_own_ids`."""
-        return bool(self._own_ids)
+        return bool(self._own_execution_ids)
 
     async def wait_for_outcome(self, permit: Permit, get_deadline_s: Callable[[], float] | None = None) -> CallOutcome:
-        """Wait until the call is no longer in flight. `get_deadline_s` supplies an extendable deadline.
-
-        At the deadline, request a fence and keep waiting for its decision. With policy REPLAY, that decision may
-        dispatch the call again in a new epoch. Only the planner whose event caused the new epoch reruns the tool.
-        """
-        wait_until_s = permit.deadline_s if get_deadline_s is None else get_deadline_s()
-        is_fence_requested = False
+        """Wait until the call is no longer in flight. `get_deadline_s` supplies an extendable deadline."""
+        deadline_s = permit.deadline_s if get_deadline_s is None else get_deadline_s()
         decision_timeout_s = self._decision_timeout_ms / 1000
         try:
             while True:
-                committed = await wait_for_decision(self._history, wait_until_s)
-                if committed is None:  # the wait has timed out
-                    if is_fence_requested:
-                        reason = f"no decision within {decision_timeout_s:.0f} s after the deadline"
-                        return Unknown(permit.call_id, reason)
-                    if get_deadline_s is not None and get_deadline_s() > wait_until_s:
-                        wait_until_s = get_deadline_s()
-                        continue
+                ending = await self._wait_for_epoch_end(permit, deadline_s)
+                if ending is None and get_deadline_s is not None and get_deadline_s() > deadline_s:
+                    deadline_s = get_deadline_s()
+                    continue
+                if ending is None:
                     await self._request_fence(permit)
-                    wait_until_s = asyncio.get_running_loop().time() + decision_timeout_s
-                    is_fence_requested = True
-                elif _invalidates_permit(committed.decision, permit):
-                    state = await self._history.resolve_state(committed)
-                    if not isinstance(state, Permit):
-                        return state
-                    permit = state  # the call is replayed in a new epoch
-                    wait_until_s = state.deadline_s
-                    is_fence_requested = False
-                    self._replay_if_initiator(committed.decision, permit)
-                elif self._is_own_result_oversized(committed.decision, permit):
-                    await _await_append(decision_timeout_s, self._tools.report_oversized(permit))
+                    now_s = asyncio.get_running_loop().time()
+                    ending = await self._wait_for_epoch_end(permit, now_s + decision_timeout_s)
+                if ending is None:
+                    return Unknown(permit.call_id, f"no decision within {decision_timeout_s:.0f} s after the deadline")
+                state = await self._history.resolve_state(ending)
+                if not isinstance(state, Permit):
+                    return state
+                # The call's policy is REPLAY, so the processor has dispatched it again in a new epoch.
+                permit, deadline_s = state, state.deadline_s
+                self._replay_if_initiator(ending.decision, permit)
         except ClusterError as error:
             return Unknown(permit.call_id, str(error))
 
+    async def _wait_for_epoch_end(self, permit: Permit, deadline_s: float) -> CommittedDecision | None:
+        """Return the decision that invalidates the permit, or None at the deadline."""
+        while (committed := await wait_for_decision(self._history, deadline_s)) is not None:
+            if _invalidates_permit(committed.decision, permit):
+                return committed
+            if self._is_own_result_oversized(committed.decision, permit):
+                await _await_append(self._decision_timeout_ms / 1000, self._tools.report_oversized(permit))
+        return None
+
     def _is_own_result_oversized(self, decision: Decision, permit: Permit) -> bool:
         """Only the result under this permit counts, not a late one from an older epoch."""
-        is_own_result = decision.execution_id == permit.execution_id and decision.execution_id in self._own_ids
+        is_own_result = decision.execution_id == permit.execution_id and permit.execution_id in self._own_execution_ids
         return is_own_result and decision.reason is Reason.OVERSIZED
 
     async def _request_fence(self, permit: Permit) -> None:
         """Send the Timeout of the permit's epoch. Raises ClusterError if the log does not acknowledge it in time."""
         event = build_timeout_event(permit, self._source, self._connection.now_ms())
-        self._own_ids.add(event.event_id)
+        self._own_timeout_ids.add(event.event_id)
         await _await_append(self._decision_timeout_ms / 1000, self._connection.append(event))
 
     def _replay_if_initiator(self, decision: Decision, permit: Permit) -> None:
+        """Several planners may be waiting. Only the one whose event caused the new epoch reruns the tool."""
         dispatch = decision.dispatch
-        is_initiator = decision.input.event_id in self._own_ids or decision.execution_id in self._own_ids
+        is_own_timeout = decision.input.event_id in self._own_timeout_ids
+        is_initiator = is_own_timeout or decision.execution_id in self._own_execution_ids
         if self._local_tool is not None and dispatch is not None and dispatch.action is Action.CALL and is_initiator:
             self._start(permit, dispatch.attempt)
 

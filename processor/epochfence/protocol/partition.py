@@ -9,6 +9,9 @@ Writing a batch of decisions to the log can fail, and the state must then be as 
 A call *closes* once it is cancelled, or committed with no undo pending. A record expires `retention_ms` after its
 `closed_at_ms`, in *stream time* (the highest broker timestamp decided so far), so that a replay expires the same ones.
 A ledger counts as closed from the start, and lives longer by moving its `closed_at_ms` to `keep_ms` in the future.
+
+By default, all records are in `calls`, and a queue of calls and a heap of ledgers say which expire next. The processor
+instead keeps the closed ones in a `ClosedCallStore`, which lists those that are due, ledgers included.
 """
 
 import heapq
@@ -39,7 +42,7 @@ class TableChanges(NamedTuple):
 
 
 class ClosedCallStore(Protocol):
-    """Holds the closed records as of the last commit. The processor attaches one, and keeps it current itself."""
+    """Holds the closed records as of the last commit. Its owner keeps it current."""
 
     def get_record(self, call_id: str) -> CallRecord | None:
         """Return the stored record, or None."""
@@ -67,23 +70,21 @@ class Partition:
         self.calls: dict[str, CallRecord] = {}
         """All records or, if a store is attached, only open calls and records changed in this transaction."""
 
-        # Expiry. A store tracks the order itself: the heap is then unused, and the queue only holds what is due.
-        self._ledger_expiry_heap: list[tuple[int, str]] = []
-        """(time, key) for each ledger, where time <= its closed_at_ms. A heap, because `keep_ms` varies."""
-        self._keep_ms_by_ledger: dict[str, int] = {}
-        """The longest keep_ms of each ledger that the transaction has changed."""
-        self._popped_ledgers: list[tuple[int, str]] = []
-        """Heap entries to restore on abort."""
         self._closed_store: ClosedCallStore | None = None
         self._call_expiry_queue: deque[tuple[int, str]] = deque()
-        """(closed_at_ms, call_id), oldest first: stream time never decreases, so appending keeps it sorted."""
+        """(closed_at_ms, call_id). Stream time never decreases, so appending keeps it sorted."""
+        self._ledger_expiry_heap: list[tuple[int, str]] = []
+        """(time, key) for each ledger, where time <= its closed_at_ms. A heap, because `keep_ms` varies."""
 
-        # The current transaction.
+        # Collected for `end_transaction`.
+        self._max_timestamp_ms: int | None = None
+        self._keep_ms_by_ledger: dict[str, int] = {}
+
+        # Collected for `abort`.
         self._original_records: dict[str, CallRecord | None] = {}
         """The previous value of each changed record. None means that `abort` removes it from `calls`."""
         self._committed_state = _CommittedState(seq, stream_time_ms, parameters)
-        self._max_timestamp_ms: int | None = None
-        # Its changes to `_call_expiry_queue`, to revert on abort.
+        self._popped_ledgers: list[tuple[int, str]] = []
         self._dequeued_calls: list[tuple[int, str]] = []
         self._enqueued_count = 0
 
@@ -98,7 +99,7 @@ class Partition:
         """Keep closed calls only in `store` from now on. It must already contain the current ones."""
         self._closed_store = store
         self._ledger_expiry_heap = []
-        self._evict_closed(list(self.calls))
+        self._leave_closed_to_store(list(self.calls))
 
     def get_record(self, call_id: str) -> CallRecord | None:
         record = self.calls.get(call_id)
@@ -121,7 +122,7 @@ class Partition:
         if event is None or reason is not None:
             assert reason is not None
             supports_ledgers = self.rules_version >= MIN_LEDGER_RULES_VERSION
-            # Ledger requests are encoded as ToolCalls that admission considers malformed.
+            # A ledger request is a deliberately malformed ToolCall, so rules without ledgers simply reject it.
             if reason is Reason.MALFORMED and supports_ledgers and is_ledger_request(event):
                 assert type(event) is ToolCall
                 decision = self._decide_ledger_request(event, origin, seq)
@@ -219,7 +220,6 @@ class Partition:
             if record.closed_at_ms is None and record.closed:
                 # Safe to mutate: this transaction created the record and has not shared it yet.
                 record.closed_at_ms = self.stream_time_ms
-                # A store tracks the expiry order itself.
                 if self._closed_store is None:
                     self._call_expiry_queue.append((self.stream_time_ms, call_id))
                     self._enqueued_count += 1
@@ -235,7 +235,8 @@ class Partition:
         for key, keep_ms in self._keep_ms_by_ledger.items():
             # Safe to mutate: this transaction created the record.
             record = self.calls[key]
-            if record.closed_at_ms is None and self._closed_store is None:
+            is_new = record.closed_at_ms is None
+            if is_new and self._closed_store is None:
                 heapq.heappush(self._ledger_expiry_heap, (self.stream_time_ms + keep_ms, key))
             record.closed_at_ms = max(record.closed_at_ms or 0, self.stream_time_ms + keep_ms)
 
@@ -302,7 +303,7 @@ class Partition:
 
     def _reset_transaction(self) -> None:
         if self._closed_store is not None:
-            self._evict_closed(self._original_records)
+            self._leave_closed_to_store(self._original_records)
         self._original_records = {}
         self._max_timestamp_ms = None
         self._dequeued_calls = []
@@ -310,7 +311,7 @@ class Partition:
         if self._keep_ms_by_ledger or self._popped_ledgers:
             self._keep_ms_by_ledger, self._popped_ledgers = {}, []
 
-    def _evict_closed(self, call_ids: Iterable[str]) -> None:
+    def _leave_closed_to_store(self, call_ids: Iterable[str]) -> None:
         for call_id in call_ids:
             record = self.calls.get(call_id)
             if record is not None and record.closed_at_ms is not None:

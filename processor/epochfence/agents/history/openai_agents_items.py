@@ -15,6 +15,7 @@ import hashlib
 import json
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from functools import partial
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
@@ -47,8 +48,16 @@ _ALL_ITEMS = 2**31 - 1
 _MAX_CACHED_REQUESTS = 1024
 _ADDITION_RETENTION_MS = 30 * 24 * 3600 * 1000
 _FORMAT = ResponsesFormat()
-# Filler: some providers reject a user message right after a tool result.
-_BRIDGE = {"role": "assistant", "content": rules.BRIDGE}
+# Some providers reject a user message right after a tool result.
+_FILLER = {"role": "assistant", "content": rules.BRIDGE}
+
+
+class _InputKind(Enum):
+    """How a request's input relates to that of the previous request."""
+
+    EXTENDED = auto()  # the same items and some new ones, as is usual
+    HANDED_OFF = auto()  # a handoff to another agent has filtered it
+    UNRELATED = auto()  # as after a restart
 
 
 @dataclass(frozen=True)
@@ -105,55 +114,35 @@ class RequestRestorer:
         self.turn = None  # a later run without the fence may inherit this object
 
     async def build_input(self, restore: Restore, invoked: Collection[str]) -> list[Item]:
-        """Return the repaired input. `invoked` has the tool_call_ids whose tools were called in this run.
-
-        What must be checked against the log depends on how the input relates to the previous request's:
-
-        - It extends that input, as is usual: only the new items.
-        - A handoff to another agent has filtered it: everything, but the removed calls come back only as a notice.
-        - It is unrelated, as after a restart: everything.
-        """
-        # 1. Put earlier additions back.
+        """Return the repaired input. `invoked` has the tool_call_ids whose tools were called in this run."""
         previous = self._last_requests.get(self._key, _ModelRequest())
-        if self._is_incremental_input(previous):
-            previous = self._drop_sent_items(previous)
+        if self._is_history_at_provider(previous):
+            self._drop_resent_items(previous.sent_items)
+            # Every remaining item is new, so treat the input as extending an empty one.
+            previous = replace(previous, length=0, digest=self._prefix_digests[0], additions=())
         new_items = self._items[previous.length :]
-        extends_previous = bool(new_items) and self._prefix_digests[previous.length] == previous.digest
-        is_filtered_handoff = not extends_previous and self._is_handoff_from(previous)
-        is_same_turn = is_filtered_handoff or (extends_previous and _find_turn(new_items) is None)
+        kind = self._classify_input(previous)
+        is_same_turn = kind is _InputKind.HANDED_OFF or (kind is _InputKind.EXTENDED and _find_turn(new_items) is None)
         if is_same_turn and previous.turn is not None:
             self.turn = replace(previous.turn, is_unanswered=False)  # the model has already replied in this turn
-        if self._session is None:
-            additions = await self._load_valid_additions()
-        else:
-            # A run reads its session only at the start, so its input lacks the additions stored since.
-            additions = list(previous.additions) if extends_previous else []
-        if is_filtered_handoff:
-            additions += self._carry_over_notices(previous)
+
+        additions = await self._collect_additions(previous, kind)
         full_input = insert_additions(self._items, additions, self._prefix_digests)
 
-        # 2. Compare with the log.
-        if extends_previous:
+        if kind is _InputKind.EXTENDED:  # the previous request has checked the older items against the log
             new_additions = [addition for addition in additions if addition not in previous.additions]
-            unchecked_items = insert_additions(new_items, new_additions, self._prefix_digests[previous.length :])
+            unchecked = insert_additions(new_items, new_additions, self._prefix_digests[previous.length :])
+            bookmark, recent = previous.bookmark, unchecked
         else:
-            unchecked_items = await self._load_full_history(full_input)
+            unchecked = await self._load_full_history(full_input)
+            bookmark, recent = None, self._items
         tools = {tool.name for tool in self._data.agent.tools}
-        bookmark = previous.bookmark if extends_previous else None
-        history = build_history(self._conversation, bookmark, unchecked_items, full_input, tools)
-        recent = _FORMAT.wrap_all(unchecked_items if extends_previous else self._items)
-        # If a user denies approval, the SDK writes a result without invoking the tool. Another attempt may have run the
-        # call anyway. Its result is then in the session, unseen by the model, so for these ids only the input counts.
-        maybe_denied_ids = ordering.find_unread_result_ids(recent).difference(invoked)
+        history = build_history(self._conversation, bookmark, unchecked, full_input, tools)
+        history = self._mark_possible_denials(history, unchecked, recent, invoked)
+        history = replace(history, turn=self.turn, inserts_earlier_calls=True, begins_run=not is_same_turn)
+        # Calls that a handoff removed on purpose come back only as a notice.
+        restored = await restoring.restored(self._fence, history, "notes" if kind is _InputKind.HANDED_OFF else restore)
 
-        def get_results(tool_call_id: str) -> list[Any]:
-            return _get_results(self._items if tool_call_id in maybe_denied_ids else unchecked_items, tool_call_id)
-
-        history = replace(history, turn=self.turn, inserts_earlier_calls=True, answers_to=get_results)
-        history = replace(history, begins_run=not is_same_turn, bypassed=maybe_denied_ids)
-        restored = await restoring.restored(self._fence, history, "notes" if is_filtered_handoff else restore)
-
-        # 3. Store what is missing.
         added = await self._store_missing_items(restored, full_input)
         if added:
             additions.append(HistoryAddition(self._prefix_digests[-1], added))
@@ -161,25 +150,58 @@ class RequestRestorer:
         self._cache_request(restored.bookmark, additions)
         return self._arrange_for_provider(full_input + added)
 
+    def _classify_input(self, previous: _ModelRequest) -> _InputKind:
+        if len(self._items) > previous.length and self._prefix_digests[previous.length] == previous.digest:
+            return _InputKind.EXTENDED
+        # A filter is not told which run it belongs to, so a handoff must be inferred.
+        is_handoff_target = self._data.agent.name in previous.handoff_targets
+        if is_handoff_target and _get_last_user_text(self._items) in (None, previous.user_text):
+            return _InputKind.HANDED_OFF
+        return _InputKind.UNRELATED
+
+    async def _collect_additions(self, previous: _ModelRequest, kind: _InputKind) -> list[HistoryAddition]:
+        """A run reads its session only at the start, so additions stored there since must come from `previous`."""
+        if self._session is None:
+            additions = await self._load_valid_additions()
+        else:
+            additions = list(previous.additions) if kind is _InputKind.EXTENDED else []
+        if kind is _InputKind.HANDED_OFF:
+            additions += self._carry_over_notices(previous)
+        return additions
+
+    def _mark_possible_denials(
+        self, history: History, unchecked: list[Item], recent: list[Item], invoked: Collection[str]
+    ) -> History:
+        """Mark new results that no tool produced, as when a user denied approval.
+
+        Another attempt at the turn may have been approved. The session then has the real result too, but the model
+        sees only the denial. So for these calls, compare the log with the input instead of the session.
+        """
+        maybe_denied_ids = ordering.find_unread_result_ids(_FORMAT.wrap_all(recent)).difference(invoked)
+
+        def get_results(tool_call_id: str) -> list[Any]:
+            return _get_results(self._items if tool_call_id in maybe_denied_ids else unchecked, tool_call_id)
+
+        return replace(history, answers_to=get_results, bypassed=maybe_denied_ids)
+
     def _arrange_for_provider(self, items: list[Item]) -> list[Item]:
         # Without a session, the matching calls may be stored by the provider.
         if self._session is not None:
             items = _drop_unmatched_outputs(items)
-        arranged = ordering.arrange_messages(map(_FORMAT.wrap, items), _FORMAT.wrap(_BRIDGE), build_text_item)
+        arranged = ordering.arrange_messages(map(_FORMAT.wrap, items), _FORMAT.wrap(_FILLER), build_text_item)
         return _FORMAT.unwrap_all(arranged)
 
-    def _is_incremental_input(self, previous: _ModelRequest) -> bool:
-        """Whether the provider stores the history (`previous_response_id`), so that results come without calls."""
+    def _is_history_at_provider(self, previous: _ModelRequest) -> bool:
+        """Detect the use of `previous_response_id`: a new result comes without its call."""
         if not previous.sent_items or not self._items or self._items[-1] in previous.sent_items:
             return False
         return self._items[-1].get("type") == "function_call_output" and not _has_calls(self._items)
 
-    def _drop_sent_items(self, previous: _ModelRequest) -> _ModelRequest:
-        """Drop items that the SDK resends after a notice. Return `previous` emptied, so that the rest extends it."""
-        self._sent_items = previous.sent_items
-        self._items = [item for item in self._items if item not in previous.sent_items]
+    def _drop_resent_items(self, sent_items: Sequence[Item]) -> None:
+        """After a notice, the SDK resends items that the provider already has."""
+        self._sent_items = sent_items
+        self._items = [item for item in self._items if item not in sent_items]
         self._prefix_digests = _hash_prefixes(self._items, self._sub_agent)
-        return replace(previous, length=0, digest=self._prefix_digests[0], additions=())
 
     async def _load_valid_additions(self) -> list[HistoryAddition]:
         """Load the stored additions. At the start of a turn, invalidate any anchored at the end of the input.
@@ -188,10 +210,11 @@ class RequestRestorer:
         """
         additions = await load_additions(self._fence, self._conversation)
         older = [addition for addition in additions if addition.history_digest != self._prefix_digests[-1]]
-        if len(older) == len(additions) or self.turn is None or not self.turn.is_unanswered:
-            return additions
-        await self._store_addition([], replaces=True)
-        return older
+        is_turn_start = self.turn is not None and self.turn.is_unanswered
+        if is_turn_start and len(older) < len(additions):
+            await self._store_addition([], replaces=True)
+            return older
+        return additions
 
     async def _store_addition(self, items: list[Item], *, replaces: bool = False) -> None:
         """Append the items to the conversation's ledger (a list in the log), anchored at the end of the input."""
@@ -200,13 +223,7 @@ class RequestRestorer:
         ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(fence.in_log(""), self._conversation))
         await fence._bridge.run(lambda: ledger.append(addition, keep_ms=_ADDITION_RETENTION_MS), "the conversation")
 
-    def _is_handoff_from(self, previous: _ModelRequest) -> bool:
-        """Infer a handoff from the agent name and user text, since a filter is not told which run it belongs to."""
-        is_target = self._data.agent.name in previous.handoff_targets
-        return is_target and _get_last_user_text(self._items) in (None, previous.user_text)
-
     def _carry_over_notices(self, previous: _ModelRequest) -> list[HistoryAddition]:
-        """Copy the run's notices to the handoff target, because a run does not reread its session."""
         items = [item for addition in previous.additions for item in addition.items]
         notices = [item for item in items if _FORMAT.wrap(item).kind is MessageKind.NOTE and item not in self._items]
         return [HistoryAddition(self._prefix_digests[-1], notices)]
@@ -342,7 +359,7 @@ def _build_missing_items(restored: Restored, full_input: list[Item], result_by_c
         result = in_place.pop(tool_call.tool_call_id, rules.get_placeholder_result())
         added.append(_build_output(tool_call, result))
     if ordering.needs_bridge([*messages, *map(_FORMAT.wrap, added)]):
-        added.append(dict(_BRIDGE))
+        added.append(dict(_FILLER))
     if restored.note:
         added.append({"role": "user", "content": restored.note})
     for call in restored.calls:

@@ -4,8 +4,8 @@ A *turn* is one user message and the agent's work on it. Suppose turn A books a 
 hotel and crashes. The application stores only the text of finished turns, so turn C's history has neither call. The
 model must be told about the hotel, or it may book it again, but not about the seat, which it dealt with in A.
 
-So the conversation's *ledger*, an append-only list in the log, holds turn boundaries as well as calls. The end of a
-turn stores a *bookmark*, which says how much of the ledger the model had seen:
+So the conversation's *ledger*, its list of calls in the log, also gets a `TurnMark` at each start and end of a turn.
+The end mark stores a *bookmark*, which says how much of the ledger the model had seen:
 
     1 start of A | 2 book_seat | 3 end of A, bookmark 2 | 4 start of B | 5 book_hotel | 6 start of C
 
@@ -52,8 +52,7 @@ class TurnLog:
         self._ledger = call_log.ledger(ledgers.conversation(conversation))
         self._start_mark = None if turn.ids is None else turn.ids.mark(conversation, agent)
         """An undeclared turn goes by the framework's message id. None if that is missing too: no marks are written."""
-        self._later_rollbacks_by_turn: dict[str, set[str]] = {}
-        """For each turn that `_trace_stored_turns` visited, the call_ids rolled back after the turn's newest mark."""
+        self._rolled_back_after_turn: dict[str, set[str]] = {}  # call_ids, filled by `_trace_stored_turns`
         self.receipts = TextReceipts(call_log, agent, conversation, turn.texts)
 
     async def begin_reading(self, *, has_open_calls: bool) -> tuple[LedgerHead | None, str | None]:
@@ -77,7 +76,8 @@ class TurnLog:
     async def begin(self) -> LedgerHead | None:
         """Return the ledger's head. On a turn's first request, record the turn's start in the same round trip."""
         if exclusive_run := self._turn.run:
-            return await self.begin_run() or await exclusive_run.check()
+            head_if_first_request = await self.begin_run()
+            return head_if_first_request or await exclusive_run.check()
         awaits_first_reply = self._turn.is_unanswered
         # If the model's provider stores the history, there may be no user message to show that a turn has started.
         may_be_first_request = awaits_first_reply or (self._turn.is_declared and self._bookmark is None)
@@ -98,39 +98,36 @@ class TurnLog:
     async def _trace_stored_turns(self, head: LedgerHead) -> str | None:
         """Return the bookmark of the last stored turn that finished, and record the rollbacks seen on the way to it.
 
-        Start with the turn that `after` names (a mark's `previous_turn`), and look at its newest mark. Move on to that
-        mark's own `previous_turn` in two cases:
-
-        - The mark has no bookmark, as when the turn was interrupted. The model may not have seen that turn's calls.
-        - The turn is the current one, being retried. Its bookmark would hide the calls of the earlier attempt.
+        Each mark has its turn's `after` as `previous_turn`, so the stored turns form a chain. Follow it backwards.
         """
         assert self._start_mark is not None
         current_turn = self._start_mark.turn
-        stored_turn = self._start_mark.previous_turn
-        expects_stored_turn = False
+        sought_turn = self._start_mark.previous_turn
+        has_seen_other_chain = False
         rolled_back_ids = set()
         entries: Any = self._ledger.iter_newest_first(head)
         async with aclosing(entries):
             async for record in entries:
                 entry = record.entry
-                if stored_turn is None:
+                if sought_turn is None:
                     return None
                 if isinstance(entry, CallRolledBack):
                     rolled_back_ids.add(entry.call_id)
                 if not isinstance(entry, TurnMark) or entry.agent != self._agent:
                     continue
-                # The stored turn may rightly be missing because it is older than the ledger. But then the other
-                # declared turns here should be unstored ones, which name the same `after`.
-                if entry.is_declared and entry.turn != current_turn and entry.previous_turn != stored_turn:
-                    expects_stored_turn = True
-                if entry.turn != stored_turn:
-                    continue
-                self._later_rollbacks_by_turn[entry.turn] = set(rolled_back_ids)
-                if entry.bookmark is not None and entry.turn != current_turn:
-                    return entry.bookmark
-                stored_turn = entry.previous_turn
-        has_found_stored_turn = bool(self._later_rollbacks_by_turn)
-        if expects_stored_turn and not has_found_stored_turn:
+                if entry.turn == sought_turn:
+                    self._rolled_back_after_turn[entry.turn] = set(rolled_back_ids)
+                    # An interrupted turn has no bookmark. On a retry, the current turn's own bookmark would hide the
+                    # calls of the earlier attempt.
+                    if entry.bookmark is not None and entry.turn != current_turn:
+                        return entry.bookmark
+                    sought_turn = entry.previous_turn
+                elif entry.is_declared and entry.turn != current_turn and entry.previous_turn != sought_turn:
+                    has_seen_other_chain = True
+        # `after` may rightly name a turn that is older than the ledger. But then no turn has been stored since, so all
+        # declared turns in the ledger would have that same `after`.
+        has_found_stored_turn = bool(self._rolled_back_after_turn)
+        if has_seen_other_chain and not has_found_stored_turn:
             log.warning(
                 "`after` names no turn of this conversation, so the model is told all calls that its history lacks",
                 what_to_do="pass the id that the newest stored turn had as `turn`",
@@ -159,7 +156,7 @@ class TurnLog:
 
         Call `begin_reading` first: it collects these rollbacks when it searches for a declared turn's bookmark.
         """
-        return logged.call.call_id in self._later_rollbacks_by_turn.get(logged.request.turn_id or "", ())
+        return logged.call.call_id in self._rolled_back_after_turn.get(logged.request.turn_id or "", ())
 
     def can_compare_ids(self, logged: Seen) -> bool:
         """Return whether turn ids alone can decide if the call belongs to the current turn."""

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache
-from typing import Any
+from typing import Any, Final
 
 from epochfence.agents.tool_errors.masking import Mask, TextPolicy, collect_secret_fragments, get_attributes
 from epochfence.agents.tool_errors.stored_responses import StoredMapping, restore_response, serialize_response
@@ -38,6 +38,11 @@ from epochfence.clients.tool_errors.table import ErrorKind, get_mro_names, get_t
 from epochfence.clients.tool_errors.user_code import is_raised_by_user, is_user_class
 from epochfence.text.secret_masking import mask_credentials
 
+_Packed = tuple[Any, Shape]
+"""A value as JSON, and the types that JSON loses, such as tuple or bytes."""
+
+_UNMASKED: Final = None  # the mask for `_try_pack` that keeps everything
+_STATUS_ONLY: Final = None  # the mask for `serialize_response` that omits the reason, headers and body
 _OS_ERROR_FIELDS = ("errno", "strerror", "filename")
 _MAX_FIELD_BYTES = 16_384
 """Larger fields are dropped. If the log rejected the error as oversized, the call's outcome would be unknown."""
@@ -49,13 +54,13 @@ def serialize_error(
     """Convert an exception to JSON.
 
     `declared` is the tool's `no_effect` option. `logs_messages` is the `error_messages` setting, which applies to
-    library messages. `clients` are the unlogged arguments. If there are any, the caller has already marked `error`:
-    `is_withheld` is then true, and for a data value so is `may_leak_unlogged_value`.
+    library messages. `clients` are the unlogged arguments. The caller has marked on `error` which kind they are.
     """
     base = next((cls for cls in declared if isinstance(cls, type) and isinstance(error, cls)), type(error))
     stored = {"error": base.__name__, **_serialize_class(error), "message": "", "args": []}
     is_backend_error = _is_backend_error(error)
-    if may_leak_unlogged_value(error) or (is_backend_error and not logs_messages):
+    has_unlogged_data = may_leak_unlogged_value(error)
+    if has_unlogged_data or (is_backend_error and not logs_messages):
         return stored | _serialize_status_only(error)
 
     response = extract_http_response(error)
@@ -63,9 +68,10 @@ def serialize_error(
     has_unlogged_client = is_withheld(error)
     if has_unlogged_client:
         mask = replace(mask, fragments=collect_secret_fragments(clients), text_policy=_choose_text_policy(error))
+        stored |= _serialize_simple_fields(error, mask)
     else:
         stored["message"] = format_error_for_model(error)
-    stored |= _serialize_simple_fields(error, mask if is_backend_error or has_unlogged_client else None)
+        stored |= _serialize_simple_fields(error, mask if is_backend_error else _UNMASKED)
     return stored | _serialize_object_fields(error, mask, logs_messages=logs_messages)
 
 
@@ -124,12 +130,13 @@ def _get_fields(error: BaseException) -> dict[str, Any]:
 
 
 def _serialize_status_only(error: BaseException) -> dict[str, Any]:
-    response = serialize_response(error, mask=None)  # without a mask, the reason, headers and body are omitted
+    response = serialize_response(error, _STATUS_ONLY)
     if response is None:
         return {}
     status = response["status"]
     names = [name for name, value in _get_fields(error).items() if isinstance(value, int) and value == status]
-    return {"response": response, "fields": dict.fromkeys(names, (status, None))}  # as `_try_pack` would return it
+    packed_status: _Packed = (status, None)
+    return {"response": response, "fields": dict.fromkeys(names, packed_status)}
 
 
 def _serialize_simple_fields(error: BaseException, mask: Mask | None) -> dict[str, Any]:
@@ -154,19 +161,16 @@ def _serialize_object_fields(error: BaseException, mask: Mask, *, logs_messages:
         elif "stripe.StripeObject" in get_mro_names(value):
             if record := _try_pack(value.to_dict(), mask):
                 objects[name] = {"record": record[0]}
-        elif (packed_value := _try_pack(value, mask=None)) and _lacks_class(packed_value):
+        elif _contains_custom_class(value):
             exact = _try_pack(value, mask, name, exact=True)
             if exact is not None and not _lacks_class(exact):
                 objects[name] = {"value": exact}
-    parts = {"objects": objects, "response": serialize_response(error, mask if logs_messages else None)}
+    parts = {"objects": objects, "response": serialize_response(error, mask if logs_messages else _STATUS_ONLY)}
     return {name: part for name, part in parts.items() if part}
 
 
-def _try_pack(value: Any, mask: Mask | None, name: str = "", *, exact: bool = False) -> tuple[Any, Shape] | None:
-    """Return (the masked value as JSON, its shape), or None if it cannot be stored.
-
-    The shape records the types that JSON loses, such as tuple or bytes. With `exact`, it also names custom classes.
-    """
+def _try_pack(value: Any, mask: Mask | None, name: str = "", *, exact: bool = False) -> _Packed | None:
+    """Mask and pack a value, or return None if it cannot be stored. With `exact`, the shape names custom classes."""
     # Do not consume a stream that the caller may still read, such as the body of a urllib error.
     if isinstance(value, Iterator):
         return None
@@ -180,7 +184,12 @@ def _try_pack(value: Any, mask: Mask | None, name: str = "", *, exact: bool = Fa
     return None
 
 
-def _lacks_class(packed: tuple[Any, Shape]) -> bool:
+def _contains_custom_class(value: Any) -> bool:
+    packed = _try_pack(value, _UNMASKED)
+    return packed is not None and _lacks_class(packed)
+
+
+def _lacks_class(packed: _Packed) -> bool:
     """Whether restoring the value needs a custom class that its shape does not name."""
     return needs_annotation(packed[1])
 

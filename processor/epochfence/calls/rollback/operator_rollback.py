@@ -74,18 +74,16 @@ class UndoStatusLine(NamedTuple):
 
 
 class _Forecast(Enum):
-    """What is expected to happen to a planned step, given the current state of the log."""
-
     WILL_UNDO = auto()
     UNDONE = auto()
-    BLOCKED = auto()
+    BLOCKED = auto()  # the row's `blocker` says why
     BEING_UNDONE = auto()
     UNDO_FAILING = auto()
     NEEDS_RESOLVE = auto()
     """An aborted call without an undo, which only `epochfence resolve` can close."""
     RESOURCE_CHANGED = auto()
     NESTED_CALL_BLOCKED = auto()
-    WAITING = auto()
+    BEHIND_NEWER_UNDO = auto()
 
 
 _STATUS_BY_FORECAST = {
@@ -96,17 +94,19 @@ _STATUS_BY_FORECAST = {
     _Forecast.NEEDS_RESOLVE: (CANNOT_UNDO, f"no undo. {_RESOLVE_HINT}"),
     _Forecast.RESOURCE_CHANGED: (CANNOT_UNDO, RESOURCE_CHANGED_REASON),
     _Forecast.NESTED_CALL_BLOCKED: (CANNOT_UNDO, f"an inner call stays. {_PARTIAL_UNDO_HINT}"),
-    _Forecast.WAITING: (TO_UNDO, "it waits for the undo of a later call"),
+    _Forecast.BEHIND_NEWER_UNDO: (TO_UNDO, "it waits for the undo of a later call"),
 }
 
 
 class _PreviewRow(NamedTuple):
-    """A planned step and its forecast. `undo` is what `_fetch_undo_state` returned when the forecast was made."""
-
     step: UndoStep
     forecast: _Forecast
     blocker: Blocker | None = None
-    undo: CallState | None = None
+    undo_at_forecast: CallState | None = None
+
+    @property
+    def progress(self) -> str:
+        return self.to_line().state
 
     @property
     def is_held(self) -> bool:
@@ -193,36 +193,32 @@ class OperatorRollback:
         return [row.to_line() for row in rows]
 
     def _preview_single_call(self, rows: list[_PreviewRow], inputs: plan.PlanInputs) -> list[UndoStatusLine]:
-        """Return one line for the selected call with its nested calls, and one for each shared call that differs.
-
-        A shared call may stay because it is held, or be undone although the parent that first made it is not part of
-        this plan. The operator could guess neither from the first line.
-        """
-        target = self._row_by_id.get(self._scope.listed[0].call_id)
-        if target is None:
+        """Return one line for the selected call with its nested calls, and one for each exception among them."""
+        selected = self._row_by_id.get(self._scope.listed[0].call_id)
+        if selected is None:
             return []
-        shared_rows = [row for row in rows if row is not target and (row.is_held or row.step.parent_lineage is None)]
-        return [_build_single_call_line(target, rows, inputs), *(row.to_line() for row in shared_rows)]
+        lines = [_build_single_call_line(selected, rows, inputs)]
+        for row in rows:
+            was_made_by_other_parent = row.step.parent_lineage is None
+            if row is not selected and (row.is_held or was_made_by_other_parent):
+                lines.append(row.to_line())
+        return lines
 
     async def _build_rows(self, steps: list[UndoStep]) -> list[_PreviewRow]:
-        """Forecast each step, given the steps before it. Newer calls come first, and nested calls before their parent.
-
-        - Undos run in order, so one that is running or failing makes the remaining steps wait.
-        - A nested call that cannot be undone keeps its parent from being fully undone, unless it is merely held. Its
-          `parent_lineage` equals that parent's `lineage`.
-        """
+        """Forecast the steps in the order in which they run: newest first, and nested calls before their parent."""
         rows = []
         ids_to_undo = set[str]()
-        blocked_parents = set[str | None]()
+        blocked_parents = set[str | None]()  # by `lineage`, the id by which nested calls refer to their parent
         is_newer_undo_pending = False
         for step in steps:
             row = await self._build_row(step, ids_to_undo)
-            if step.loaded is not None and step.loaded.lineage in blocked_parents and row.to_line().state is TO_UNDO:
+            has_blocked_nested_call = step.loaded is not None and step.loaded.lineage in blocked_parents
+            if has_blocked_nested_call and row.progress is TO_UNDO:
                 row = row._replace(forecast=_Forecast.NESTED_CALL_BLOCKED)
             elif row.forecast is _Forecast.WILL_UNDO and is_newer_undo_pending:
-                row = row._replace(forecast=_Forecast.WAITING)
+                row = row._replace(forecast=_Forecast.BEHIND_NEWER_UNDO)
             is_newer_undo_pending |= row.forecast in (_Forecast.BEING_UNDONE, _Forecast.UNDO_FAILING)
-            if row.to_line().state is not CANNOT_UNDO:
+            if row.progress is not CANNOT_UNDO:
                 ids_to_undo.add(step.listed.call_id)
             elif not row.is_held:
                 blocked_parents.add(step.parent_lineage)
@@ -249,7 +245,7 @@ class OperatorRollback:
             forecast = _Forecast.BEING_UNDONE
         else:
             forecast = _Forecast.WILL_UNDO
-        return _PreviewRow(step, forecast, blocker=None, undo=undo)
+        return _PreviewRow(step, forecast, undo_at_forecast=undo)
 
     async def _fetch_undo_state(self, loaded: LoadedCall) -> CallState | None:
         """Fetch the state of the call's undo, or None if none was requested.
@@ -332,12 +328,7 @@ class OperatorRollback:
         return started.call_id, already_undone + rows + await self._build_rows(plan.build_replaced_steps(scope, steps))
 
     async def _watch(self, row: _PreviewRow, rollback_id: str | None, wait_s: float) -> tuple[UndoProgress, str]:
-        """Poll a call's undo, and return (progress, reason) as soon as one of these applies:
-
-        1. It is decided: the effect is gone, an operator kept it, or the rollback finished without this call.
-        2. It is escalated, and waiting will not help: the undo was refused, or no process has ever attempted it.
-        3. No agent has reacted within `_PICKUP_TIMEOUT_S`.
-        4. `wait_s` has passed.
+        """Poll a call's undo until it has ended, waiting cannot help, or `wait_s` is over. Return (progress, reason).
 
         A process records a *lease* in the log before it attempts an undo, so the number of leases shows activity.
         """
@@ -349,18 +340,14 @@ class OperatorRollback:
             # Read the rollback first: if it has finished, a missing undo will never be opened.
             is_rollback_finished = rollback_id is not None and is_settled(await self._call_log.fetch_state(rollback_id))
             undo = await self._fetch_undo_state(row.step.loaded)
-            if has_no_effect(undo):
-                return UNDONE, ""
-            if isinstance(undo, Kept):
-                return CANNOT_UNDO, NotUndoneReason.KEPT_BY_OPERATOR.value
-            if undo is None and is_rollback_finished:
-                return CANNOT_UNDO, LEFT_OUT
+            if final_status := _describe_if_ended(undo, is_rollback_finished=is_rollback_finished):
+                return final_status
 
             lease_count = await self._count_lease_entries(undo)
             is_pickup_overdue = clock() - started_s >= min(_PICKUP_TIMEOUT_S, wait_s)
-            # If the undo was already escalated in the preview, this request may make an agent retry it. So believe the
-            # escalation only if it is new, or if the agent has had its chance.
-            if isinstance(undo, Escalated) and (is_rollback_finished or is_pickup_overdue or undo != row.undo):
+            # An escalation from before this request proves nothing yet, because an agent may now retry the undo.
+            has_agent_had_time = is_rollback_finished or is_pickup_overdue
+            if isinstance(undo, Escalated) and (has_agent_had_time or undo != row.undo_at_forecast):
                 if (refusal := await self._call_log.fetch_undo_refusal(undo)) is not None:
                     return CANNOT_UNDO, f"{refusal}. It needs a person"
                 if not lease_count:
@@ -388,7 +375,7 @@ class OperatorRollback:
         """
         assert row.step.loaded is not None
         if rollback_id is not None:
-            return undo is not None and row.undo is None
+            return undo is not None and row.undo_at_forecast is None
         return await self._call_log.ledger(ledgers.nested_calls(row.step.loaded.lineage)).is_closed()
 
 
@@ -397,23 +384,32 @@ def _was_undone_since_preview(previewed: _PreviewRow, planned_ids: Collection[st
     return call_id not in planned_ids and inputs.calls.get(call_id) is MissingCall.NO_EFFECT
 
 
-def _build_single_call_line(target: _PreviewRow, rows: list[_PreviewRow], inputs: plan.PlanInputs) -> UndoStatusLine:
+def _build_single_call_line(selected: _PreviewRow, rows: list[_PreviewRow], inputs: plan.PlanInputs) -> UndoStatusLine:
     """Build the selected call's line, warning if a nested call will stay or if others still need the call."""
-    if target.forecast is _Forecast.NESTED_CALL_BLOCKED:
-        nested = next(row.to_line() for row in rows if row.to_line().state is CANNOT_UNDO and not row.is_held)
-        return target.to_line(
+    if selected.forecast is _Forecast.NESTED_CALL_BLOCKED:
+        nested = next(row.to_line() for row in rows if row.progress is CANNOT_UNDO and not row.is_held)
+        return selected.to_line(
             CANNOT_UNDO, f"its inner call {nested.call_id} stays: {nested.reason}. {_PARTIAL_UNDO_HINT}"
         )
-    holds = inputs.holds.get(target.step.listed.call_id)
+    holds = inputs.holds.get(selected.step.listed.call_id)
     # OPENER is the hold of the parent or conversation that first made the call.
-    if target.forecast is _Forecast.WILL_UNDO and holds is not None and (other_holders := holds.holders - {OPENER}):
+    if selected.forecast is _Forecast.WILL_UNDO and holds is not None and (other_holders := holds.holders - {OPENER}):
         held = Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in other_holders))
-        return target.to_line(TO_UNDO, f"{held}. This undo does not take back that call or transaction")
-    return target.to_line()
+        return selected.to_line(TO_UNDO, f"{held}. This undo does not take back that call or transaction")
+    return selected.to_line()
+
+
+def _describe_if_ended(undo: CallState | None, *, is_rollback_finished: bool) -> tuple[UndoProgress, str] | None:
+    if has_no_effect(undo):
+        return UNDONE, ""
+    if isinstance(undo, Kept):
+        return CANNOT_UNDO, NotUndoneReason.KEPT_BY_OPERATOR.value
+    if undo is None and is_rollback_finished:
+        return CANNOT_UNDO, LEFT_OUT
+    return None
 
 
 def _describe_unfinished(*, is_escalated: bool, was_attempted: bool) -> tuple[UndoProgress, str]:
-    """Return (progress, reason) for an undo that has started but did not finish during the wait."""
     state = ESCALATED if is_escalated else UndoProgress.BEING_UNDONE
     if not was_attempted:
         check = "check that an agent or proxy with this tool runs"

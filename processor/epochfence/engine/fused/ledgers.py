@@ -7,7 +7,13 @@ that holds the previous one, so a reader can walk the list backwards.
 
 `path.py` calls `LedgerRequestHandler.decide` per request. The result must equal that of the slower reference rules in
 protocol/ledgers.py. Requests and state borrow the schemas of tool calls, so that older programs can still read every
-topic. That is why the field names do not fit; each function says what its fields hold.
+topic. So their fields have other meanings here:
+
+    request          holds                          state           holds
+    tool             the operation                  live_epoch      the entry count
+    idempotency_key  the expected count, if any     settled_epoch   None until the ledger is closed
+    timeout_ms       extra retention                commit_seq      the newest entry's seq
+                                                    content_digest  the newest entry's digest
 """
 
 from typing import Final
@@ -71,8 +77,8 @@ class LedgerRequestHandler:
     ) -> None:
         """Set `record` and `response`. Raises UnusualError to leave a malformed request to the reference rules.
 
-        `before` is the ledger's state, or None if it does not exist. `event.timeout_ms` holds the extra retention that
-        the client requests. The caller applies it only if `record` is set, so even a read may have to set it.
+        `before` is the ledger's state, or None if it does not exist. The caller applies extra retention only if
+        `record` is set, so even a read may have to set it.
         """
         if not 0 <= event.timeout_ms <= MAX_KEEP_MS:
             raise UnusualError
@@ -115,7 +121,6 @@ class LedgerRequestHandler:
 
 
 def _apply(after: CallRecord, event: EventFields) -> LedgerVerdict:
-    """Apply the operation named by `event.tool`. A ledger is closed by setting its `settled_epoch`."""
     body = event.body
     if body is not None and event.tool == _APPEND:
         return _append(after, event, body)
@@ -130,11 +135,7 @@ def _apply(after: CallRecord, event: EventFields) -> LedgerVerdict:
 
 
 def _append(after: CallRecord, event: EventFields, body: bytes) -> LedgerVerdict:
-    """Add an entry (ENTERED), unless it is a retry, the ledger is closed, or the count is not the expected one.
-
-    `live_epoch` holds the entry count. `commit_seq` and `content_digest` identify the newest entry. A retry is detected
-    first, because the other two checks could tell its sender that an append which succeeded has failed.
-    """
+    """Add an entry. Check for a retry first, or its sender could be told that a successful append has failed."""
     expected_count = event.idempotency_key
     if expected_count and (len(expected_count) > _MAX_COUNT_DIGITS or not expected_count.isdigit()):
         raise UnusualError

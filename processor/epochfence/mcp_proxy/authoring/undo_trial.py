@@ -8,8 +8,10 @@ for `write_file` has these keys:
     undo_new       delete_file, used if that matched
     undo           otherwise write_file with the old content (a *write-back*)
 
-Their arguments are templates of JSON paths into a `CallValues` dict, from the root `$.arguments`, `$.before` or
-`$.result`. Without a configured undo, the trial starts from a guess and refines it in `learned_keys`. `UndoTrial.run`:
+Their arguments are JSON paths into the call's `values`, from the root `$.arguments`, `$.before` or `$.result`.
+
+An undo that the user configured is only judged. If there is none, the trial starts from a `guess`, and corrects or
+drops its parts in `learned_keys` as it goes. `UndoTrial.run`:
 
 1. Only reads at first, to learn how the server says "not found" and to check that the call could be undone.
 2. Calls the tool (`_run_scenarios`). If the user's object exists, it may rehearse on a new one (`_test_new_object`).
@@ -45,14 +47,14 @@ from epochfence.text.toml_text import format_toml_lines
 _MODE_PARAMETERS = ("action", "method", "mode", "op", "operation")
 """Parameters that select a tool's behavior, even if their schema has no `enum`."""
 _MAX_LIST_VARIANTS = 4
+_WRITE_BACK_KEYS = ("undo", "undo_arguments")
+_UNDO_NEW_KEYS = ("undo_new", "undo_new_arguments")
 
 Arguments = dict[str, Any]
 MakeCall = Callable[[Arguments], Awaitable[ServerResponse]]
 
 
 class _NotFoundFormat(NamedTuple):
-    """A regex for the server's not-found responses, and the samples that it was derived from."""
-
     pattern: str
     samples: list[CallValues]
 
@@ -71,12 +73,7 @@ class RefusedCallError(EpochfenceError):
 
 
 class UndoTrial:
-    """Tests one tool's undo.
-
-    - `guess`: the undo to test if `config` has none.
-    - `extra_reads`: additional requests that read the state (`--read`).
-    - `ignored_tools`: read tools to skip (`--ignore`).
-    """
+    """Reads the state with the server's read tools, plus `extra_reads` (--read), minus `ignored_tools` (--ignore)."""
 
     def __init__(
         self,
@@ -143,7 +140,7 @@ class UndoTrial:
     def _restrict_to_tested_cases(self, guess: UndoGuess, arguments: Arguments) -> None:
         """Narrow a guessed undo to what the trial has shown. Other calls will go to an operator instead."""
         if uses_root(guess.arguments, "before") and not self._was_written_back:
-            self._drop_learned_keys("undo", "undo_arguments")
+            self._drop_learned_keys(_WRITE_BACK_KEYS)
         if "undo" in self.learned_keys:
             self._learn_undo_covers(arguments)
         if conditions := _build_undo_only_if(self._tools[self._tool_name], arguments, self.config):
@@ -163,7 +160,7 @@ class UndoTrial:
         if "undo_new" not in self.learned_keys:
             raise UsageError(f"{reason}, so it is no undo of {self._tool_name}. The probe changed nothing")
         self._report_step(f"{reason}, so only the undo of a new thing is tried")
-        self._drop_learned_keys("undo", "undo_arguments")
+        self._drop_learned_keys(_WRITE_BACK_KEYS)
 
     def _learn_undo_covers(self, arguments: Arguments) -> None:
         """Restrict the undo to calls whose arguments were all tested or are forwarded to it."""
@@ -194,9 +191,9 @@ class UndoTrial:
             return None
         return _NotFoundFormat("|".join(sample_by_pattern), list(sample_by_pattern.values()))
 
-    async def _read_nonexistent(self, read_request: ToolRequest, name: str) -> _NotFoundFormat | None:
-        """Read with a random value for argument `name`. Return None for an empty response or an unrelated error."""
-        fake_arguments = not_found_patterns.randomize_identifier(read_request.arguments, [name])
+    async def _read_nonexistent(self, read_request: ToolRequest, parameter: str) -> _NotFoundFormat | None:
+        """Read with a random value for `parameter`. Return None for an empty response or an unrelated error."""
+        fake_arguments = not_found_patterns.randomize_identifier(read_request.arguments, [parameter])
         if fake_arguments is None:
             return None
         response = await call_tool(self._session, ToolRequest(read_request.tool, fake_arguments))
@@ -239,13 +236,13 @@ class UndoTrial:
         if (not_found := await self._detect_not_found_format(arguments)) is not None:
             self.learned_keys["before_absent"] = not_found.pattern
         elif uses_root(guess.arguments, "before"):  # restoring an old value still works
-            self._drop_learned_keys("undo_new", "undo_new_arguments")
+            self._drop_learned_keys(_UNDO_NEW_KEYS)
         elif guess.tool == self._tool_name:
             raise UsageError(f"no tool shows whether {guess.tool} overwrites something, so the probe proves nothing")
         else:  # a pair like create and delete: skip the read, and undo only after a successful result
             self.learned_keys = guess._replace(before=None).as_table()
 
-    def _drop_learned_keys(self, *keys: str) -> None:
+    def _drop_learned_keys(self, keys: Collection[str]) -> None:
         self.learned_keys = {key: value for key, value in self.learned_keys.items() if key not in keys}
 
     async def _prepare_undo_values(self, arguments: Arguments) -> CallValues:
@@ -273,7 +270,7 @@ class UndoTrial:
         self.slowest_read_s = max(self.slowest_read_s, time.monotonic() - started_s)
         return values
 
-    def _require_only_new_objects(self, values: CallValues, before: ServerState, after: ServerState) -> None:
+    def _require_only_new_objects(self, values: CallValues, old_state: ServerState, new_state: ServerState) -> None:
         """Raise WrongUndoError if an undo built from the result would remove a pre-existing object."""
         if not self._find_undo_paths("result") or not self._can_undo(values):
             return
@@ -282,8 +279,8 @@ class UndoTrial:
         result_values = [request.arguments[name] for name in templates if uses_root(templates[name], "result")]
         argument_values = server_state.collect_scalars(values["arguments"])
         for value in server_state.collect_scalars(result_values):
-            if server_state.is_preexisting_id(value, argument_values, before, after):
-                advice = "The call changed nothing" if after == before else self._manual_undo_advice
+            if server_state.is_preexisting_id(value, argument_values, old_state, new_state):
+                advice = "The call changed nothing" if new_state == old_state else self._manual_undo_advice
                 raise WrongUndoError(
                     f"the undo is WRONG: {request.tool} would get {value!r}, which a reading showed before. "
                     f"It was not sent. {advice}"
@@ -323,38 +320,42 @@ class UndoTrial:
                 await self._run_scenarios(new_arguments, self._call_tool)
                 return
         self._report_step("could not make a new thing")
-        self._drop_learned_keys("undo_new", "undo_new_arguments")
+        self._drop_learned_keys(_UNDO_NEW_KEYS)
 
     async def _run_scenarios(self, arguments: Arguments, make_call: MakeCall) -> None:
         """Call the tool, call it again now that the object exists, and undo both calls."""
         values = await self._prepare_undo_values(arguments)
-        reads, state_before = await server_state.read_stable_state(self._session, self.build_state_reads(arguments))
-        self._require_safe_start(state_before, values)
+        reads, old_state = await server_state.read_stable_state(self._session, self.build_state_reads(arguments))
+        self._require_safe_start(old_state, values)
         response = await make_call(arguments)
-        state_after = await read_state(self._session, reads)
+        new_state = await read_state(self._session, reads)
         if (error := get_error_text(response)) is not None:
-            raise self._build_call_error(error, effect=describe_difference(state_before, state_after))
+            raise self._build_call_error(error, effect=describe_difference(old_state, new_state))
         values["result"] = response.result
-        self._require_only_new_objects(values, state_before, state_after)
+        self._require_only_new_objects(values, old_state, new_state)
         if "needs_answer" in self.learned_keys:  # a regex that the result must match for the undo to run
             text = server_state.get_response_text(response)
             self.learned_keys["needs_answer"] = server_state.build_success_pattern(text, arguments)
-        has_changed = state_after != state_before
-        # Creating an existing directory may succeed and change nothing. The undo would then delete the user's own.
-        may_have_existed = not has_changed and self._undo_uses_only_arguments
-        if may_have_existed and server_state.is_listed_in(state_before, self._build_undo_request(values).arguments):
-            reason = f"{self._tool_name} changed nothing that a tool reads"
-            raise EpochfenceError(f"{reason}, so it is not undone. Nothing is proved")
-        self.is_effect_observed = self.is_effect_observed or has_changed
+        has_changed = new_state != old_state
+        if has_changed:
+            self.is_effect_observed = True
+        elif self._undo_uses_only_arguments:
+            self._require_not_listed(values, old_state)
         try:
             await self._correct_old_value_path(arguments, values)
             if has_changed:
                 with self._recorder.checking(ProbeCheck.UNDO_SPARES_EQUAL_CALL):
-                    await self._test_existing_object(arguments, values, reads, state_after)
+                    await self._test_existing_object(arguments, values, reads, new_state)
         finally:
-            # Skip the cleanup only if the effect was visible and another undo has already removed it.
-            if not has_changed or await read_state(self._session, reads) != state_before:
-                await self._clean_up(values, reads, state_before)
+            is_already_undone = has_changed and await read_state(self._session, reads) == old_state
+            if not is_already_undone:
+                await self._clean_up(values, reads, old_state)
+
+    def _require_not_listed(self, values: CallValues, old_state: ServerState) -> None:
+        """Creating an existing directory may succeed and change nothing. The undo would then delete the user's own."""
+        if server_state.is_listed_in(old_state, self._build_undo_request(values).arguments):
+            reason = f"{self._tool_name} changed nothing that a tool reads"
+            raise EpochfenceError(f"{reason}, so it is not undone. Nothing is proved")
 
     def _build_call_error(self, error: str, effect: str | None) -> EpochfenceError:
         failure = f"{self._tool_name} fails with these arguments: {error}"
@@ -375,12 +376,14 @@ class UndoTrial:
         if varied_arguments != arguments:
             await self._call_and_undo(arguments, reads, expected_state)
         result_values = [fill_template(path, values) for path in self._find_undo_paths("result")]
-        if not any(isinstance(value, list) for value in result_values):
-            return
+        if any(isinstance(value, list) for value in result_values):
+            await self._test_other_item(arguments, reads, expected_state)
+
+    async def _test_other_item(self, arguments: Arguments, reads: list[ToolRequest], expected: ServerState) -> None:
         self._report_step("tries another item, because the list in the answer may also have the old ones")
         successes = 0
         for variant in list(_iter_string_variants(arguments))[-_MAX_LIST_VARIANTS:]:
-            successes += await self._call_and_undo(variant, reads, expected_state)
+            successes += await self._call_and_undo(variant, reads, expected)
         if not successes:
             reason = f"{self._tool_name} takes no other item"
             raise EpochfenceError(f"{reason}, so the probe has proved nothing about its list")
@@ -407,23 +410,23 @@ class UndoTrial:
         return get_error_text(response) is None
 
     async def _clean_up(self, values: CallValues, reads: list[ToolRequest], expected_state: ServerState) -> None:
-        """Undo the first call. Raises WrongUndoError unless `expected_state` is restored.
-
-        For a guess, also learn `absent`: the error that the undo returns when there is nothing to remove.
-        """
+        """Undo the first call. Raises WrongUndoError unless `expected_state` is restored."""
         self._report_step("cleans up")
         try:
             await self._undo(values)
         except NeedsPersonError as error:
             raise WrongUndoError(f"{error}. {self._manual_undo_advice}") from None
         if self.guess is not None and self.config.undo_new and was_absent(self.config, values):
-            # A call without a result is undone again in case it lands late, so the second undo's error must be known.
-            second_undo = self._build_undo_request(values)
-            failure = get_undo_error(self.config, await call_tool(self._session, second_undo))
-            if failure and looks_like_not_found(failure):
-                self.learned_keys["absent"] = build_message_pattern(failure, second_undo.arguments)
+            await self._learn_already_deleted_error(values)
         if (state_diff := describe_difference(expected_state, await read_state(self._session, reads))) is not None:
             raise WrongUndoError(format_not_restored(state_diff))
+
+    async def _learn_already_deleted_error(self, values: CallValues) -> None:
+        """The proxy repeats an undo in case the call lands late, and must not take this error for a failure."""
+        second_undo = self._build_undo_request(values)
+        failure = get_undo_error(self.config, await call_tool(self._session, second_undo))
+        if failure and looks_like_not_found(failure):
+            self.learned_keys["absent"] = build_message_pattern(failure, second_undo.arguments)
 
     def _build_undo_request(self, values: CallValues) -> ToolRequest:
         """Return the undo request, or an empty placeholder if the call created nothing."""
@@ -440,8 +443,7 @@ class UndoTrial:
     async def _correct_old_value_path(self, arguments: Arguments, values: CallValues) -> None:
         """Read back the value just written, and check that the write-back's template extracts exactly that value.
 
-        Otherwise the undo would also store surrounding text, such as "Value: ". A guessed template is corrected, and a
-        configured one raises WrongUndoError.
+        Otherwise the undo would also store surrounding text, such as "Value: ".
         """
         read_request = self._build_before_request(arguments)
         template = dict(self.config.undo_arguments)
@@ -454,16 +456,19 @@ class UndoTrial:
             if not is_written_back or fill_template(template[name], current_values) == arguments[name]:
                 continue
             source = server_state.find_extraction_template(arguments[name], read_result, read_request.arguments)
-            if source is not None and self.guess is not None:
-                self.learned_keys["undo_arguments"] = template | {name: source}
-            elif source is not None:
-                # Correct it anyway, so that the cleanup restores the right value.
-                self._configured_keys["undo_arguments"] = template | {name: source}
-                line = format_toml_lines({"undo_arguments": template | {name: source}})[0]
-                raise WrongUndoError(f"the undo is WRONG: it would store more than the old value. Write {line}")
+            if source is not None:
+                self._correct_guess_or_raise(template | {name: source})
             elif self.guess is not None and was_absent(self.config, values):
                 # No path yields the value. The object is new, so the cleanup does not need the write-back.
-                self._drop_learned_keys("undo", "undo_arguments")
+                self._drop_learned_keys(_WRITE_BACK_KEYS)
+
+    def _correct_guess_or_raise(self, undo_arguments: Arguments) -> None:
+        if self.guess is not None:
+            self.learned_keys["undo_arguments"] = undo_arguments
+            return
+        self._configured_keys["undo_arguments"] = undo_arguments  # so that the cleanup restores the right value
+        line = format_toml_lines({"undo_arguments": undo_arguments})[0]
+        raise WrongUndoError(f"the undo is WRONG: it would store more than the old value. Write {line}")
 
 
 def _vary_content(arguments: Arguments) -> Arguments:

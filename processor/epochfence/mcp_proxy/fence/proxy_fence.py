@@ -6,7 +6,7 @@ identical call), or as a notice appended to another result.
 
 The daemon runs one `ProxyFence` per config, and `run` keeps it connected to the log. For each `tools/call`:
 
-1. The session asks `is_fenced`, and if so passes the request to `call`.
+1. The session asks `is_fenced` whether this class must see it, and if so passes the request to `call`.
 2. `call` starts `_handle_call` as a task of its own, which can outlive the client's wait for the reply.
 3. `_handle_finishing_call` answers repeats, and forwards calls that turn out to need no fencing.
 4. For the rest, `_run_in_runtime` logs the call and sends it to the server, once no conflicting call is in its way.
@@ -114,6 +114,7 @@ class ProxyFence(SessionFence):
 
         # Sessions and their calls.
         self._finishing = FinishingCoordinator(self._read_body)
+        """Its `deliveries` are the results still owed to clients, and its `recipients` track who has read which."""
         self._prepare_locks: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()
         self._prepared_sessions: WeakSet[Session] = WeakSet()
         self._order = CallOrder()
@@ -192,19 +193,19 @@ class ProxyFence(SessionFence):
     def _read_body(self, body: bytes | None) -> dict[str, Any]:
         return self._body_store.decode(body)
 
+    def _is_unfinished(self, call_id: str) -> bool:
+        """A successful call is rolled back by a second call, `to_undo_id(call_id)`, so that one counts too."""
+        return any(related_id in self._runtime.unfinished.calls for related_id in (call_id, to_undo_id(call_id)))
+
     async def _run_body_cleanup(self) -> None:
         """Periodically delete the spilled bodies of calls that have expired from the log."""
-
-        def is_unfinished(call_id: str) -> bool:
-            # A success is rolled back by a second call, whose id is `to_undo_id(call_id)`.
-            return any(related_id in self._runtime.unfinished.calls for related_id in (call_id, to_undo_id(call_id)))
 
         async def is_retained(call_id: str) -> bool:
             return await self._runtime.log.fetch_state(call_id) is not None
 
         while True:
             try:
-                await self._body_store.delete_expired(is_unfinished, is_retained)
+                await self._body_store.delete_expired(self._is_unfinished, is_retained)
             except (EpochfenceError, OSError) as error:
                 log.warning("the files of forgotten calls cannot be deleted at the moment", why=str(error))
             await asyncio.sleep(_CLEANUP_INTERVAL_S)
@@ -226,7 +227,7 @@ class ProxyFence(SessionFence):
         wait_reason_by_id = {}
         for call_id, waiting in list(self._undoer.waiting.items()):
             wait_reason_by_id[call_id] = wait_reason_by_id[to_undo_id(call_id)] = waiting.reason
-            if self._runtime.unfinished.calls.keys().isdisjoint([call_id, to_undo_id(call_id)]):
+            if not self._is_unfinished(call_id):
                 del self._undoer.waiting[call_id]  # an operator has resolved it
         cutoff_ms = self._runtime.log.now_ms() - _STATUS_INTERVAL_S * 1000
         outstanding = []
@@ -306,7 +307,6 @@ class ProxyFence(SessionFence):
         )
 
     def _register_if_new(self, call: ProxiedCall) -> PausingTool:
-        """Return the call's runtime tool, registering an unconfigured tool on first use."""
         qualified_name = f"{self.config.server.name}/{call.name}"
         if call.name not in self.config.tools and call.name not in self._unconfigured_tools:
             unconfigured_tools.store_name(self._files.other_tools, call.name)
@@ -432,15 +432,15 @@ class ProxyFence(SessionFence):
             self._prepared_sessions.add(session)
 
     def _record_write(self, call: ProxiedCall) -> None:
-        """Record an undoable or unfenced write. After create and delete, the same create does not count as a retry."""
+        """In create, delete, create, the last call is no retry of the first. So `_finishing` must see every write."""
         if call.name in self.config.tools or unconfigured_tools.may_have_effect(call.session, call.name):
             # The empty digest matches no call, so this write differs from all of them.
             self._finishing.recipients.record_write(call.session, digest="", running=self._finishing.running)
 
     async def _handle_finishing_call(self, call: FinishingCall) -> None:
-        """Forward a call that needs no fencing, reply to a repeat, or run the call to completion."""
         may_write = unconfigured_tools.may_have_effect(call.session, call.name)
-        if call.name not in self.config.tools and (self.config.server.other_tools == "pass" or not may_write):
+        needs_fencing = call.name in self.config.tools or (self.config.server.other_tools != "pass" and may_write)
+        if not needs_fencing:
             self._record_write(call)
             await call.pass_through()
             return
@@ -479,10 +479,6 @@ class ProxyFence(SessionFence):
         handler_task.add_done_callback(lambda _: timer.cancel())
 
     async def _reject_if_blocked(self, call: ProxiedCall, handler_task: asyncio.Task[None]) -> None:
-        """Reject a call that has not started, and explain why.
-
-        A finishing call keeps waiting if it is a repeat, or if a client is still waiting for the call that blocks it.
-        """
         if isinstance(call, FinishingCall):
             is_blocker_awaited = any(not other.reply.done() for other in self._find_running_conflicts(call))
             if call.is_repeat or is_blocker_awaited:
@@ -498,7 +494,9 @@ class ProxyFence(SessionFence):
             return f"the fence cannot be reached: {self._not_ready_reason}"
         if call.is_reading_old_state:  # with the tool that `before` names, for the undo
             return f"{call.tool.before} did not answer in time"
-        if call.runtime_call is None or not (call.runtime_call.is_waiting or call.runtime_call.call_id):
+        runtime_call = call.runtime_call
+        is_queued_or_open = runtime_call is not None and (runtime_call.is_waiting or runtime_call.call_id)
+        if not is_queued_or_open:
             return "the log is slow"
         try:
             async with timeout(_BLOCKER_QUERY_TIMEOUT_S):

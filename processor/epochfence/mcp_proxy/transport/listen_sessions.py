@@ -11,8 +11,6 @@ own upstream server. When a client POSTs request 7:
 
 A call keeps running when its stream drops. Dropped and resumed streams are reported to the daemon, which needs to know
 whether a result reached the model.
-
-In JSON-RPC, a request has a "method" and an "id", a notification has no "id", and a response has no "method".
 """
 
 import asyncio
@@ -173,22 +171,24 @@ class _HttpSession:
         self.ready = asyncio.Event()
         self.close_reason: str | None = None
         """Set once the session has failed to start or its server has exited."""
-        self.is_disconnected = True
-        """Whether the client has closed its stream or has not completed the handshake."""
-        self._connection: DaemonConnection | None = None
+        self._daemon: DaemonConnection | None = None
         self._initialize_request: RpcMessage = {}
         self._token_lock = asyncio.Lock()
+
         self._open_requests: OpenRequests[RemappedRequest] = OpenRequests()
         """By remapped id: some clients always use id 1, so a new request could get an earlier one's response."""
         self._completed_requests: deque[RemappedRequest] = deque(maxlen=_MAX_COMPLETED_REQUESTS)
         self._request_count = 0
-        self._http_connection_count = 0
-        self._last_active_s = time.monotonic()
         self._active_posts: dict[str, asyncio.Future[RpcMessage]] = {}
         """The stream ids whose POST is being served, each with a future for the server's first message about it."""
         self._post_finished = asyncio.Condition()
-        self._reader_counts: Counter[str] = Counter()
-        """The number of HTTP connections reading each stream, by stream id."""
+
+        # Whether the client is still there. It need not keep an HTTP connection open, so this is a guess: it counts as
+        # disconnected until its first message after `initialize`, and again from closing a GET until its next message.
+        self.is_disconnected = True
+        self._http_connection_count = 0
+        self._reader_counts: Counter[str] = Counter()  # HTTP connections by stream id
+        self._last_active_s = time.monotonic()
         self._reported_away = False
 
     @property
@@ -207,11 +207,11 @@ class _HttpSession:
             is_signed_in = self.user.authorization is not None
             # Only a trusted JWT names its user. A change between two opaque tokens has to count as a refresh.
             can_compare_users = is_signed_in and (user.is_named or self.user.is_named)
-            if self._connection is None or (can_compare_users and user.user != self.user.user):
+            if self._daemon is None or (can_compare_users and user.user != self.user.user):
                 return False
             if is_signed_in:
                 params = {"authorization": user.authorization}
-                await self._connection.send(rpc.build_notification(TOKEN_UPDATE_METHOD, params))
+                await self._daemon.send(rpc.build_notification(TOKEN_UPDATE_METHOD, params))
             elif not await self._reconnect_as(user):
                 return False
             self.user = user
@@ -230,11 +230,11 @@ class _HttpSession:
                     await asyncio.sleep(_POLL_INTERVAL_S)
                 connection = to_close = await self._connect(user)
                 await connection.send(self._initialize_request)
-                responses = (message async for message in connection.messages() if "method" not in message)
+                responses = (message async for message in connection.messages() if _is_response(message))
                 response: RpcMessage = await anext(responses, {})
                 if "result" in response and self.close_reason is None and not self.transport.is_terminated:
                     await connection.send(rpc.build_notification("notifications/initialized"))
-                    to_close, self._connection = self._connection, connection
+                    to_close, self._daemon = self._daemon, connection
                     has_reconnected = True
         if to_close is not None:
             to_close.close()
@@ -250,17 +250,16 @@ class _HttpSession:
             if self.close_reason is not None:
                 response = error_response(200, TRANSPORT_ERROR, self.close_reason, body.get("id"))
                 await response(request.scope, request.receive, send)
-            elif "method" in body and "id" in body:
+            elif _is_request(body):
                 self.is_disconnected = body["method"] == "initialize"
                 await self._serve_request(request, send, str(body["id"]), rewrite_challenge)
             elif request.method == "GET" and "last-event-id" in request.headers:
                 await self._resume_stream(request, send)
             else:
                 await self.transport.handle_request(request.scope, request.receive, send)
-                # A GET returns only when its stream closes. Other messages show that the client is still there, except
-                # a cancellation, which clients also send while shutting down.
-                if body.get("method") != "notifications/cancelled":
-                    self.is_disconnected = request.method == "GET"
+                may_be_shutting_down = body.get("method") == "notifications/cancelled"
+                if not may_be_shutting_down:
+                    self.is_disconnected = request.method == "GET"  # a GET gets here only once it has closed
         finally:
             self._http_connection_count -= 1
             self._last_active_s = time.monotonic()
@@ -269,9 +268,9 @@ class _HttpSession:
     async def _report_presence(self) -> None:
         """Tell the daemon when the client leaves or returns. Having no connection between two requests is normal."""
         is_away = not self._http_connection_count and (self.is_disconnected or bool(self._open_requests))
-        if is_away != self._reported_away and self._connection is not None:
+        if is_away != self._reported_away and self._daemon is not None:
             self._reported_away = is_away
-            await self._connection.send(build_presence_notification(is_disconnected=is_away))
+            await self._daemon.send(build_presence_notification(is_disconnected=is_away))
 
     @asynccontextmanager
     async def _track_reader(self, stream_id: str) -> AsyncIterator[None]:
@@ -286,8 +285,8 @@ class _HttpSession:
 
     async def _report_stream_state(self, stream_id: str, requests: list[RemappedRequest], *, is_open: bool) -> None:
         server_ids = [request.request_id for request in requests if str(request.client_request_id) == stream_id]
-        if server_ids and self._connection is not None:
-            await self._connection.send(build_stream_notification(server_ids[-1], is_open=is_open))
+        if server_ids and self._daemon is not None:
+            await self._daemon.send(build_stream_notification(server_ids[-1], is_open=is_open))
 
     async def _serve_request(
         self, request: Request, send: Send, stream_id: str, rewrite_challenge: ChallengeRewriter | None
@@ -335,7 +334,7 @@ class _HttpSession:
         self.is_disconnected = not stream.is_finished
 
     async def run(self) -> None:
-        self._connection = await self._connect(self.user)
+        self._daemon = await self._connect(self.user)
         try:
             async with self.transport.connect() as (incoming, outgoing):
                 self.ready.set()
@@ -350,7 +349,7 @@ class _HttpSession:
                         relay.cancel()
                 await self.transport.terminate()
         finally:
-            self._connection.close()
+            self._daemon.close()
 
     async def _relay_to_server(self, incoming: Any, outgoing: Any) -> None:
         async for received in incoming:
@@ -362,8 +361,8 @@ class _HttpSession:
                 message = self._register_request(message)
             elif message.get("method") == "notifications/cancelled":
                 cancelled = self._apply_cancellation(get_object(message, "params"))
-            assert self._connection is not None, "the session runs"
-            await self._connection.send(message)
+            assert self._daemon is not None, "the session runs"
+            await self._daemon.send(message)
             # Only a response closes a request's stream, so synthesize one.
             if cancelled is not None:
                 reason = "the request was cancelled"
@@ -407,8 +406,8 @@ class _HttpSession:
         """Forward the server's messages until it exits, then fail all pending requests."""
         connection = None
         # `_reconnect_as` replaces the connection when the client signs in.
-        while connection is not self._connection:
-            connection = self._connection
+        while connection is not self._daemon:
+            connection = self._daemon
             assert connection is not None, "the session runs"
             await self._relay_connection(connection, outgoing)
         assert connection is not None
@@ -422,16 +421,15 @@ class _HttpSession:
                     await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _relay_connection(self, connection: DaemonConnection, outgoing: Any) -> None:
-        """Forward each message from one daemon connection on the stream of its related request."""
         async for message in connection.messages():
             request = self._find_related_request(message)
             strip_related_request_key(message)
             if request is None:
                 # Drop unmatched responses: the client has cancelled the request or reused its id.
-                if "method" in message:
+                if not _is_response(message):
                     await self._send_to_client(message, client_request_id=None, outgoing=outgoing)
                 continue
-            if "method" not in message:
+            if _is_response(message):
                 self._open_requests.pop(request.request_id)
                 self._completed_requests.append(request)
             message = request.remap_for_client(message)
@@ -450,8 +448,8 @@ class _HttpSession:
             parsed = jsonrpc_message_adapter.validate_python(message, by_name=False)
         except ValidationError:
             # Omit the content, which could be anything: many servers write their logs to stdout.
-            log.warning("the server said something that is no message", is_answer="method" not in message)
-            if "method" not in message:
+            log.warning("the server said something that is no message", is_answer=_is_response(message))
+            if _is_response(message):
                 await _send_error(outgoing, client_request_id, _INTERNAL_ERROR, "the server's answer is no message")
             return
         await outgoing.send(SessionMessage(parsed, ServerMessageMetadata(related_request_id=client_request_id)))
@@ -469,6 +467,14 @@ class _HttpSession:
         candidates = connected or requests
         is_request_or_log = "id" in message or message["method"] == "notifications/message"
         return candidates[-1] if candidates and (is_request_or_log or len(self._open_requests) == 1) else None
+
+
+def _is_request(message: RpcMessage) -> bool:
+    return "method" in message and "id" in message
+
+
+def _is_response(message: RpcMessage) -> bool:
+    return "method" not in message
 
 
 async def _send_error(outgoing: Any, request_id: Any, code: int, message: str) -> None:
@@ -562,19 +568,21 @@ class HttpSessionManager:
     def _find_sessions_to_terminate(self) -> set[_HttpSession]:
         """Select the expired and surplus sessions. Each occupies a server, and many clients leave without a DELETE.
 
-        client        expires when idle for   at most this many          may be idle for longer than
-        disconnected  DISCONNECTED_TIMEOUT_S  MAX_DISCONNECTED_SESSIONS  _RECONNECT_GRACE_S
-        other         IDLE_TIMEOUT_S          MAX_IDLE_SESSIONS          DISCONNECTED_TIMEOUT_S
+        An idle session is safe at first, then competes for a limited number of places, and finally expires.
         """
         ready = (session for session in self._sessions.values() if session.ready.is_set())
-        disconnected, idle, expired = [], [], []
+        disconnected: list[_HttpSession] = []
+        idle: list[_HttpSession] = []
+        expired = []
         # Most recently active first, so that the limits cut off the longest idle.
         for session in sorted(ready, key=lambda session: session.idle_s):
-            if session.is_disconnected and session.idle_s > _RECONNECT_GRACE_S:
-                disconnected.append(session)
-            if not session.is_disconnected and session.idle_s > DISCONNECTED_TIMEOUT_S:
-                idle.append(session)
-            if session.idle_s > (DISCONNECTED_TIMEOUT_S if session.is_disconnected else IDLE_TIMEOUT_S):
+            if session.is_disconnected:
+                competing, safe_s, expiry_s = disconnected, _RECONNECT_GRACE_S, DISCONNECTED_TIMEOUT_S
+            else:
+                competing, safe_s, expiry_s = idle, DISCONNECTED_TIMEOUT_S, IDLE_TIMEOUT_S
+            if session.idle_s > safe_s:
+                competing.append(session)
+            if session.idle_s > expiry_s:
                 expired.append(session)
         return {*disconnected[MAX_DISCONNECTED_SESSIONS:], *idle[MAX_IDLE_SESSIONS:], *expired}
 
@@ -599,7 +607,7 @@ class HttpSessionManager:
         return session
 
     async def _sweep(self) -> None:
-        """Periodically terminate expired and surplus sessions, stopping their servers. Returning clients get a 404."""
+        """Terminating a session stops its server. If its client returns, it gets a 404."""
         while self._sessions:
             await asyncio.sleep(_SWEEP_INTERVAL_S)
             for session in self._find_sessions_to_terminate():

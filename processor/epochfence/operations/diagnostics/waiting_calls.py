@@ -1,4 +1,4 @@
-"""`doctor` checks on the calls in the epoch table. They report two problems:
+"""`doctor` reads each call's latest state from the compacted topic `epoch-table`, and reports two problems:
 
 - Outstanding effects: a call was aborted, but its side effect, such as a booking, may still exist ("may stand").
 - Overdue undos: no compensator (the client that runs undos) has responded, so probably none is running.
@@ -36,13 +36,12 @@ class _CallSummary(NamedTuple):
     tool: str
     opened_at_ms: int
     live_since_ms: int  # when its current epoch started
-    is_undo_overdue: bool
-    may_have_effect: bool
-    has_late_effect: bool
-    """Whether the call is flagged, or a success arrived after it committed under `orphans = REPORT`."""
-    is_flagged: bool
-    """Whether a late effect may remain that cannot be undone, because rules version 1 dropped the arguments."""
     is_being_undone: bool
+    is_undo_overdue: bool
+    # Each of these is a special case of the one before.
+    may_have_effect: bool
+    has_late_effect: bool  # the tool responded after the outcome was final, and that was left to an operator
+    has_legacy_effect: bool  # version 1 of the processor's rules has dropped the arguments that an undo needs
 
 
 def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
@@ -52,14 +51,7 @@ def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterat
     try:
         log = _open_with_timeout(settings, address)
         for partition in log.partitions:
-            calls_by_key: dict[bytes | None, _CallSummary] = {}
-            for log_record, record in read_unfinished_calls(log, partition):
-                calls_by_key.pop(log_record.key, None)
-                call = None if record is None else _summarize_call(partition, record, now_ms)
-                if call is not None and (call.is_undo_overdue or call.may_have_effect):
-                    calls_by_key[log_record.key] = call
-            # Only use fully read partitions, because a later record may supersede an earlier one.
-            calls += calls_by_key.values()
+            calls += _read_problem_calls(log, partition, now_ms)
     except Stopped:
         message = f"reading it took longer than {_SCAN_TIMEOUT_S:.0f} s, so not all calls were checked"
         yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, message)
@@ -78,10 +70,20 @@ def _open_with_timeout(settings: Settings, address: str) -> Archive:
     return open_source_log(settings, address, lambda: time.monotonic() > deadline)
 
 
+def _read_problem_calls(log: Archive, partition: int, now_ms: int) -> Iterable[_CallSummary]:
+    calls_by_key: dict[bytes | None, _CallSummary] = {}
+    for log_record, record in read_unfinished_calls(log, partition):
+        calls_by_key.pop(log_record.key, None)  # a later record supersedes an earlier one
+        call = None if record is None else _summarize_call(partition, record, now_ms)
+        if call is not None and (call.is_undo_overdue or call.may_have_effect):
+            calls_by_key[log_record.key] = call
+    return calls_by_key.values()
+
+
 def _summarize_call(partition: int, record: CallRecord, now_ms: int) -> _CallSummary:
     awaits_undo = waits_for_compensator(record)
     is_old = now_ms - record.live_since_ms > UNDO_OVERDUE_S * 1000
-    is_flagged = record.has_flagged_effect
+    has_legacy_effect = record.has_flagged_effect
     return _CallSummary(
         partition,
         record.call_id,
@@ -89,9 +91,9 @@ def _summarize_call(partition: int, record: CallRecord, now_ms: int) -> _CallSum
         record.opened_at_ms,
         record.live_since_ms,
         is_undo_overdue=awaits_undo and is_old,  # an escalated call waits for an operator instead
-        may_have_effect=record.may_stand or is_flagged,
-        has_late_effect=record.has_reported_effect or is_flagged,
-        is_flagged=is_flagged,
+        may_have_effect=record.may_stand or has_legacy_effect,
+        has_late_effect=record.has_reported_effect or has_legacy_effect,
+        has_legacy_effect=has_legacy_effect,
         is_being_undone=awaits_undo and not is_old,
     )
 
@@ -103,9 +105,7 @@ def _diagnose_outstanding_effects(
     late_calls = [call for call in calls if call.has_late_effect]
     report = _build_audit_report(settings, address, late_calls) if late_calls else None
     if report is not None:
-        # Only the decisions show whether a flagged effect landed before or after its undo succeeded.
-        outstanding = {(entry.call.partition, entry.call.call_id) for entry in report.may_stand}
-        calls = [call for call in calls if not call.is_flagged or (call.partition, call.call_id) in outstanding]
+        calls = _legacy_drop_undone(calls, report)
     if not calls:
         return
     count_by_tool = Counter[str | None](call.tool for call in calls)
@@ -113,9 +113,9 @@ def _diagnose_outstanding_effects(
         message = f"{format_outstanding_effects(count_by_tool)}; all are being compensated now"
         yield Diagnosis(Severity.NOTE, DiagnosisKind.MAY_STAND, topic, message)
         return
-    flagged_by_tool = Counter[str | None](call.tool for call in calls if call.is_flagged)
+    legacy_by_tool = Counter[str | None](call.tool for call in calls if call.has_legacy_effect)
     tools_without_undo = _read_tools_without_undo(settings, address, calls)
-    message = format_alert(count_by_tool, flagged_by_tool, tools_without_undo, format_log_options(settings, address))
+    message = format_alert(count_by_tool, legacy_by_tool, tools_without_undo, format_log_options(settings, address))
     yield Diagnosis(Severity.CRITICAL, DiagnosisKind.MAY_STAND, topic, message)
     if report is None:
         return
@@ -151,3 +151,9 @@ def _diagnose_overdue_undos(overdue: list[_CallSummary], topic: str, now_ms: int
         f"{(now_ms - oldest.live_since_ms) / 1000:.0f} s: check that its agent or compensator is running"
     )
     return Diagnosis(Severity.WARNING, DiagnosisKind.WAITING_CALLS, topic, message)
+
+
+def _legacy_drop_undone(calls: list[_CallSummary], report: Report) -> list[_CallSummary]:
+    """Version 1 did not store whether a late effect came before its undo, which removed it. Only an audit shows it."""
+    outstanding = {(entry.call.partition, entry.call.call_id) for entry in report.may_stand}
+    return [call for call in calls if not call.has_legacy_effect or (call.partition, call.call_id) in outstanding]
