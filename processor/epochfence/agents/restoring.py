@@ -203,7 +203,7 @@ def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> C
         has_open_calls=bool(history.unanswered),
         answered_ids={tool_call_id for tool_call_id, _ in _count_results(history)},
         get_results=history.answers_to,
-        stopped=fence._bridge.step_outcomes.stopped,  # model calls whose caller was cancelled
+        stopped=fence._bridge.step_outcomes.cancelled_model_calls,
         is_first_request=history.begins_run,
         bypassed=history.bypassed,
     )

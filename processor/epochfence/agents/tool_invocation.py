@@ -117,7 +117,7 @@ class ToolInvocation:
         for value in self.arguments.unlogged_values:
             for run in call.run.chain:  # this call and those that enclose it
                 run.unlogged_arguments[id(value)] = value
-        return call_sites.create_tool_site(self._fence, call, self.tool.name, self.site, is_rerun=call.run.is_later_run)
+        return call_sites.create_tool_site(self._fence, call, self.tool.name, self.site, is_rerun=call.run.is_rerun)
 
     def _drain_if_lazy(self, value: Any) -> Any:
         """Drain an unannotated tool's generator into a list, so that its code runs within the attempt."""
@@ -211,5 +211,5 @@ class ToolInvocation:
 
 def _require_not_aborted(call: RunningCall) -> None:
     """Check again that the call is still wanted, since it may have waited long for a thread or a busy event loop."""
-    if call.run.is_obsolete:
+    if call.run.is_too_late_to_start:
         raise NoEffect(NOT_STARTED_PAYLOAD)

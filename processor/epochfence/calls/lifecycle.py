@@ -248,7 +248,7 @@ class Call:
         driver = self._services.create_driver(self._watch(call_id))
         # If `_check_key_conflict` may yet reject the request, this could list someone else's call in its conversation.
         if not self._identity.refuses_conflicts:
-            self._prerequisites.send_entries(call_id)
+            self._prerequisites.start_registration(call_id)
         build_event = partial(build_opening_event, self._call_log, self.request, self._identity, self._run_number)
         event = build_event(self._inherits_from, idempotency_key)
         response = await self._compete_to_start(driver, event, free_resources)
@@ -287,7 +287,7 @@ class Call:
         if not self._identity.refuses_conflicts:
             return response
         if self.conflict is None:
-            await self._prerequisites.write_deferred_entries(response.state.call_id)
+            await self._prerequisites.register_if_deferred(response.state.call_id)
             return response
         return await self._wait_until_key_is_free(response, self.conflict)
 
@@ -366,7 +366,7 @@ class Call:
         run = Run(request.tool, state.call_id, request.outer, self._services.record_heartbeat)
         run.mark_opened(state.incarnation, self._inherits_from)
         run.resources = frozenset(request.resources)
-        run.is_later_run = run.lineage.call_id != self._identity.first_id
+        run.is_rerun = run.lineage.call_id != self._identity.first_id
         if is_finishing(event.labels):
             self._retry_loop = RetryLoop(self._services, request, self._prerequisites, event, run, self._subscription)
             return self._retry_loop

@@ -110,7 +110,7 @@ class Prerequisites:
 
     # ---- 2. registration ---------------------------------------------------------------------------------------------
 
-    def send_entries(self, call_id: str) -> None:
+    def start_registration(self, call_id: str) -> None:
         """Register the call in the background, if this is the request's first ToolCall.
 
         A request sends further ToolCalls when the id that it tried was taken, and the next id may be taken too. Those
@@ -121,14 +121,14 @@ class Prerequisites:
             self._registration_task = self._services.spawn(self._register(call_id))
         self._has_started_registration = True
 
-    async def write_deferred_entries(self, call_id: str) -> None:
+    async def register_if_deferred(self, call_id: str) -> None:
         """Register the call now, if `start_registration` was skipped.
 
         The caller skips it for a request that must fail if its deduplication key is in use with other arguments. Until
         that is ruled out, registering could list somebody else's call in this conversation.
         """
         if not self._has_started_registration:
-            self.send_entries(call_id)
+            self.start_registration(call_id)
             await self._ensure_registered(call_id)
 
     async def _ensure_registered(self, call_id: str) -> bool:
@@ -283,8 +283,8 @@ class Prerequisites:
 
         Both would send the same UUID to the backend, so undoing this call could remove the expired call's effect.
         """
-        if self.has_business_key and run.shares_uuid is None:  # None: not recorded yet
-            run.shares_uuid = await used_keys.record_start(self._call_log, run.ref)
+        if self.has_business_key and run.key_has_earlier_effect is None:  # None: not recorded yet
+            run.key_has_earlier_effect = await used_keys.record_start(self._call_log, run.ref)
 
     async def _protect_from_late_undo(self, run: Run) -> None:
         """Keep the undo of an earlier, equal call from removing this call's effect.

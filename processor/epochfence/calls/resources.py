@@ -317,7 +317,7 @@ class Resources:
                     if not _is_running_or_undoing(state) or await self._has_undo_started(parent):
                         break
 
-    async def fetch_chain_resources(self, call: CallRef) -> set[str]:
+    async def fetch_own_and_ancestor_resources(self, call: CallRef) -> set[str]:
         names: set[str] = set()
         visited = set()
         with suppress(LogError):  # an archived call holds nothing

@@ -95,8 +95,8 @@ class Run:
         self.incarnation = -1  # the log offset at which the call opened
         self.lineage = Lineage(call_id, -1)
         self.resources: frozenset[str] = frozenset()
-        self.is_later_run = False
-        self.shares_uuid: bool | None = None
+        self.is_rerun = False
+        self.key_has_earlier_effect: bool | None = None
         """Whether an expired call with the same deduplication key may have an effect. None until checked."""
 
         # Set each time the tool starts.
@@ -146,14 +146,14 @@ class Run:
         return self.is_aborted or self._loop.time() >= self.deadline_s
 
     @property
-    def is_obsolete(self) -> bool:
+    def is_too_late_to_start(self) -> bool:
         if self.is_closed:
             return True
         return self.is_aborted if self.tool.finishes else self.is_late
 
-    async def raise_if_obsolete(self) -> None:
+    async def raise_if_too_late(self) -> None:
         """Raise NoAnswer to stop a lookup that is no longer needed, just before it starts."""
-        if self.is_obsolete:
+        if self.is_too_late_to_start:
             raise NoAnswer
 
     def assign_slot(self, slot: ThreadSlot | None) -> None:
@@ -244,4 +244,4 @@ def build_lookup_effect(call: ToolRun, before: bytes | None, labels: Mapping[str
     # `Effect` requires an undo attempt, so make a placeholder without a late result or an execution id.
     run = CompensationRun(call.call_id, call.tool, arguments, None, call.token, key, key, "", call.deadline_s, 1)
     effect = Effect(call.call_id, arguments, key, answer=None, before=before, labels=labels, is_last=False, run=run)
-    return replace(effect, check_last=call.run.raise_if_obsolete) if isinstance(call, RunningCall) else effect
+    return replace(effect, check_last=call.run.raise_if_too_late) if isinstance(call, RunningCall) else effect

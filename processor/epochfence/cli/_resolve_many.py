@@ -199,8 +199,8 @@ def _report_totals(
     resolved: BulkResolveResult, target_state: State, tools_without_undo: set[str], calls_without_undo: int
 ) -> None:
     notify(f"{resolved.closed:,} of {resolved.selected:,} calls are {target_state}")
-    if resolved.flagged:
-        notify(format_manual_undo_advice(resolved.flagged))
+    if resolved.unresolvable:
+        notify(format_manual_undo_advice(resolved.unresolvable))
     if resolved.pending and tools_without_undo:
         notify(_format_no_undo_advice(tools_without_undo))
     if resolved.pending > calls_without_undo:

@@ -326,7 +326,7 @@ def _print_assessments(
     width = max([len("TOOL"), *(len(printable(assessment.tool.name)) for assessment in assessments)])
     printer.print_row([Cell("TOOL", width, "bold"), Cell("FENCED", 6, "bold"), Cell("UNDONE", style="bold")])
     for assessment in assessments:
-        fenced = "yes" if assessment.config is not None else ""
+        fenced = "yes" if assessment.existing_table is not None else ""
         name = printable(assessment.tool.name)
         printer.print_row([Cell(name, width), Cell(fenced, 6), Cell(printable(assessment.undo_summary))])
     for assessment in assessments:

@@ -59,7 +59,7 @@ class BulkResolveResult(NamedTuple):
 
     selected: int
     closed: int
-    flagged: int
+    unresolvable: int
     """Calls whose arguments, which an undo needs, were dropped under the legacy rules version 1."""
     pending: int
     """Calls whose undo was dispatched but has not succeeded."""

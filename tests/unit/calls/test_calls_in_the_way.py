@@ -181,7 +181,7 @@ async def test_a_preview_counts_an_outer_call_as_a_change_but_not_an_inner_call(
     resources = Resources(replica.calls.log)
     assert not await resources.has_undo_conflict(outer, ())
     assert [await resources.has_undo_conflict(inner, going) for going in ([], ["outer"])] == [True, False]
-    assert await resources.fetch_chain_resources(inner) == {"x", "y"}
+    assert await resources.fetch_own_and_ancestor_resources(inner) == {"x", "y"}
 
 
 def test_the_tickets_ahead_do_not_depend_on_the_order_of_reading():

@@ -72,7 +72,7 @@ async def test_only_a_finishing_run_goes_on_after_its_deadline(fleet, in_doubt, 
     await asyncio.sleep(seconds)
     if flag:
         setattr(run, flag, True)
-    assert run.is_obsolete == is_unwanted
+    assert run.is_too_late_to_start == is_unwanted
     run.pause()
     assert run.paused_s == about(paused_s)
 
@@ -136,7 +136,7 @@ async def test_the_inner_calls_from_before_a_question_go_with_the_last_run(fleet
 @scenario
 async def test_the_run_after_a_refusal_has_inner_calls_of_its_own(fleet):
     async def execute(call):
-        owners.append((call.run.lineage.call_id, call.run.is_later_run))
+        owners.append((call.run.lineage.call_id, call.run.is_rerun))
         raise NoEffect(b'{"asks":1}' if len(owners) == 1 else b"sold out")
 
     replica, owners = await fleet.replica(), []

@@ -82,7 +82,7 @@ class Recount:
         return sum(newest[call_id].state == "needs a person" for call_id in self.table)
 
     def counted(self, standing: CallCounts) -> tuple[int, int, int, int, int | None]:
-        may_stand = standing.count_standing_by_tool()
+        may_stand = standing.count_unwanted_effects_by_tool()
         assert may_stand.keys() <= {"reserve"}
         return (
             standing.open,
@@ -161,6 +161,6 @@ def test_a_call_that_rules_1_only_flagged_is_counted_until_it_is_forgotten() -> 
     parameters = Parameters(retention_ms=100, rules_version=1)
     log = Log(call(tool="charge"), timeout(1), compensation(2), result(1), parameters=parameters)
     standing = CallCounts([log.record])
-    assert standing.count_standing_by_tool() == {"charge": 1}
+    assert standing.count_unwanted_effects_by_tool() == {"charge": 1}
     standing.on_commit(TableChanges({}, ["7"]))
-    assert standing.count_standing_by_tool() == {"charge": 0}  # so that an alert ends
+    assert standing.count_unwanted_effects_by_tool() == {"charge": 0}  # so that an alert ends

@@ -38,7 +38,7 @@ class StepOutcomes:
         self._returned: dict[tuple[str, str], Mapping[str, Any]] = BoundedDict(_MAX_TRACKED)
         """Request metadata of returned successes, by (conversation, call_id)."""
         self._uses_bookmarks = False  # the application calls `fence.missed`
-        self.stopped: dict[str, None] = BoundedDict(_MAX_TRACKED)
+        self.cancelled_model_calls: dict[str, None] = BoundedDict(_MAX_TRACKED)
         """Hashed ids of calls for which the history may hold a placeholder, such as "Stopped"."""
 
     async def wait(self, runtime: Calls, started: Started) -> Ended:
@@ -65,11 +65,11 @@ class StepOutcomes:
         if not enclosing_calls:
             return await runtime.wait(started)
         outermost_id = enclosing_calls[0].site_id
-        self.stopped.pop(outermost_id, None)
+        self.cancelled_model_calls.pop(outermost_id, None)
         try:
             return await runtime.wait(started)
         except CancelledError:
-            self.stopped[outermost_id] = None
+            self.cancelled_model_calls[outermost_id] = None
             raise
 
     def is_lost(

@@ -81,10 +81,10 @@ async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: Ru
     """Whether the call and its nested calls can be undone without an operator.
 
     If the payment with the key "order-42" expires from the log and is requested again, the backend knows both calls by
-    one UUID (`shares_uuid`). Undoing the second could then refund the first.
+    one UUID (`key_has_earlier_effect`). Undoing the second could then refund the first.
     """
     if run is not None and _is_standalone(run):
-        return run.phase is RunPhase.NOT_STARTED or (tool.undo is not None and not run.shares_uuid)
+        return run.phase is RunPhase.NOT_STARTED or (tool.undo is not None and not run.key_has_earlier_effect)
     return tool.undo is not None and await _log_allows_undo(services, state)
 
 
@@ -93,8 +93,8 @@ async def _log_allows_undo(services: Services, state: AbortedState) -> bool:
     if has_no_effect(state) or isinstance(state, Escalated | UnderWay):
         return True  # skip the reads: in these states, the advice does not depend on them
     labels = (await call_log.fetch_tool_call(*to_call_ref(state))).labels
-    shares_uuid = KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state))
-    if shares_uuid:
+    key_has_earlier_effect = KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state))
+    if key_has_earlier_effect:
         return False
     return await _can_undo_nested_calls(call_log, services.open_calls.tools, state, visited={state.call_id})
 

@@ -154,7 +154,7 @@ class DeliveryTracker:
         entry = CallRequested(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
         head = await self._ledger.append(entry, keep_ms=DELIVERY_RETENTION_S * 1000)
         await self._read_up_to(head)
-        self.record_client_write(delivery.environment, delivery.digest)
+        self.record_account_call(delivery.environment, delivery.digest)
         delivery.entry_number = 0 if head is None else head.count  # no head: no ledgers
         # Append old pending calls again, or a replica that starts later would not find them in its read window.
         for pending in list(self.pending.values()):
@@ -176,7 +176,7 @@ class DeliveryTracker:
             entry = CallReported(delivery.call_id, self._agent, build_received_metadata(self._replica_id))
             self._append_in_background(entry)
 
-    def record_client_write(self, environment: str, digest: str) -> None:
+    def record_account_call(self, environment: str, digest: str) -> None:
         """Flag the account's previous call if it differs: after `set(1)`, `set(2)`, another `set(1)` is no retry."""
         newest = self._latest_by_environment.pop(environment, None)
         if newest is not None and newest.digest != digest and newest.call_id in self._peer_requests:
@@ -255,7 +255,7 @@ class DeliveryTracker:
             self._add_peer_request(entry.call_id, delivery)
 
     def _add_peer_request(self, call_id: str, delivery: Delivery) -> None:
-        self.record_client_write(delivery.environment, delivery.digest)
+        self.record_account_call(delivery.environment, delivery.digest)
         self._peer_requests[call_id] = self._latest_by_environment[delivery.environment] = delivery
         if len(self._peer_requests) > _READ_WINDOW:
             evicted = self._peer_requests.pop(next(iter(self._peer_requests)))

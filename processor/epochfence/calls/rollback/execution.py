@@ -186,7 +186,7 @@ class RollbackExecutor:
         older = find_possibly_older_calls(parent, steps)
         if not older:
             return {}
-        locked_resources = await self._resources.fetch_chain_resources(parent.ref)
+        locked_resources = await self._resources.fetch_own_and_ancestor_resources(parent.ref)
         if not locked_resources:
             return {}
         refs = [to_call_ref(loaded.state) for loaded in older]

@@ -104,7 +104,7 @@ class CallCounts:
         """Calls that went to an operator without a final outcome. One that has an outcome may need an operator too."""
         return len(self._escalated)
 
-    def count_standing_by_tool(self) -> Counter[str]:
+    def count_unwanted_effects_by_tool(self) -> Counter[str]:
         counts = Counter(dict.fromkeys(self._seen_tools, 0))
         counts.update(self._tool_by_unwanted_call.values())
         return counts

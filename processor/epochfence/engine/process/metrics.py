@@ -184,7 +184,7 @@ class Metrics(Collector):
                 open=counts.open,
                 unsettled=counts.unsettled,
                 escalated=counts.escalated,
-                standing_by_tool=_to_tool_labels(counts.count_standing_by_tool()),
+                standing_by_tool=_to_tool_labels(counts.count_unwanted_effects_by_tool()),
                 oldest_open_since_ms=counts.find_oldest_open_ms(),
                 blocked=tasks[partition].blocked_by is not None,
                 needs_operator_by_tool=_to_tool_labels(counts.count_needing_operator_by_tool()),

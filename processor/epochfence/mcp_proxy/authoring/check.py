@@ -83,7 +83,7 @@ class ToolAssessment(NamedTuple):
     """The result of checking one tool. `--apply` adds `new_keys` and `comment_lines` to its table."""
 
     tool: ListedTool
-    config: ToolConfig | None
+    existing_table: ToolConfig | None
     guess: UndoGuess | None
     warnings: list[str]
     new_keys: ToolTable
@@ -99,17 +99,17 @@ class ToolAssessment(NamedTuple):
 
     @property
     def extends_table(self) -> bool:
-        return self.config is not None and bool(self.new_keys or self.comment_lines)
+        return self.existing_table is not None and bool(self.new_keys or self.comment_lines)
 
     @property
     def undo_summary(self) -> str:
-        if not self.tool.has_effect and self.config is None:
+        if not self.tool.has_effect and self.existing_table is None:
             return "only reads"
-        for table in (self.config, ToolConfig(**self.new_keys)):
+        for table in (self.existing_table, ToolConfig(**self.new_keys)):
             if table is not None and table.has_undo:
                 return _describe_undo(self.tool.name, table)
         # Without an undo, a call that times out is either left to complete (as in a drafted table) or escalated.
-        finishes_in_doubt = self.config is None or self.config.in_doubt == "finish"
+        finishes_in_doubt = self.existing_table is None or self.existing_table.in_doubt == "finish"
         fallback = "a call is finished" if finishes_in_doubt else "a person is asked"
         if self.guess is None:
             return f"no undo: {fallback}"
@@ -123,7 +123,7 @@ class ToolAssessment(NamedTuple):
         return {
             "tool": self.tool.name,
             "has_effect": self.tool.has_effect,
-            "fenced": self.config is not None,
+            "fenced": self.existing_table is not None,
             "undone": self.undo_summary,
             "draft": None if self.guess is None else {**self.guess._asdict(), "active": is_active},
             "warnings": self.warnings,
@@ -160,17 +160,17 @@ def _add_resources(assessments: list[ToolAssessment]) -> list[ToolAssessment]:
         if assessment.new_keys and assessment.guess
     }
     all_undo_resources = [name for resources in undo_resources.values() for name in resources]
-    tables = [assessment.config for assessment in assessments if assessment.config is not None]
+    tables = [assessment.existing_table for assessment in assessments if assessment.existing_table is not None]
     # `resource` is a list, or a table by kind (`{ file = ... }`). The two never lock each other out, so keep to one.
     uses_kinds = not any(table.resource and isinstance(table.resource, list) for table in tables)
 
     def add_resource(assessment: ToolAssessment) -> ToolAssessment:
         tool = assessment.tool
-        if not tool.has_effect or (assessment.config is not None and assessment.config.resource):
+        if not tool.has_effect or (assessment.existing_table is not None and assessment.existing_table.resource):
             return assessment
         shared_resources = resource_guessing.find_shared_resources(tool, all_undo_resources)
         resources = undo_resources.get(tool.name, []) + shared_resources
-        if assessment.config is None:
+        if assessment.existing_table is None:
             resources += resource_guessing.find_identifier_paths(tool)
         resources = list(dict.fromkeys(resources))
         if not resources:
@@ -213,7 +213,7 @@ def format_new_tables(assessments: list[ToolAssessment]) -> str:
     """Return TOML for the unconfigured tools that have an effect, or "" if there are none."""
     tables = []
     for assessment in assessments:
-        if assessment.config is None and assessment.tool.has_effect:
+        if assessment.existing_table is None and assessment.tool.has_effect:
             first_lines = [] if assessment.adds_undo else [drafts.FINISH_LINE]
             tables.append(_format_table(assessment, first_lines + drafts.format_timeout_lines(assessment.tool)))
     return "".join(tables)

@@ -151,7 +151,7 @@ class CallOpener:
         request = Request(tool, await self._encode_body(call, body), partial(self._execute, call), identity)
         request.resources = call.resources
         request.alone_on = [digest for digest in (target, legacy_target) if digest is not None]
-        call.targets = [] if target is None else [target]
+        call.undo_digests = [] if target is None else [target]
         if call.tool.before is not None:
             request.before = partial(self._encode_with_old_state, call, {}, _OLD_STATE_EXPANSION_FACTOR)
         try:

@@ -73,7 +73,7 @@ class ProxiedCall(ABC):
         # Set by `CallOpener`.
         self.runtime_call: Call | None = None
         self.resources: list[str] = []
-        self.targets: list[bytes] = []
+        self.undo_digests: list[bytes] = []
         """Calls with the same undo must not overlap, since undoing one would remove the other's effect."""
         self.bodies: list[bytes] = []
         """The arguments, then the old state (if any), encoded for the log."""
@@ -111,7 +111,7 @@ class ProxiedCall(ABC):
         """Handle the client's cancellation message, or its disconnect if `cancellation` is None."""
 
     def conflicts_with(self, other: "ProxiedCall") -> bool:
-        return not {*self.resources, *self.targets}.isdisjoint([*other.resources, *other.targets])
+        return not {*self.resources, *self.undo_digests}.isdisjoint([*other.resources, *other.undo_digests])
 
     async def read_old_state(self) -> CallValues:
         """Read the data that this call will overwrite, using the configured `before` tool."""
@@ -175,7 +175,7 @@ class ProxiedCall(ABC):
         """False if it is already certain that aborting the call would escalate it to an operator."""
         if self.run is None:
             return self.tool.has_undo
-        if self.run.shares_uuid:  # an expired call with the same key may have an effect too
+        if self.run.key_has_earlier_effect:  # an expired call with the same key may have an effect too
             return False
         try:
             select_undo(self.tool, {"arguments": self.arguments, **self._old_state})

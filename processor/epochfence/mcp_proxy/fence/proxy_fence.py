@@ -511,7 +511,7 @@ class ProxyFence(SessionFence):
             call_ids.append(call.runtime_call.call_id)
         call_ids += await resources.fetch_latest_claimants(self._runtime, call.resources)
         tool = self._tools[f"{self.config.server.name}/{call.name}"]
-        for target in [*call.targets, tool.target(call.bodies[0])]:  # the first body is the arguments
+        for target in [*call.undo_digests, tool.target(call.bodies[0])]:  # the first body is the arguments
             if target is not None:
                 call_ids += self._runtime.unfinished.find_by_target(hash_target(tool, target))
         return call_ids

@@ -74,7 +74,7 @@ class RecipientTracker:
     def record_write(self, session: Session, digest: str, running: Iterable[Delivery]) -> None:
         """Record a write, so that in `set(1)`, `set(2)`, `set(1)` the third call is not taken for a retry."""
         self._last_write[session] = digest, asyncio.get_running_loop().time()
-        self._deliveries.record_client_write(session.account.environment, digest)
+        self._deliveries.record_account_call(session.account.environment, digest)
         for delivery in [*self._deliveries.pending.values(), *running]:
             if not delivery.has_write_after and delivery.digest != digest and is_recipient(session, delivery):
                 delivery.has_write_after = True
