@@ -187,6 +187,15 @@ def _decides_what_it_can(
 # fmt: off
 # ---- the mutants --------------------------------------------------------------------------------------------------
 
+_ABORT_TASKS = """\
+        for task in self._partitions.tasks.values():
+            task.abort()
+        self._partitions.mark_unverified(self._transactions.last_written_partitions)
+        self._metrics.health.on_unverified(self._partitions.unverified)
+        if aborts > 1:
+            time.sleep(backoff_delay(aborts, _INITIAL_ABORT_BACKOFF_S, _MAX_ABORT_BACKOFF_S))
+"""
+
 BROKEN = {
     "stable-only": Broken(
         "a start reads only to the last stable offset",
@@ -200,8 +209,12 @@ BROKEN = {
     "no-rewind": Broken(
         "after an abort, partitions without decisions are not read again",
         (
-            _edit(_WORKER, "        for task in self._partitions.tasks.values():\n            task.abort()\n", "        touched = [task for task in self._partitions.tasks.values() if task.next_offsets != task.committed_offsets]\n        for task in self._partitions.tasks.values():\n            task.abort()\n"),
-            _edit(_WORKER, "        self._rewind(self._partitions.tasks.values())\n", "        self._rewind(touched)\n"),
+            _edit(
+                _WORKER,
+                _ABORT_TASKS + "        self._rewind(self._partitions.tasks.values())\n",
+                "        touched = [task for task in self._partitions.tasks.values() if task.next_offsets != task.committed_offsets]\n"
+                + _ABORT_TASKS + "        self._rewind(touched)\n",
+            ),
         ),
         refused_decisions,
         {},

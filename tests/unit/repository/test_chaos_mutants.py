@@ -19,3 +19,10 @@ def test_each_edit_fits_the_engine_as_it_stands(name: str, edit: Mutant) -> None
     source = Path(str(spec.origin)).read_text("utf-8")
     assert source.count(old) == 1, f"{name}: its text is {source.count(old)} times in {module}"
     compile(source.replace(old, new), module, "exec")
+
+
+@pytest.mark.parametrize("name", BROKEN)
+def test_a_mutant_edits_each_module_only_once(name: str) -> None:
+    """`in_place` starts from the file, so a second edit would discard the first."""
+    modules = [edit.module for edit in BROKEN[name].edits]
+    assert len(modules) == len(set(modules))
