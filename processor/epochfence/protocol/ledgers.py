@@ -176,7 +176,7 @@ def _build_record(
     origin: Input,
     seq: int,
 ) -> CallRecord:
-    """Encode a ledger's state as a CallRecord. `closed_at_ms` only times expiry. `Partition` sets it on commit."""
+    """Encode a ledger's state as a CallRecord. `closed_at_ms` only times expiry. `end_transaction` sets it."""
     record = cancelled(event, origin, seq)  # serves as a blank record
     record.call_id = to_table_key(event.call_id)
     record.tool = _PLACEHOLDER_TOOL
