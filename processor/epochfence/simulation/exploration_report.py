@@ -47,7 +47,7 @@ def expected_rows(settings: ExplorationSettings) -> frozenset[int]:
             rows -= {fold.R20_DUPLICATE_RESULT.number, fold.R21_CONFLICTING_RESULT.number}
         if not settings.duplicates and not redelivers:
             rows.discard(fold.R24_DUPLICATE_UNDO.number)
-    if settings.policy != "REPLAY" or settings.epochs < 3:  # the call, its undo and its replay need one each
+    if settings.policy != "REPLAY" or settings.epochs < 3:  # the call, its replay and its undo need one each
         rows.discard(fold.R16_REPLAY.number)  # no epoch is left for a replay
     if settings.orphans != "COMPENSATE" and not settings.operator_epochs:  # late effects are only reported
         rows.discard(fold.R26_SETTLE.number)  # only an operator causes a clean-up after a commit
