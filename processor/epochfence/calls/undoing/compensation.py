@@ -318,7 +318,7 @@ class CompensationAttempt:
                 await self._recovery.wait_for_change(self._dispatch, step.until_ms, step.final_stage_ms)
             elif step.action is UndoAction.LOOKUP:
                 await self._run_lookup()
-            elif step.action is UndoAction.RUN and await self._try_stage(lease, step.stage):
+            elif await self._try_stage(lease, step.stage):
                 completed_stage = step.stage
 
     def _build_inputs(self, completed_stage: int) -> UndoInputs:
