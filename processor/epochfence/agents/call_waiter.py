@@ -1,8 +1,8 @@
 """Wait for a fenced call on behalf of its caller, and react if that caller stops waiting.
 
 If `wait_for(book(12), 1)` times out, the call is *abandoned*: the booking may still succeed, but its caller will never
-know. It is rolled back if it is inside `fence.step(on_cancel="undo")` (`_abort_for_step`) or `fence.transaction`
-(`_abandon_in_transaction`), unless another caller is waiting for the same key. This is noticed in three ways:
+know. Two kinds of enclosing block then roll it back: `fence.step(on_cancel="undo")` and `fence.transaction`. Neither
+does so while another caller, who passed the same deduplication key, waits for the call. A caller leaves in three ways:
 
 - The caller is cancelled, and `FencedCall` calls `abandon`.
 - The enclosing step is cancelled, and runs the callback from `watch_step`.
@@ -25,7 +25,8 @@ from epochfence.clients.outcomes import Compensating
 class CallWaiter:
     """One caller's wait. Must be created in the caller's task or thread.
 
-    `key_id` is the call_id derived from the tool's `key`, or "". `is_direct` means that the model requested this tool.
+    `site` describes the enclosing step or model's tool call. `key_id` is the call_id derived from the deduplication
+    key, or "". `is_direct` means that the model itself requested this tool.
     """
 
     def __init__(
@@ -42,7 +43,7 @@ class CallWaiter:
         self._is_direct = is_direct
         self._abort_callbacks = None if site is None else site.abort_callbacks  # set only with on_cancel="undo"
         self._transaction = transaction
-        self._transaction_entry: NestedCall | None = None
+        self._transaction_entry: NestedCall | None = None  # set from the call's start until it is abandoned
         self._thread_future = None if transaction is None else get_thread_future()
         # Inside a model's tool call, the framework receives the result.
         is_in_model_call = site is not None and site.is_model_call
@@ -51,13 +52,13 @@ class CallWaiter:
         self.is_abandoned = False
         self.runtime_call: Started | Ended | None = None
         """The running call and later its result, which breaks the reference cycle through the request."""
+        # Copied from the finished call, to word the warnings and errors for its caller.
         self.key_conflict: KeyConflict | None = None
         self.advice_inputs = AdviceInputs()
 
     async def start_and_wait(self, tool_name: str, request: Request) -> Ended:
         """Start the call, add it to the enclosing transaction, and await its outcome. Runs on the fence's loop."""
         runtime = self._bridge.runtime
-        waiters_by_key = self._bridge.waiters_by_key
         if self._transaction is not None:
             await self._transaction.until_calls_may_start()
         if self.is_abandoned:
@@ -68,20 +69,57 @@ class CallWaiter:
         if self._transaction is not None:
             roll_back = partial(_roll_back_in_transaction, runtime, started)
             self._join_transaction(self._transaction, NestedCall(tool_name, started.task, roll_back))
-        waiters_by_key[self._key_id] += 1
-        self._is_waiting = True
+        self._register_caller()
         try:
             self.runtime_call = await self._bridge.step_outcomes.wait(runtime, started)
             self.key_conflict = started.call.conflict
             self.advice_inputs = started.call.advice_inputs
         finally:
-            self._is_waiting = False
-            waiters_by_key[self._key_id] -= 1
-            if not waiters_by_key[self._key_id]:
-                del waiters_by_key[self._key_id]
+            self._unregister_caller()
             if self._transaction is not None:
                 self._report_end_of_wait(self._transaction, was_interrupted=not started.task.done())
         return self.runtime_call
+
+    def _register_caller(self) -> None:
+        self._bridge.waiters_by_key[self._key_id] += 1
+        self._is_waiting = True
+
+    def _unregister_caller(self) -> None:
+        self._is_waiting = False
+        waiters_by_key = self._bridge.waiters_by_key
+        waiters_by_key[self._key_id] -= 1
+        if not waiters_by_key[self._key_id]:
+            del waiters_by_key[self._key_id]
+
+    @property
+    def _has_other_callers(self) -> bool:
+        own_count = 1 if self._is_waiting else 0
+        return bool(self._key_id) and self._bridge.waiters_by_key[self._key_id] > own_count
+
+    def abandon(self) -> None:
+        self.is_abandoned = True
+        if self._abort_callbacks is not None:
+            self._abandon_in_step()
+        if self._transaction is not None:
+            # `start_and_wait` reports an interruption itself, unless it has finished and its result is in transit.
+            self._bridge.call_soon(self._abandon_if_finished)
+
+    def watch_step(self) -> None:
+        if self._abort_callbacks is not None:
+            self._abort_callbacks.add(self._abandon_in_step)
+
+    def unwatch_step(self) -> None:
+        if self._abort_callbacks is not None:
+            self._abort_callbacks.discard(self._abandon_in_step)
+
+    def _abandon_in_step(self) -> None:
+        """May be called from any thread."""
+        self.is_abandoned = True
+        self._bridge.call_soon(self._roll_back_in_background)
+
+    def _roll_back_in_background(self) -> None:
+        if self.runtime_call is not None and not self._has_other_callers:
+            self._bridge.runtime.take_back_later(self.runtime_call)
 
     def _join_transaction(self, transaction: Transaction, entry: NestedCall) -> None:
         self._transaction_entry = entry
@@ -98,31 +136,6 @@ class CallWaiter:
         transaction.checks_of_callers.discard(self._check_calling_thread)
         self._check_calling_thread()
 
-    def watch_step(self) -> None:
-        if self._abort_callbacks is not None:
-            self._abort_callbacks.add(self._schedule_abort)
-
-    def unwatch_step(self) -> None:
-        if self._abort_callbacks is not None:
-            self._abort_callbacks.discard(self._schedule_abort)
-
-    def abandon(self) -> None:
-        self.is_abandoned = True
-        if self._abort_callbacks is not None:
-            self._schedule_abort()
-        if self._transaction is not None:
-            # `start_and_wait` reports an interruption itself, unless it has finished and its result is in transit.
-            self._bridge.call_soon(self._abandon_if_finished)
-
-    def _schedule_abort(self) -> None:
-        """Thread-safe."""
-        self.is_abandoned = True
-        self._bridge.call_soon(self._abort_for_step)
-
-    def _abort_for_step(self) -> None:
-        if self.runtime_call is not None and not self._has_other_callers:
-            self._bridge.runtime.take_back_later(self.runtime_call)  # rolls it back in the background
-
     def _check_calling_thread(self) -> None:
         if self._thread_future is not None and is_waiter_cancelled(self._thread_future):
             self._abandon_in_transaction()
@@ -132,17 +145,12 @@ class CallWaiter:
             self._abandon_in_transaction()
 
     def _abandon_in_transaction(self) -> None:
-        """Runs on the fence's loop. A model may repeat its request, so that rollback waits for the block's end."""
+        """Have the transaction roll the call back: now, or at the block's end if the model may request it again."""
         entry = self._transaction_entry
         self._transaction_entry = None
         if self._transaction is None or entry is None or self._has_other_callers:
             return
         self._transaction.abandon(entry, may_be_repeated=self._is_direct)
-
-    @property
-    def _has_other_callers(self) -> bool:
-        own_count = 1 if self._is_waiting else 0
-        return bool(self._key_id) and self._bridge.waiters_by_key[self._key_id] > own_count
 
 
 def _create_tracker(transaction: Transaction) -> WaiterTracker | None:

@@ -7,9 +7,7 @@ that, Pydantic AI calls two hooks of `FenceCapability`:
 2. `wrap_model_request` *restores* what the log has and the history lacks: lost results, lost calls, and a text *notice*
    about rollbacks. A *bookmark* in the message metadata records how much of the log the history now reflects.
 
-Each edit is made in two lists: the run's history (`ctx.messages`) and the outgoing request. Edits to older messages can
-still get lost, because an application may save only `new_messages()`, or keep the history in a web browser. So they
-are also stored in the metadata of a new message, and reapplied before each request.
+An application may not save edits to older messages, so they are also stored in metadata and reapplied on each request.
 
 If a tool may raise ModelRetry before it has any effect, declare that with `@fenced(no_effect=ModelRetry, …)`.
 
@@ -31,30 +29,53 @@ Example:
         assert "booked" in asyncio.run(agent.run("Seat 12, please", conversation_id="trip-7")).output
 """
 
-import hashlib
-import json
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeGuard
+from typing import Any
 
 from pydantic import TypeAdapter
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
+from epochfence.agents.adapter import MissedCall, ModelCall
 from epochfence.agents.fence import Fence
 from epochfence.agents.framework_tools import FENCED_NAME_KEY, build_unknown_tool_error, call_fenced_stub
-from epochfence.agents.history import matching, ordering, recorded_result
+from epochfence.agents.history import matching, recorded_result
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
-from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, is_exclusive
+from epochfence.agents.history.pydantic_ai_edits import (
+    FILLED_RESULTS_KEY,
+    NOTICE_KEY,
+    add_notice,
+    build_call_messages,
+    insert_before_prompt,
+    insert_results,
+    reapply_notices,
+    reapply_results,
+    replace_message,
+    set_metadata,
+    store_successes,
+)
+from epochfence.agents.history.pydantic_ai_history import (
+    build_history,
+    find_last_bookmark,
+    find_last_response_index,
+    find_turn,
+    find_unanswered_calls,
+    is_restored,
+    list_results,
+    to_list,
+    wrap_message,
+)
+from epochfence.agents.history.rules import AskedCall
+from epochfence.agents.history.turns import TurnIds, is_exclusive
+from epochfence.agents.identity.pydantic_ai_identity import build_identity, legacy_list_identities
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback import TakenBack
-from epochfence.errors import UsageError, extra
+from epochfence.errors import extra
 
 with extra("pydantic-ai"):
     from pydantic_ai import ModelRetry, RunContext, ToolReturn
@@ -68,34 +89,19 @@ with extra("pydantic-ai"):
         ToolRetryError,
     )
     from pydantic_ai.messages import (
-        CachePoint,
         ModelMessage,
         ModelMessagesTypeAdapter,
         ModelRequest,
         ModelResponse,
-        RetryPromptPart,
-        TextPart,
         ToolCallPart,
         ToolReturnContent,
         ToolReturnPart,
-        UserPromptPart,
-        sanitize_messages,
     )
     from pydantic_ai.models import ModelRequestContext
     from pydantic_ai.tool_manager import ValidatedToolCall
     from pydantic_ai.tools import ToolDefinition
     from pydantic_ai.toolsets import ToolsetTool, WrapperToolset
 
-# Keys in a message's metadata.
-_RESTORED_KEY = "epochfence_restored"
-_NOTICE_KEY = "epochfence_note"
-"""The notice that the model saw before this response."""
-_FILLED_RESULTS_KEY = "epochfence_in_place"
-"""The results that were inserted into an older message."""
-_SUCCESSES_KEY = "epochfence_successes"
-"""The call_ids restored as successful. Kept on a response, as a request loses its bookmark when requests are merged."""
-
-_NOTICE_FIELD = "note_from_the_program"
 _INTERRUPT_TYPES = (ApprovalRequired, CallDeferred)
 _CONTROL_FLOW_ERRORS = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
 _TOOL_RETURN_ADAPTER: TypeAdapter[Any] = TypeAdapter(ToolReturn)
@@ -144,7 +150,7 @@ class FenceCapability(AbstractCapability[Any]):
     async def _is_prompt_after_crash(self, ctx: RunContext[Any]) -> bool:
         if self._restore == "nothing" or ctx.prompt is None or ctx.conversation_id is None:
             return False
-        unanswered = _find_unanswered_calls(ctx.messages[-1:])
+        unanswered = find_unanswered_calls(ctx.messages[-1:])
         if not unanswered:
             return False
         calls = await self._fence.calls_of(ctx.conversation_id)
@@ -160,16 +166,16 @@ class FenceCapability(AbstractCapability[Any]):
         tool = self._fence.tool_of(_find_tool_function(ctx, call.tool_name) or call.tool_name)
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
         model_call = ModelCall(
-            partial(_build_identity, ctx, call, is_renamed=is_renamed),
+            partial(build_identity, ctx, call, is_renamed=is_renamed),
             call.tool_name,
             call.tool_call_id,
             args,
             tool=tool,
             asks=_INTERRUPT_TYPES,  # raised to ask for user input, before any effect
             rebuild=_rebuild_result,
-            earlier=partial(_legacy_list_identities, ctx, call, is_renamed=is_renamed),
+            earlier=partial(legacy_list_identities, ctx, call, is_renamed=is_renamed),
             conversation=lambda: ctx.conversation_id,
-            turn=lambda: _find_turn(ctx.messages, self._get_turn_ids(ctx)),
+            turn=lambda: find_turn(ctx.messages, self._get_turn_ids(ctx)),
             exclusive_run=self._exclusive_run,
         )
         try:
@@ -187,33 +193,33 @@ class FenceCapability(AbstractCapability[Any]):
         # The model is continuing a paused response.
         if not isinstance(last_message, ModelRequest):
             return await handler(request_context)
-        _reapply_results(ctx.messages, request_context)
-        _reapply_notices(ctx.messages, request_context)
+        reapply_results(ctx.messages, request_context)
+        reapply_notices(ctx.messages, request_context)
         history = self._describe_history(ctx, request_context)
         additions = await restoring.restored(self._fence, history, self._restore)
         filled_results = await self._fill_in_results(history.unanswered, additions, ctx, request_context)
         await self._add_calls_and_notice(additions, last_message, ctx, request_context)
-        _set_metadata(BOOKMARK, additions.bookmark, ctx.messages[-1])
-        _set_metadata(_FILLED_RESULTS_KEY, filled_results, ctx.messages[-1])
+        set_metadata(BOOKMARK, additions.bookmark, ctx.messages[-1])
+        set_metadata(FILLED_RESULTS_KEY, filled_results, ctx.messages[-1])
 
         # A UI adapter sends the response's metadata to the browser, but not restored messages. If there are any, a
         # bookmark on the response would wrongly mark the browser's history as up to date.
-        has_restored = any(message.run_id == ctx.run_id and _is_restored(message) for message in ctx.messages)
+        has_restored = any(message.run_id == ctx.run_id and is_restored(message) for message in ctx.messages)
         response: ModelResponse = await handler(request_context)
-        _set_metadata(_NOTICE_KEY, additions.note, response)
-        _set_metadata(_FILLED_RESULTS_KEY, filled_results, response)
+        set_metadata(NOTICE_KEY, additions.note, response)
+        set_metadata(FILLED_RESULTS_KEY, filled_results, response)
         if not has_restored:
-            _set_metadata(BOOKMARK, additions.bookmark, response)
+            set_metadata(BOOKMARK, additions.bookmark, response)
         if self._restore != "nothing" and _ends_turn(response, request_context):
             await restoring.end_turn(self._fence, history, additions.bookmark, reply=response.text or "")
         return response
 
     def _describe_history(self, ctx: RunContext[Any], outgoing: ModelRequestContext) -> History:
         tools = {tool.name for tool in outgoing.model_request_parameters.function_tools}
-        history = _build_history(ctx.conversation_id, ctx.messages, tools, self._get_turn_ids(ctx))
-        is_first_request_of_run = ctx.messages[_find_last_response_index(ctx.messages)].run_id != ctx.run_id
+        history = build_history(ctx.conversation_id, ctx.messages, tools, self._get_turn_ids(ctx))
+        is_first_request_of_run = ctx.messages[find_last_response_index(ctx.messages)].run_id != ctx.run_id
         if is_first_request_of_run:
-            return replace(history, answers_to=partial(_list_results, ctx.messages), begins_run=True)
+            return replace(history, answers_to=partial(list_results, ctx.messages), begins_run=True)
         return history
 
     async def _add_calls_and_notice(
@@ -225,11 +231,11 @@ class FenceCapability(AbstractCapability[Any]):
         for call in additions.calls:
             messages = before_prompt if call.is_earlier else after_prompt
             result = await self._restore_result(call, additions, ctx)
-            messages += _build_call_messages(call, result, ctx, last_message.instructions)
+            messages += build_call_messages(call, result, ctx, last_message.instructions)
         if before_prompt:
-            _insert_before_prompt(before_prompt, ctx, outgoing)
+            insert_before_prompt(before_prompt, ctx, outgoing)
         if additions.note:
-            _add_notice(len(ctx.messages) - 1, additions.note, ctx.messages, outgoing)
+            add_notice(len(ctx.messages) - 1, additions.note, ctx.messages, outgoing)
         outgoing.messages = [*outgoing.messages, *after_prompt]
         ctx.messages.extend(after_prompt)
 
@@ -246,11 +252,11 @@ class FenceCapability(AbstractCapability[Any]):
                 results.append(ToolReturnPart(model_call.name, text, model_call.tool_call_id, outcome="interrupted"))
             else:
                 results.append(await self._restore_result(call, additions, ctx))
-        index = _find_last_response_index(ctx.messages)
-        _insert_results(index, results, ctx.messages, outgoing)
+        index = find_last_response_index(ctx.messages)
+        insert_results(index, results, ctx.messages, outgoing)
         response = replace(ctx.messages[index])
-        _store_successes(additions.in_place, response)
-        _replace_message(index, response, ctx.messages, outgoing)
+        store_successes(additions.in_place, response)
+        replace_message(index, response, ctx.messages, outgoing)
         without_metadata = [replace(result, metadata=None) for result in results]
         return ModelMessagesTypeAdapter.dump_json([ModelRequest(without_metadata)]).decode()
 
@@ -272,7 +278,7 @@ class FenceCapability(AbstractCapability[Any]):
             return make_part(result)
         if not result.content:
             return make_part(result.return_value, metadata=result.metadata)
-        return make_part([*_to_list(result.return_value), *_to_list(result.content)], metadata=result.metadata)
+        return make_part([*to_list(result.return_value), *to_list(result.content)], metadata=result.metadata)
 
 
 @dataclass
@@ -318,9 +324,9 @@ async def rollback_to(
     """
     stored_ids = (message.conversation_id for message in reversed(messages) if message.conversation_id)
     conversation = conversation_id or next(stored_ids, None)
-    bookmark_index, _ = _find_last_bookmark(messages)
-    recent_messages = [wrapped for message in messages[max(bookmark_index, 0) :] for wrapped in _wrap_message(message)]
-    return await restoring.rollback_to(fence, replace(_build_history(conversation, messages), messages=recent_messages))
+    bookmark_index, _ = find_last_bookmark(messages)
+    recent_messages = [wrapped for message in messages[max(bookmark_index, 0) :] for wrapped in wrap_message(message)]
+    return await restoring.rollback_to(fence, replace(build_history(conversation, messages), messages=recent_messages))
 
 
 def _rebuild_result(result: Any) -> Any:
@@ -328,9 +334,6 @@ def _rebuild_result(result: Any) -> Any:
     if isinstance(result, dict) and result.get("kind") == "tool-return" and "return_value" in result:
         return _TOOL_RETURN_ADAPTER.validate_python(result)
     return _CONTENT_ADAPTER.validate_python(result)
-
-
-# ---- identity -------------------------------------------------------------------------------------------------------
 
 
 def _find_tool_function(ctx: RunContext[Any], name: str) -> object:
@@ -344,271 +347,9 @@ def _find_tool_function(ctx: RunContext[Any], name: str) -> object:
     return getattr(schema, "function", None)
 
 
-def _build_identity(ctx: RunContext[Any], call: ToolCallPart, *, is_renamed: bool) -> CallIdentity:
-    """Identify a call by its conversation, its model response, and its position among calls with the same id.
-
-    A response is normally identified by its timestamp. One without a run_id comes from a browser or the application and
-    gets a new timestamp on every load, so its position and the preceding user prompt are used instead.
-    """
-    index, response, ordinal = _locate_call(ctx, call)
-    step = _build_timestamp_key(response)
-    if response.run_id is None:
-        preceding = ctx.messages[:index]
-        prompts = [part for message in preceding for part in message.parts if isinstance(part, UserPromptPart)]
-        prompt_json = json.dumps([_get_prompt_text(part) for part in prompts[-1:]])
-        prompt_digest = hashlib.sha256(prompt_json.encode()).hexdigest()[:32]
-        step = f"response {sum(isinstance(message, ModelResponse) for message in preceding)} {prompt_digest}"
-    identity = CallIdentity(ctx.conversation_id or "", step, call.tool_call_id, ordinal)
-    return _legacy_renamed_identity(identity) if is_renamed else identity
-
-
-def _build_timestamp_key(response: ModelResponse) -> str:
-    return f"{response.timestamp.isoformat()} {response.provider_response_id or ''}"
-
-
-def _locate_call(ctx: RunContext[Any], call: ToolCallPart) -> tuple[int, ModelResponse, int]:
-    """Return (message index, response, position among the response's calls with the same id)."""
-    for index in reversed(range(len(ctx.messages))):
-        if isinstance(message := ctx.messages[index], ModelResponse):
-            candidates = [part for part in message.tool_calls if part.tool_call_id == call.tool_call_id]
-            if candidates:
-                return index, message, next((i for i, part in enumerate(candidates) if part.args == call.args), 0)
-    raise UsageError(f"no message of the run has a tool call with the id {call.tool_call_id!r}")
-
-
-# ---- reading the history ---------------------------------------------------------------------------------------------
-
-
-def _build_history(
-    conversation: str | None,
-    messages: Sequence[ModelMessage],
-    tools: Collection[str] | None = None,
-    ids: TurnIds | None = None,
-) -> History:
-    bookmark_index, bookmark = _find_last_bookmark(messages)
-    after_bookmark = [part for message in messages[bookmark_index + 1 :] for part in message.parts]
-    denials = [part for part in after_bookmark if isinstance(part, ToolReturnPart) and part.outcome == "denied"]
-    calls = [part for message in messages for part in message.parts if isinstance(part, ToolCallPart)]
-    ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
-    return History(
-        conversation,
-        bookmark,
-        answered=[(part.tool_call_id, part.tool_name or "") for part in after_bookmark if _is_result(part)],
-        said=[text for message in messages for part in message.parts for text in _list_texts(part)],
-        tool_call_ids={call.tool_call_id for call in calls},
-        tools=tools,
-        unanswered=_find_unanswered_calls(messages),
-        successes=[call_id for message in messages for call_id in (message.metadata or {}).get(_SUCCESSES_KEY, ())],
-        turn=_find_turn(messages, ids),
-        inserts_earlier_calls=ends_with_prompt,
-        bypassed={denial.tool_call_id for denial in denials},
-        list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
-    )
-
-
-def _find_turn(messages: Sequence[ModelMessage], ids: TurnIds | None) -> Turn | None:
-    wrapped = [part for message in messages for part in _wrap_message(message)]
-    return find_current_turn(wrapped, ContentReader(_get_text, _list_attachments), ids)
-
-
-def _get_text(item: ModelResponse | UserPromptPart) -> str:
-    return _get_prompt_text(item) if isinstance(item, UserPromptPart) else item.text or ""
-
-
-def _list_attachments(part: UserPromptPart) -> list[Any]:
-    return [item for item in _to_list(part.content) if not isinstance(item, str | CachePoint)]
-
-
-def _list_results(messages: Sequence[ModelMessage], tool_call_id: str) -> list[Any]:
-    results = [part for message in messages for part in message.parts if _is_result(part)]
-    return [result.content for result in results if result.tool_call_id == tool_call_id]
-
-
-def _wrap_message(message: ModelMessage) -> list[Message[Any]]:
-    """Convert a response, or each part of a request, to the framework-independent `Message`."""
-    if isinstance(message, ModelResponse):
-        kind = MessageKind.RESTORED if _is_restored(message) else MessageKind.MODEL
-        calls = [AskedCall(call.tool_call_id, call.tool_name, {}) for call in message.tool_calls]
-        return [Message(kind, message, calls)]
-    parts: list[Message[Any]] = []
-    for part in message.parts:
-        if isinstance(part, UserPromptPart):
-            parts.append(Message(history_rules.classify_text(MessageKind.USER, _get_prompt_text(part)), part))
-        elif isinstance(part, ToolReturnPart | RetryPromptPart):
-            parts.append(Message(MessageKind.ANSWER, part, answers=part.tool_call_id))
-        else:
-            parts.append(Message(MessageKind.OTHER, part))
-    return parts
-
-
-def _is_restored(message: ModelMessage) -> bool:
-    return _RESTORED_KEY in (message.metadata or {})
-
-
-def _find_last_bookmark(messages: Sequence[ModelMessage]) -> tuple[int, str | None]:
-    for index in reversed(range(len(messages))):
-        if bookmark := (messages[index].metadata or {}).get(BOOKMARK):
-            return index, bookmark
-    return -1, None
-
-
 def _ends_turn(response: ModelResponse, outgoing: ModelRequestContext) -> bool:
     output_tools = {tool.name for tool in outgoing.model_request_parameters.output_tools}
     return all(call.tool_name in output_tools for call in response.tool_calls)
-
-
-def _is_result(part: Any) -> TypeGuard[ToolReturnPart | RetryPromptPart]:
-    return isinstance(part, ToolReturnPart | RetryPromptPart) and not _is_placeholder(part)
-
-
-def _is_placeholder(part: Any) -> bool:
-    """Detect the result generated for an interrupted call, which says nothing about the call's effect."""
-    return isinstance(part, ToolReturnPart) and part.outcome == "interrupted"
-
-
-def _replace_message(
-    index: int, new: ModelMessage, messages: list[ModelMessage], outgoing: ModelRequestContext
-) -> None:
-    old = messages[index]
-    messages[index] = new
-    outgoing.messages = [new if message is old else message for message in outgoing.messages]
-
-
-def _set_metadata(name: str, value: object, message: ModelMessage) -> None:
-    if value:
-        message.metadata = {**(message.metadata or {}), name: value}
-
-
-def _list_texts(part: Any) -> list[str]:
-    """Return the part's strings that could contain a notice."""
-    if not isinstance(part, UserPromptPart | ToolReturnPart | RetryPromptPart):
-        return []
-    content = part.content
-    if isinstance(content, dict):
-        content = content.get(_NOTICE_FIELD)
-    return [item for item in _to_list(content) if isinstance(item, str)]
-
-
-def _to_list(content: Any) -> list[Any]:
-    return list(content) if isinstance(content, list | tuple) else [content]
-
-
-def _get_prompt_text(part: UserPromptPart) -> str:
-    if isinstance(part.content, str):
-        return part.content
-    return "\n".join(item for item in part.content if isinstance(item, str))
-
-
-# ---- filling in lost results -----------------------------------------------------------------------------------------
-
-
-def _find_last_response_index(messages: Sequence[ModelMessage]) -> int:
-    return max((index for index, message in enumerate(messages) if isinstance(message, ModelResponse)), default=0)
-
-
-def _find_unanswered_calls(messages: Sequence[ModelMessage]) -> list[AskedCall]:
-    """Return the last response's calls that have no result. The model has already seen placeholders for older ones."""
-    calls = []
-    for message in messages[_find_last_response_index(messages) :]:
-        for part in message.parts:
-            if isinstance(part, ToolCallPart):
-                calls.append(AskedCall(part.tool_call_id, part.tool_name, part.args_as_dict()))
-            elif _is_result(part):
-                answered = next((call for call in calls if call.tool_call_id == part.tool_call_id), None)
-                calls = [call for call in calls if call is not answered]
-    return calls
-
-
-def _insert_results(
-    response_index: int, results: Sequence[Any], messages: list[ModelMessage], outgoing: ModelRequestContext
-) -> None:
-    """Add results to the request that follows a response, after its existing results, and drop its placeholders."""
-    request = messages[response_index + 1]
-    assert isinstance(request, ModelRequest)
-    parts = [part for part in request.parts if not _is_placeholder(part)]
-    end = max((index + 1 for index, part in enumerate(parts) if _is_result(part)), default=0)
-    parts[end:end] = results
-    _replace_message(response_index + 1, replace(request, parts=parts), messages, outgoing)
-
-
-def _reapply_results(messages: list[ModelMessage], outgoing: ModelRequestContext) -> None:
-    """Repeat earlier edits of `_fill_in_results` from metadata, wherever the same calls are unanswered again."""
-    for index, message in enumerate(messages):
-        stored = (message.metadata or {}).get(_FILLED_RESULTS_KEY)
-        if not isinstance(stored, str):
-            continue
-        requests = ModelMessagesTypeAdapter.validate_json(stored)
-        # A message from a browser is untrusted, and could contain the URL of a private file.
-        if message.run_id is None:
-            requests = sanitize_messages(requests)
-        results = [part for request in requests for part in request.parts if isinstance(part, ToolReturnPart)]
-        ids = [result.tool_call_id for result in results]
-        candidate_indexes = [i for i in range(index) if _has_call(messages[i], ids)]
-        # The call was trimmed from the history.
-        if not candidate_indexes:
-            continue
-        response_index = candidate_indexes[-1]
-        response_and_next_request = messages[response_index : response_index + 2]
-        if ids == [call.tool_call_id for call in _find_unanswered_calls(response_and_next_request)]:
-            _insert_results(response_index, results, messages, outgoing)
-
-
-def _has_call(message: ModelMessage, tool_call_ids: Collection[str]) -> bool:
-    return any(isinstance(part, ToolCallPart) and part.tool_call_id in tool_call_ids for part in message.parts)
-
-
-# ---- notices ---------------------------------------------------------------------------------------------------------
-
-
-def _reapply_notices(messages: list[ModelMessage], outgoing: ModelRequestContext) -> None:
-    """Reinsert notices from response metadata. Browsers and resumed runs do not persist the edited request."""
-    request_index = None
-    for index, message in enumerate(messages):
-        if isinstance(message, ModelRequest):
-            if not _is_restored(message):
-                request_index = index
-            continue
-        notice = (message.metadata or {}).get(_NOTICE_KEY)
-        if request_index is None or not isinstance(notice, str):
-            continue
-        if not any(notice in text for part in messages[request_index].parts for text in _list_texts(part)):
-            _add_notice(request_index, notice, messages, outgoing)
-
-
-def _add_notice(index: int, notice: str, messages: list[ModelMessage], outgoing: ModelRequestContext) -> None:
-    """Append the notice to the last prompt or tool result in `messages[index]`, or else add it as a prompt."""
-    old = messages[index]
-    assert isinstance(old, ModelRequest)
-    parts = [Message[Any](_classify_part(part), part) for part in old.parts]
-    parts.append(Message(MessageKind.NOTE, UserPromptPart(notice), note=notice))
-    unused_bridge = parts[-1]  # a required filler message, which is never inserted within a single request
-    new = replace(old, parts=[_unwrap_with_notice(part) for part in ordering.arrange_messages(parts, unused_bridge)])
-    _replace_message(index, new, messages, outgoing)
-
-
-def _classify_part(part: Any) -> MessageKind:
-    if isinstance(part, UserPromptPart):
-        return MessageKind.USER
-    # ToolReturnPart subclasses and validation retries have strictly typed content, so they cannot carry a notice.
-    if type(part) is ToolReturnPart or (isinstance(part, RetryPromptPart) and isinstance(part.content, str)):
-        return MessageKind.ANSWER
-    return MessageKind.OTHER
-
-
-def _unwrap_with_notice(message: Message[Any]) -> Any:
-    """Return the framework's part, with the message's notice appended to its content."""
-    part = message.item
-    notice = message.note
-    if not notice or message.kind is MessageKind.NOTE:
-        return part
-    if isinstance(part.content, str):
-        return replace(part, content=history_rules.append_notice(part.content, notice))
-    if isinstance(part.content, dict):
-        return replace(part, content={**part.content, _NOTICE_FIELD: notice})
-    return replace(part, content=[*_to_list(part.content), notice])
-
-
-# ---- restored calls -------------------------------------------------------------------------------------------------
 
 
 async def _replay_through_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
@@ -625,50 +366,3 @@ async def _replay_through_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
     result = _rebuild_result(call.answer) if isinstance(call.answer, dict | list) else call.answer
     with recorded_result.replay_result(call.tool, result):
         return await manager.execute_tool_call(validated, wrap_validation_errors=False)
-
-
-def _build_call_messages(
-    call: MissedCall, result: ToolReturnPart, ctx: RunContext[Any], instructions: str | None
-) -> list[ModelMessage]:
-    run_fields: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
-    call_part = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
-    call_message = ModelResponse([call_part], metadata={_RESTORED_KEY: True}, **run_fields)
-    _store_successes([call], call_message)
-    result_message = ModelRequest([result], instructions=instructions, metadata={_RESTORED_KEY: True}, **run_fields)
-    return [call_message, result_message]
-
-
-def _insert_before_prompt(calls: list[ModelMessage], ctx: RunContext[Any], outgoing: ModelRequestContext) -> None:
-    """Split the newest request before the user's prompt, and put the calls of earlier turns between its halves.
-
-    Two fixed texts, OPENING and CLOSING, tell the model where the earlier calls start and end.
-    """
-    old = ctx.messages[-1]
-    assert isinstance(old, ModelRequest)
-    index = max(index for index, part in enumerate(old.parts) if isinstance(part, UserPromptPart))
-    run_fields: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
-    opening = replace(old, parts=[*old.parts[:index], UserPromptPart(history_rules.OPENING)])
-    closing = ModelResponse([TextPart(history_rules.CLOSING)], metadata={_RESTORED_KEY: True}, **run_fields)
-    new = [opening, *calls, closing, replace(old, parts=old.parts[index:])]
-    ctx.messages[-1:] = new
-    sent: list[ModelMessage] = []
-    for message in outgoing.messages:
-        sent += new if message is old else [message]
-    outgoing.messages = sent
-
-
-def _store_successes(restored: Sequence[MissedCall], response: ModelMessage) -> None:
-    _set_metadata(_SUCCESSES_KEY, [call.call_id for call in restored if call.error is None], response)
-
-
-def _legacy_renamed_identity(identity: CallIdentity) -> CallIdentity:
-    """Preserve the call_ids of 0.2.0, which treated a renamed tool as a function called inside an unfenced tool."""
-    return CallIdentity(identity.call_id, "beside", "inside")  # the fixed id parts of such a call
-
-
-def _legacy_list_identities(ctx: RunContext[Any], call: ToolCallPart, *, is_renamed: bool) -> Iterable[CallIdentity]:
-    """Return the call's identity in 0.2.0 if that differs. That version identified every response by its timestamp."""
-    _, response, ordinal = _locate_call(ctx, call)
-    identity = CallIdentity(ctx.conversation_id or "", _build_timestamp_key(response), call.tool_call_id, ordinal)
-    identities = [identity] if response.run_id is None else []
-    return map(_legacy_renamed_identity, identities) if is_renamed else identities

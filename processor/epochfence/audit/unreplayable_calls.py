@@ -4,7 +4,8 @@ A call cannot be replayed if one of its inputs was deleted, or if it opened befo
 skips it until the processor would have expired it, `retention_ms` after it closed. From then on its id can be reused by
 a call that must be replayed. So this module follows the processor's steps, using only the logged decisions:
 
-1. `apply` sees that a call has closed: it is cancelled, or committed with no undo pending. A late result can reopen it.
+1. `apply` sees that a call has closed: it is cancelled, or has a final (committed) outcome and no undo pending. A late
+   result can reopen it, until another undo *settles* that result's effect.
 2. `end_transaction` stamps it with the stream time (the newest broker timestamp so far), and expires older calls.
 3. Where the time of closing is unknown, `drop_if_expired` waits for a decision that proves the expiry.
 """
@@ -31,7 +32,10 @@ class _UnreplayableCall:
     closed_at_ms: int | None = None
     needs_close_time: bool = False
     lost_arguments: bool | None = False
-    """Rules version 1 could drop a call's arguments on closing it. No decision shows that, so None means "maybe"."""
+    """Whether the processor dropped the arguments on closing the call, as only version 1 of its decision rules did.
+
+    No decision shows the drop, so this is None ("maybe") if the call closed under those rules while unreplayable.
+    """
     is_expiry_unknown: bool = False
 
     def __init__(
@@ -99,12 +103,14 @@ class UnreplayableCalls:
             self._changed_ids = [call_id for call_id in self._changed_ids if call_id != decision.call_id]
 
     def apply(self, decision: Decision) -> None:
+        """Update the call's retention period: it starts when the call closes, and is cleared if the call reopens."""
         call = self._calls[decision.call_id]
         if decision.verdict is Verdict.SETTLE:
             call.settled_epoch = decision.live_epoch
-        is_live_epoch_done = decision.live_epoch in (decision.committed_epoch, call.settled_epoch)
+        # Each attempt at the tool or its undo has an epoch. `unsettled` means that a late effect awaits its undo.
+        has_last_attempt_ended = decision.live_epoch in (decision.committed_epoch, call.settled_epoch)
         is_closed = decision.status is Status.CANCELLED or (
-            decision.status is Status.COMMITTED and not decision.unsettled and is_live_epoch_done
+            decision.status is Status.COMMITTED and not decision.unsettled and has_last_attempt_ended
         )
         # If a late effect is left to an operator, the processor restarts the retention period to give them time for an
         # undo, provided that it still has the call's arguments. If that is unknown, so is the expiry.

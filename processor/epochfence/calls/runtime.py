@@ -30,7 +30,7 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from epochfence.calls import conversations
+from epochfence.calls import conversation_updates, conversations
 from epochfence.calls.advice.inputs import load_call_inputs
 from epochfence.calls.advice.rules import AbortedState
 from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, require_known
@@ -491,7 +491,7 @@ class Calls:
         self,
         conversation: str,
         bookmark: str | None,
-        is_lost: conversations.IsMissing,
+        is_lost: conversation_updates.IsMissing,
         within: Run | None = None,
         head: LedgerHead | None = None,
         reader: ExclusiveRun | None = None,
@@ -508,7 +508,7 @@ class Calls:
         """
         timeout_ms = self._services.wait_timeout_ms
         parent_ids = [] if within is None else [run.lineage.call_id for run in within.chain]
-        return await conversations.fetch_updates(
+        return await conversation_updates.fetch_updates(
             self.log, self._services.agent, conversation, bookmark, is_lost, parent_ids, timeout_ms, head, reader
         )
 

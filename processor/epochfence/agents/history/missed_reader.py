@@ -40,14 +40,8 @@ from epochfence.agents.scope.call_sites import CallSite
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import Calls
 from epochfence.calls.call_log import LedgerRecord
-from epochfence.calls.conversations import (
-    Seen,
-    Unseen,
-    attach_parent_undo,
-    count_seen_entries,
-    fetch_calls,
-    read_pending_records,
-)
+from epochfence.calls.conversation_updates import read_pending_records
+from epochfence.calls.conversations import Seen, Unseen, attach_parent_undo, count_seen_entries, fetch_calls
 from epochfence.calls.exclusive_runs import ExclusiveRun, drop_superseded_requests
 from epochfence.calls.rollback import find_first_requests
 from epochfence.clients.ledgers import LedgerHead

@@ -6,8 +6,10 @@ neither call, but the model needs to be told only about the hotel. To tell the t
 1. After A, `TurnLog` calls `record_end`. The *receipt* has digests of A's messages, and a *bookmark*: how much of the
    conversation's list of calls the model had seen at its last request.
 2. Later, `find_bookmark` matches the history's text to A's receipt. Only the hotel comes after its bookmark.
-3. `missed_reader` asks whether the hotel's turn has finished, since otherwise the current turn may be its retry. For
-   this, a receipt also has `end_bookmark`: the list's full length (`calls_head.count`) when the turn ended.
+3. `is_from_earlier_turn` decides whether the hotel belongs to a finished turn, or to one that is now being retried. For
+   this, a receipt also has `end_bookmark`: the list's full length when its turn ended, seen by the model or not.
+
+Receipts and calls are two append-only lists in the log. A list's *head* has its length, and entries count from 1.
 """
 
 from collections.abc import Callable
@@ -39,11 +41,12 @@ class TextReceipts:
 
     @cached_property
     def _salted_turn(self) -> TextTurn | None:
-        """The history's digests in their stored form, which is specific to the conversation."""
+        """The history's digests, salted with the conversation's id like those in the receipts."""
         text_turn = self._get_text_turn()
         return None if text_turn is None else text_turn.with_salt(self._conversation)
 
     def _salt_last_two_turns(self, text_turn: TextTurn) -> TextTurn:
+        """Like `_salted_turn`, without the cost of hashing the whole history."""
         return text_turn.trim_to_base().with_salt(self._conversation)
 
     async def _read_newest_first(self, limit: int = _READ_LIMIT) -> list[TurnReceipt]:
@@ -97,7 +100,10 @@ class TextReceipts:
         return 0 if receipt is None else count_seen_entries(receipt.end_bookmark, calls_head)
 
     def is_from_earlier_turn(self, call: Seen, finished_count: int, *, has_older_bookmark: bool) -> bool:
-        """`has_older_bookmark`: the history carries a bookmark from before the call, so it may be a replay."""
+        """Return whether the call precedes the current turn. `finished_count` is from `count_finished_entries`.
+
+        `has_older_bookmark` means that the history was saved before the call, so it may be replaying that call's turn.
+        """
         return self._salted_turn is None or text_turns.is_from_earlier_turn(
             call.request,
             self._salted_turn,
@@ -110,8 +116,12 @@ class TextReceipts:
     ) -> list[LedgerRecord[CallRequested]]:
         """Return the requests whose turn has not finished since they were logged."""
         recent = await self._read_newest_first()
-        finished = [receipt for receipt in reversed(recent) if receipt.bookmark]
-        end_by_turn = {receipt.turn: count_seen_entries(receipt.end_bookmark, calls_head) for receipt in finished}
+
+        def parse_end(receipt: TurnReceipt) -> int:
+            return count_seen_entries(receipt.end_bookmark, calls_head)
+
+        # A turn's newest receipt wins. One without a bookmark covers no calls.
+        end_by_turn = {receipt.turn: parse_end(receipt) for receipt in reversed(recent) if receipt.bookmark}
         # A turn without a recent receipt may have one beyond the limit. Assume that it ended with the oldest one read.
-        assumed_end = count_seen_entries(recent[-1].end_bookmark, calls_head) if len(recent) == _READ_LIMIT else 0
+        assumed_end = parse_end(recent[-1]) if len(recent) == _READ_LIMIT else 0
         return [call for call in requests if call.number > end_by_turn.get(call.entry.turn_digest or "", assumed_end)]

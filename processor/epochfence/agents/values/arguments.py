@@ -2,8 +2,8 @@
 
 For `book(ctx, day=date(2030, 1, 2), card=SecretStr(...))`, `FencedCall` creates a `CallArguments`:
 
-1. `_store_values` drops the framework's `ctx`, and stores `day` as JSON with its type. It keeps `card` out of the log
-   as a *hidden* value, like all Pydantic secrets and the parameters in `@fenced(unlogged=...)`.
+1. `_store_values` drops the framework's `ctx`, and stores `day` as JSON, with a *shape* (type metadata) if needed.
+   It keeps `card` out of the log. Such *hidden* values are Pydantic secrets and those in `@fenced(unlogged=...)`.
 2. `_store_digests` adds digests of the hidden values and of what the model sent.
 3. The result is encoded twice: as `body` for the log, and as `fingerprint` for comparison with logged calls.
 """
@@ -134,6 +134,7 @@ class CallArguments:
         self.values = self._build_callback_arguments()
         self.stored = StoredArguments(signature=tool.parameters.digest)
         self._store_values()
+        self._hide_nested_secrets()
         self._store_digests()
         self.body = as_bytes(canonical_json(self.stored.to_json()))
         self.fingerprint = fingerprint_arguments(tool, self.stored)
@@ -171,8 +172,10 @@ class CallArguments:
         for name, default in parameters.stored_defaults.items():
             if name not in self.passed:
                 stored.defaults[name] = default
-        # Pydantic serializes nested secrets as asterisks. Include their real values in the digest.
-        for name, as_json in stored.explicit.items():
+
+    def _hide_nested_secrets(self) -> None:
+        """Pydantic stores nested secrets as asterisks, so calls that differ only in those would look equal."""
+        for name, as_json in self.stored.explicit.items():
             if type(self.passed[name]) not in _JSON_SCALARS and _PYDANTIC_MASK in str(as_json):
                 secrets = list(iter_secrets(self.passed[name]))
                 if secrets:
@@ -220,27 +223,26 @@ class CallArguments:
         return self.model_arguments is not None and name not in self.model_arguments
 
     def _store_digests(self) -> None:
-        """Store what identifies the call besides its logged values.
-
-        A framework may convert the same model input differently on a retry, for example by generating an id. So if
-        it changed the input, that is hashed twice: normalized like a fingerprint, and verbatim (`model_digest`), which
-        still matches after a deploy changes the defaults.
-        """
-        stored = self.stored
+        """Store what else identifies the call: the model's input, the hidden values, and a method's `self`."""
         # Ignore injected values: a token may change with each attempt.
         hidden = {name: as_json for name, as_json in self._hidden.items() if not self._is_injected(name)}
-        model_json = self.model_json
-        if model_json is not None:
-            model_fingerprint = fingerprint_arguments(self.tool, StoredArguments(model_json))
-            if model_fingerprint != fingerprint_arguments(self.tool, stored):
-                stored.digests[MODEL_ARGUMENTS_KEY] = self._hash(model_fingerprint)
-            if model_json != stored.explicit:
-                stored.model_digest = self.model_digest
+        if (model_json := self.model_json) is not None:
+            self._store_model_digests(model_json)
         if hidden:
             hidden_json = json.dumps(hidden, sort_keys=True, default=repr)
-            stored.digests[UNLOGGED_KEY] = slow_digest(hidden_json, self.name_in_log)
+            self.stored.digests[UNLOGGED_KEY] = slow_digest(hidden_json, self.name_in_log)
         if self.instance is not UNSET and not self._is_only_instance:
-            stored.digests[INSTANCE_KEY] = make_instance_tag(self.instance)
+            self.stored.digests[INSTANCE_KEY] = make_instance_tag(self.instance)
+
+    def _store_model_digests(self, model_json: dict[str, Any]) -> None:
+        """Hash the model's input if the framework changed it, e.g. by adding an id that would differ on a retry."""
+        stored = self.stored
+        model_fingerprint = fingerprint_arguments(self.tool, StoredArguments(model_json))
+        if model_fingerprint != fingerprint_arguments(self.tool, stored):
+            stored.digests[MODEL_ARGUMENTS_KEY] = self._hash(model_fingerprint)
+        # A fingerprint depends on the tool's defaults, which a deploy may change. The verbatim input does not.
+        if model_json != stored.explicit:
+            stored.model_digest = self.model_digest
 
     def _hash(self, text: str) -> str:
         if self._hidden or _PYDANTIC_MASK in str(self.stored.explicit):

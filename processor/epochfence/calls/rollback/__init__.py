@@ -10,7 +10,7 @@ request is stored in the log first, so any replica can complete it after a crash
 - `holding`: reference counting for calls that are shared through a key.
 - `retention`: keeps calls reachable beyond `retention_ms` while a rollback needs them.
 - `reports`: the result types.
-- `operator_rollback`: the implementation of `epochfence undo`.
+- `operator_rollback`: the implementation of `epochfence undo`, with its preview in `undo_forecast`.
 """
 
 from epochfence.calls.rollback.execution import NestedRollbackResult, RollbackExecutor, SuccessfulCall

@@ -5,7 +5,7 @@ tools' undo functions. It can only store the request in the log, and watch while
 hotel and then the flight. The command calls these methods of `OperatorRollback`, in order:
 
 1. `select_call` or `select_conversation` chooses what to undo.
-2. `preview` plans the undos, newest call first, and predicts from the log how each will go (a `_Forecast`).
+2. `preview` plans the undos, newest call first, and predicts from the log how each will go (a `Forecast`).
 3. `apply` stores the request (`_submit`), and then polls one undo after the other (`_watch`).
 
 Both `preview` and `apply` produce an `UndoStatusLine` per call, whose `UndoProgress` is what the operator reads.
@@ -14,26 +14,26 @@ Both `preview` and `apply` produce an `UndoStatusLine` per call, whose `UndoProg
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from datetime import datetime
-from enum import Enum, StrEnum, auto
+from enum import StrEnum
 from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog, CallState, has_no_effect, is_settled, to_call_ref
 from epochfence.calls.open_calls import OpenCalls
-from epochfence.calls.resources import RESOURCE_CHANGED_REASON, Resources
+from epochfence.calls.resources import RESOURCE_CHANGED_REASON
 from epochfence.calls.rollback import plan
 from epochfence.calls.rollback.execution import RollbackExecutor
-from epochfence.calls.rollback.plan import CallListing, LoadedCall, MissingCall, RollbackScope, ScopeKind, UndoStep
+from epochfence.calls.rollback.plan import CallListing, MissingCall, RollbackScope, ScopeKind
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, new_rollback_id
+from epochfence.calls.rollback.undo_forecast import Forecast, PreviewRow, UndoForecaster
 from epochfence.clients.cluster_retries import retry_delays_s
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
+from epochfence.clients.outcomes import Cancelled, Escalated, Kept
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.holds import OPENER
 from epochfence.protocol.conventions.ledgers import CallRequested
-from epochfence.protocol.conventions.relations import is_undo, to_undo_id
+from epochfence.protocol.conventions.relations import is_undo
 
 _PICKUP_TIMEOUT_S = 10.0
 """If no undo starts within this time, assume that no running process has the tool."""
@@ -73,72 +73,42 @@ class UndoStatusLine(NamedTuple):
     reason: str = ""
 
 
-class _Forecast(Enum):
-    WILL_UNDO = auto()
-    UNDONE = auto()
-    BLOCKED = auto()  # the row's `blocker` says why
-    BEING_UNDONE = auto()
-    UNDO_FAILING = auto()
-    NEEDS_RESOLVE = auto()
-    """An aborted call without an undo, which only `epochfence resolve` can close."""
-    RESOURCE_CHANGED = auto()
-    NESTED_CALL_BLOCKED = auto()
-    BEHIND_NEWER_UNDO = auto()
-
-
 _STATUS_BY_FORECAST = {
-    _Forecast.WILL_UNDO: (TO_UNDO, ""),
-    _Forecast.UNDONE: (UNDONE, ""),
-    _Forecast.BEING_UNDONE: (TO_UNDO, "it is being undone already"),
-    _Forecast.UNDO_FAILING: (TO_UNDO, f"it needs a person: {_UNDO_NOT_SUCCEEDED}"),
-    _Forecast.NEEDS_RESOLVE: (CANNOT_UNDO, f"no undo. {_RESOLVE_HINT}"),
-    _Forecast.RESOURCE_CHANGED: (CANNOT_UNDO, RESOURCE_CHANGED_REASON),
-    _Forecast.NESTED_CALL_BLOCKED: (CANNOT_UNDO, f"an inner call stays. {_PARTIAL_UNDO_HINT}"),
-    _Forecast.BEHIND_NEWER_UNDO: (TO_UNDO, "it waits for the undo of a later call"),
+    Forecast.WILL_UNDO: (TO_UNDO, ""),
+    Forecast.UNDONE: (UNDONE, ""),
+    Forecast.BEING_UNDONE: (TO_UNDO, "it is being undone already"),
+    Forecast.UNDO_FAILING: (TO_UNDO, f"it needs a person: {_UNDO_NOT_SUCCEEDED}"),
+    Forecast.NEEDS_RESOLVE: (CANNOT_UNDO, f"no undo. {_RESOLVE_HINT}"),
+    Forecast.RESOURCE_CHANGED: (CANNOT_UNDO, RESOURCE_CHANGED_REASON),
+    Forecast.NESTED_CALL_BLOCKED: (CANNOT_UNDO, f"an inner call stays. {_PARTIAL_UNDO_HINT}"),
+    Forecast.BEHIND_NEWER_UNDO: (TO_UNDO, "it waits for the undo of a later call"),
 }
 
 
-class _PreviewRow(NamedTuple):
-    step: UndoStep
-    forecast: _Forecast
-    blocker: Blocker | None = None
-    undo_at_forecast: CallState | None = None
+def _build_line(row: PreviewRow, progress: UndoProgress, reason: str) -> UndoStatusLine:
+    listed, loaded = row.step.listed, row.step.loaded
+    if loaded is None:  # the call has expired from the log
+        return UndoStatusLine(listed.call_id, listed.tool, arguments=None, state=progress, reason=reason)
+    return UndoStatusLine(listed.call_id, loaded.call.tool, loaded.call.arguments, progress, reason)
 
-    @property
-    def progress(self) -> str:
-        return self.to_line().state
 
-    @property
-    def is_held(self) -> bool:
-        """Whether the call stays because something outside this rollback still needs it.
-
-        Parents that make a nested call with the same deduplication key share one call. Each *holds* it, as in a
-        reference count, and it is undone with its last holder.
-        """
-        return self.blocker is not None and self.blocker.reason is NotUndoneReason.HELD
-
-    def to_line(self, state: UndoProgress | None = None, reason: str = "") -> UndoStatusLine:
-        """Build the output line. `state` and `reason` default to those of the forecast."""
-        if state is None:
-            state, reason = _STATUS_BY_FORECAST.get(self.forecast, (CANNOT_UNDO, str(self.blocker)))
-            if self.is_held:
-                reason += ". It is undone with its last holder. `epochfence undo` with its call_id undoes it at once"
-        listed, loaded = self.step.listed, self.step.loaded
-        if loaded is None:  # the call has expired from the log
-            return UndoStatusLine(listed.call_id, listed.tool, None, state, reason)
-        return UndoStatusLine(listed.call_id, loaded.call.tool, loaded.call.arguments, state, reason)
+def _describe_forecast(row: PreviewRow) -> UndoStatusLine:
+    progress, reason = _STATUS_BY_FORECAST.get(row.forecast, (CANNOT_UNDO, str(row.blocker)))
+    if row.is_held:  # a parent outside this rollback, a *holder*, shares the call and still needs it
+        reason += ". It is undone with its last holder. `epochfence undo` with its call_id undoes it at once"
+    return _build_line(row, progress, reason)
 
 
 class OperatorRollback:
     def __init__(self, call_log: CallLog) -> None:
         self._call_log = call_log
-        self._resources = Resources(call_log)
+        self._forecaster = UndoForecaster(call_log)
         self._set_agent("")
         # Set by `select_call` or `select_conversation`.
         self._scope = RollbackScope(ScopeKind.ROLLBACK)
         self._conversation_range: RollbackRange | None = None  # None if a single call is selected
         # Set by `preview`.
-        self._row_by_id: dict[str, _PreviewRow] = {}
+        self._row_by_id: dict[str, PreviewRow] = {}
 
     def _set_agent(self, agent: str) -> None:
         """Act on behalf of the agent whose tool names have this prefix."""
@@ -184,15 +154,15 @@ class OperatorRollback:
         """List the selected calls that have or had an effect, newest first, without changing them."""
         loader = PlanLoader(self._call_log, self._scope, is_preview=True)
         steps = await loader.load_steps()
-        rows = await self._build_rows(steps)
+        rows = await self._forecaster.build_rows(steps)
         self._row_by_id = {row.step.listed.call_id: row for row in rows}
         if self._conversation_range is None:
             return self._preview_single_call(rows, loader.inputs)
         # Also list the calls that have expired, and whose ids now belong to newer calls.
-        rows += await self._build_rows(plan.build_replaced_steps(self._scope, steps))
-        return [row.to_line() for row in rows]
+        rows += await self._forecaster.build_rows(plan.build_replaced_steps(self._scope, steps))
+        return [_describe_forecast(row) for row in rows]
 
-    def _preview_single_call(self, rows: list[_PreviewRow], inputs: plan.PlanInputs) -> list[UndoStatusLine]:
+    def _preview_single_call(self, rows: list[PreviewRow], inputs: plan.PlanInputs) -> list[UndoStatusLine]:
         """Return one line for the selected call with its nested calls, and one for each exception among them."""
         selected = self._row_by_id.get(self._scope.listed[0].call_id)
         if selected is None:
@@ -201,76 +171,8 @@ class OperatorRollback:
         for row in rows:
             was_made_by_other_parent = row.step.parent_lineage is None
             if row is not selected and (row.is_held or was_made_by_other_parent):
-                lines.append(row.to_line())
+                lines.append(_describe_forecast(row))
         return lines
-
-    async def _build_rows(self, steps: list[UndoStep]) -> list[_PreviewRow]:
-        """Forecast the steps in the order in which they run: newest first, and nested calls before their parent."""
-        rows = []
-        ids_to_undo = set[str]()
-        blocked_parents = set[str | None]()  # by `lineage`, the id by which nested calls refer to their parent
-        is_newer_undo_pending = False
-        for step in steps:
-            row = await self._build_row(step, ids_to_undo)
-            has_blocked_nested_call = step.loaded is not None and step.loaded.lineage in blocked_parents
-            if has_blocked_nested_call and row.progress is TO_UNDO:
-                row = row._replace(forecast=_Forecast.NESTED_CALL_BLOCKED)
-            elif row.forecast is _Forecast.WILL_UNDO and is_newer_undo_pending:
-                row = row._replace(forecast=_Forecast.BEHIND_NEWER_UNDO)
-            is_newer_undo_pending |= row.forecast in (_Forecast.BEING_UNDONE, _Forecast.UNDO_FAILING)
-            if row.progress is not CANNOT_UNDO:
-                ids_to_undo.add(step.listed.call_id)
-            elif not row.is_held:
-                blocked_parents.add(step.parent_lineage)
-            rows.append(row)
-        return rows
-
-    async def _build_row(self, step: UndoStep, ids_to_undo: Collection[str]) -> _PreviewRow:
-        """Forecast one step. `ids_to_undo` are the newer calls that will be undone before it."""
-        if step.loaded is None or step.blocker is not None:
-            return _PreviewRow(step, _Forecast.BLOCKED, step.blocker)
-        undo = await self._fetch_undo_state(step.loaded)
-        if has_no_effect(undo):
-            forecast = _Forecast.UNDONE
-        elif isinstance(undo, Kept):
-            return _PreviewRow(step, _Forecast.BLOCKED, Blocker(NotUndoneReason.KEPT_BY_OPERATOR), undo)
-        elif has_no_undo(step.loaded.call):
-            forecast = _Forecast.NEEDS_RESOLVE if isinstance(undo, Escalated) else _Forecast.BLOCKED
-            return _PreviewRow(step, forecast, Blocker(NotUndoneReason.NO_UNDO), undo)
-        elif await self._resources.has_undo_conflict(to_call_ref(step.loaded.state), ids_to_undo):
-            forecast = _Forecast.RESOURCE_CHANGED
-        elif isinstance(undo, Escalated):
-            forecast = _Forecast.UNDO_FAILING
-        elif isinstance(undo, Compensating):
-            forecast = _Forecast.BEING_UNDONE
-        else:
-            forecast = _Forecast.WILL_UNDO
-        return _PreviewRow(step, forecast, undo_at_forecast=undo)
-
-    async def _fetch_undo_state(self, loaded: LoadedCall) -> CallState | None:
-        """Fetch the state of the call's undo, or None if none was requested.
-
-        An aborted call's own state tracks its undo. A successful (`Committed`) call is final, so the log tracks its
-        undo as a separate *undo call*. Either way, the state is:
-
-            Compensating          the undo is due or running
-            Escalated             it needs an operator
-            Kept                  an operator chose to keep the effect
-            has_no_effect(state)  nothing is left to undo
-        """
-        state: CallState | None = loaded.state
-        if not isinstance(state, Committed):  # it may have changed since it was loaded
-            state = await self._call_log.fetch_state(loaded.call.call_id)
-        if isinstance(state, Committed):
-            state = await self._fetch_undo_call(state)
-        return None if isinstance(state, Permit | Cancelled) else state  # still in flight, or never opened
-
-    async def _fetch_undo_call(self, success: Committed) -> CallState | None:
-        """Ignore an undo call that never opened, or that belongs to an expired call with the same id."""
-        undo = await self._call_log.fetch_state(to_undo_id(success.call_id))
-        if undo is None or isinstance(undo, Cancelled) or not await self._call_log.is_undo_of(undo, success):
-            return None
-        return undo
 
     # ---- submitting and watching -------------------------------------------------------------------------------------
 
@@ -281,21 +183,21 @@ class OperatorRollback:
         rollback_id, rows = await self._submit(list(previewed.values()))
         newer_undo_progress = None  # set once an undo stays unfinished: the rest cannot start, so are not watched
         for row in rows:
-            if row.forecast is _Forecast.RESOURCE_CHANGED:
+            if row.forecast is Forecast.RESOURCE_CHANGED:
                 hint = "The request is on record. It succeeds if that call is undone first, and else needs a person"
-                yield row.to_line(CANNOT_UNDO, f"{RESOURCE_CHANGED_REASON}. {hint}")
-            elif row.forecast in (_Forecast.UNDONE, _Forecast.BLOCKED, _Forecast.NEEDS_RESOLVE):
-                yield row.to_line()
+                yield _build_line(row, CANNOT_UNDO, f"{RESOURCE_CHANGED_REASON}. {hint}")
+            elif row.forecast in (Forecast.UNDONE, Forecast.BLOCKED, Forecast.NEEDS_RESOLVE):
+                yield _describe_forecast(row)
             elif newer_undo_progress is not None:
                 reason = NO_PROCESS if newer_undo_progress is UndoProgress.WAITING else "a later call is first"
-                yield row.to_line(UndoProgress.WAITING, reason)
+                yield _build_line(row, UndoProgress.WAITING, reason)
             else:
-                state, reason = await self._watch(row, rollback_id, wait_s)
-                if state in UNFINISHED:
-                    newer_undo_progress = state
-                yield row.to_line(state, reason)
+                progress, reason = await self._watch(row, rollback_id, wait_s)
+                if progress in UNFINISHED:
+                    newer_undo_progress = progress
+                yield _build_line(row, progress, reason)
 
-    async def _submit(self, previewed: list[_PreviewRow]) -> tuple[str | None, list[_PreviewRow]]:
+    async def _submit(self, previewed: list[PreviewRow]) -> tuple[str | None, list[PreviewRow]]:
         """Store the request. Return the rollback's id (None for a single call) and the rows to watch.
 
         A conversation's rollback is itself logged as a call, which an agent picks up. No agent may start for a long
@@ -317,17 +219,18 @@ class OperatorRollback:
         for step in steps:
             row = self._row_by_id.get(step.listed.call_id)
             if row is None or row.step.blocker != step.blocker:  # the log has changed since the preview
-                row = await self._build_row(step, self._row_by_id)
+                row = await self._forecaster.build_row(step, self._row_by_id)
             rows.append(row)
         planned_ids = {step.listed.call_id for step in steps}
         already_undone = [
-            row._replace(forecast=_Forecast.UNDONE)
+            row._replace(forecast=Forecast.UNDONE)
             for row in previewed
             if _was_undone_since_preview(row, planned_ids, loader.inputs)
         ]
-        return started.call_id, already_undone + rows + await self._build_rows(plan.build_replaced_steps(scope, steps))
+        expired = await self._forecaster.build_rows(plan.build_replaced_steps(scope, steps))
+        return started.call_id, already_undone + rows + expired
 
-    async def _watch(self, row: _PreviewRow, rollback_id: str | None, wait_s: float) -> tuple[UndoProgress, str]:
+    async def _watch(self, row: PreviewRow, rollback_id: str | None, wait_s: float) -> tuple[UndoProgress, str]:
         """Poll a call's undo until it has ended, waiting cannot help, or `wait_s` is over. Return (progress, reason).
 
         A process records a *lease* in the log before it attempts an undo, so the number of leases shows activity.
@@ -339,7 +242,7 @@ class OperatorRollback:
         for delay_s in retry_delays_s():
             # Read the rollback first: if it has finished, a missing undo will never be opened.
             is_rollback_finished = rollback_id is not None and is_settled(await self._call_log.fetch_state(rollback_id))
-            undo = await self._fetch_undo_state(row.step.loaded)
+            undo = await self._forecaster.fetch_undo_state(row.step.loaded)
             if final_status := _describe_if_ended(undo, is_rollback_finished=is_rollback_finished):
                 return final_status
 
@@ -367,7 +270,7 @@ class OperatorRollback:
         head = await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_head()
         return 0 if head is None else head.count
 
-    async def _has_agent_started(self, row: _PreviewRow, undo: CallState | None, rollback_id: str | None) -> bool:
+    async def _has_agent_started(self, row: PreviewRow, undo: CallState | None, rollback_id: str | None) -> bool:
         """Whether an agent has taken its first step towards this undo, although it has no lease yet.
 
         For a conversation, that step is to open the undo call. For a single call, `_submit` has already requested the
@@ -379,24 +282,24 @@ class OperatorRollback:
         return await self._call_log.ledger(ledgers.nested_calls(row.step.loaded.lineage)).is_closed()
 
 
-def _was_undone_since_preview(previewed: _PreviewRow, planned_ids: Collection[str], inputs: plan.PlanInputs) -> bool:
+def _was_undone_since_preview(previewed: PreviewRow, planned_ids: Collection[str], inputs: plan.PlanInputs) -> bool:
     call_id = previewed.step.listed.call_id
     return call_id not in planned_ids and inputs.calls.get(call_id) is MissingCall.NO_EFFECT
 
 
-def _build_single_call_line(selected: _PreviewRow, rows: list[_PreviewRow], inputs: plan.PlanInputs) -> UndoStatusLine:
+def _build_single_call_line(selected: PreviewRow, rows: list[PreviewRow], inputs: plan.PlanInputs) -> UndoStatusLine:
     """Build the selected call's line, warning if a nested call will stay or if others still need the call."""
-    if selected.forecast is _Forecast.NESTED_CALL_BLOCKED:
-        nested = next(row.to_line() for row in rows if row.progress is CANNOT_UNDO and not row.is_held)
-        return selected.to_line(
-            CANNOT_UNDO, f"its inner call {nested.call_id} stays: {nested.reason}. {_PARTIAL_UNDO_HINT}"
+    if selected.forecast is Forecast.NESTED_CALL_BLOCKED:
+        nested = next(_describe_forecast(row) for row in rows if row.is_blocked and not row.is_held)
+        return _build_line(
+            selected, CANNOT_UNDO, f"its inner call {nested.call_id} stays: {nested.reason}. {_PARTIAL_UNDO_HINT}"
         )
     holds = inputs.holds.get(selected.step.listed.call_id)
     # OPENER is the hold of the parent or conversation that first made the call.
-    if selected.forecast is _Forecast.WILL_UNDO and holds is not None and (other_holders := holds.holders - {OPENER}):
+    if selected.forecast is Forecast.WILL_UNDO and holds is not None and (other_holders := holds.holders - {OPENER}):
         held = Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in other_holders))
-        return selected.to_line(TO_UNDO, f"{held}. This undo does not take back that call or transaction")
-    return selected.to_line()
+        return _build_line(selected, TO_UNDO, f"{held}. This undo does not take back that call or transaction")
+    return _describe_forecast(selected)
 
 
 def _describe_if_ended(undo: CallState | None, *, is_rollback_finished: bool) -> tuple[UndoProgress, str] | None:
@@ -410,10 +313,10 @@ def _describe_if_ended(undo: CallState | None, *, is_rollback_finished: bool) ->
 
 
 def _describe_unfinished(*, is_escalated: bool, was_attempted: bool) -> tuple[UndoProgress, str]:
-    state = ESCALATED if is_escalated else UndoProgress.BEING_UNDONE
+    progress = ESCALATED if is_escalated else UndoProgress.BEING_UNDONE
     if not was_attempted:
         check = "check that an agent or proxy with this tool runs"
-        return state, f"{_UNDO_NOT_SUCCEEDED}; no process has tried it while this command waited: {check}"
+        return progress, f"{_UNDO_NOT_SUCCEEDED}; no process has tried it while this command waited: {check}"
     if is_escalated:
-        return state, _UNDO_NOT_SUCCEEDED
-    return state, "its undo fails, or waits for a request that may land"
+        return progress, _UNDO_NOT_SUCCEEDED
+    return progress, "its undo fails, or waits for a request that may land"

@@ -19,71 +19,46 @@ the call has closed, or has a newer dispatch (epoch), as after a late result.
 import math
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 
 from epochfence.calls import used_keys
-from epochfence.calls.call_log import UNDO_KEEP_MS, CallLog, parse_call_kind
+from epochfence.calls.call_log import UNDO_KEEP_MS, parse_call_kind
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
-from epochfence.calls.finishing.opened_call import OpenedCall, compute_backoff_ms
+from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.finishing.reconciler import Reconciler
 from epochfence.calls.finishing.rules import settled_at_ms
 from epochfence.calls.identity import advance_newest_run
-from epochfence.calls.labels import get_user_labels
 from epochfence.calls.open_calls import UnfinishedCall, compute_target
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.request import Services
-from epochfence.calls.rollback import NotUndoneReason, Rollbacks
+from epochfence.calls.rollback import Rollbacks
 from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.calls.run_state import RunEvent, RunPhase
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing import rules
+from epochfence.calls.undoing.effect_lookup import EffectLookup
 from epochfence.calls.undoing.rules import UndoAction, UndoInputs, UndoStage
 from epochfence.calls.undoing.undo_lease import AsyncCallback, UndoLease
+from epochfence.calls.undoing.undo_target import UndoTarget, load_aborted_target, load_successful_target
 from epochfence.clients import tracing
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Escalated
-from epochfence.clients.token import FenceToken
 from epochfence.clients.undo_slots import UndoSlots
-from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers, relations
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.finishing import is_finishing
 from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
 from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL, KEY_LABEL, KEY_RUN_LABEL, LINEAGE_LABEL, is_undo
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL, KEY_LABEL, KEY_RUN_LABEL, is_undo
 from epochfence.protocol.conventions.start_election import MAX_START_WINDOW_MS
-from epochfence.system.asyncio_compat import timeout
 
 _PEER_OK_GRACE_MS = 3_000
 """How long to wait for the OK of the process that ran the final undo. A second OK would be flagged as a violation."""
 _CAN_UNDO_POLL_MS = 1_000
 _MAX_CONCURRENT_UNDOS_PER_TOOL = 64
-
-
-@dataclass(frozen=True, slots=True)
-class UndoTarget:
-    """The call whose effect is removed. Usually that is the dispatched call itself.
-
-    A success is final in the log, so a rollback opens and aborts a separate *undo call*, whose target is the success.
-    """
-
-    ref: CallRef
-    effect: Effect
-    labels: dict[str, str]
-    occurred_ms: int
-    may_have_nested_calls: bool = True
-
-    @property
-    def nested_ledger_id(self) -> str:
-        return self.labels.get(LINEAGE_LABEL, str(self.ref))
-
-    @property
-    def is_resumed(self) -> bool:
-        """Whether it continues after user input. It then inherits nested calls, even if its tool never starts."""
-        return LINEAGE_LABEL in self.labels
 
 
 class CompensationRunner:
@@ -117,42 +92,16 @@ class CompensationRunner:
             if refusal is not None:  # an earlier attempt raised PersonNeeded
                 self._recovery.leave_to_operator(dispatch)  # raises NoAnswer
         if is_undo(dispatch.call_id):
-            target = await self._load_successful_target(dispatch)
+            target = await load_successful_target(self._services, dispatch)
         else:
-            target = await _load_aborted_target(self._call_log, dispatch)
+            target = await load_aborted_target(self._call_log, dispatch)
         tool = self._tools[dispatch.tool]
         slots = self._slots_by_tool[dispatch.tool]
         await CompensationAttempt(self._services, self._recovery, self._rollbacks, slots, dispatch, tool, target).run()
 
-    async def _load_successful_target(self, dispatch: CompensationRun) -> UndoTarget:
-        success = await self._services.rollback.find_undo_target(CallRef(dispatch.call_id, dispatch.token.incarnation))
-        if success is None:
-            raise PersonNeeded(NotUndoneReason.EXPIRED.value)
-        state, call, may_have_nested_calls = success
-        # A backend may reject stale fencing tokens per call_id, so the undo's must be higher than the original call's.
-        token = FenceToken(state.incarnation, state.epoch + dispatch.token.epoch)
-        retargeted = replace(dispatch, call_id=state.call_id, token=token, evidence=state.payload)
-        effect = _build_effect(retargeted, call.labels)
-        ref = CallRef(state.call_id, state.incarnation)
-        return UndoTarget(ref, effect, call.labels, call.occurred_at_ms, may_have_nested_calls)
 
-
-async def _load_aborted_target(call_log: CallLog, dispatch: CompensationRun) -> UndoTarget:
-    """Raises PersonNeeded if the ToolCall is unreadable: only it shows whether there is a saved state to restore."""
-    ref = CallRef(dispatch.call_id, dispatch.token.incarnation)
-    try:
-        call = await call_log.fetch_tool_call(*ref)
-    except LogError:
-        raise PersonNeeded("the event that opened the call cannot be read any more") from None
-    return UndoTarget(ref, _build_effect(dispatch, call.labels), call.labels, call.occurred_at_ms)
-
-
-def _build_effect(dispatch: CompensationRun, labels: dict[str, str]) -> Effect:
-    key = dispatch.call_idempotency_key
-    arguments = dispatch.arguments or b""
-    labels = get_user_labels(labels)
-    result = dispatch.evidence
-    return Effect(dispatch.call_id, arguments, key, result, before=None, labels=labels, is_last=True, run=dispatch)
+def _has_result(effect: Effect) -> bool:
+    return effect.answer is not None
 
 
 async def _require_current_epoch(recovery: CallRecovery, dispatch: CompensationRun) -> None:
@@ -184,6 +133,7 @@ class CompensationAttempt:
         self._undoes_success = is_undo(dispatch.call_id)
         self._has_resources = CLAIMS_LABEL in target.labels
         self._effect = replace(target.effect, check_last=partial(_require_current_epoch, recovery, dispatch))
+        self._lookup = EffectLookup(self._call_log, tool)
 
         # Filled in by steps 1, 2 and 3 respectively.
         self._tool_attempts: Attempts | None = None
@@ -192,11 +142,6 @@ class CompensationAttempt:
         """If the call locks resources: its locks (`claims`), and the old value to restore (`before`)."""
         self._paused_ms = 0
         """How far the call's deadline was extended while its tool waited for nested undos."""
-
-        # Step 4 polls the tool's `lookup`, which searches the backend for the effect.
-        self._is_effect_found = False
-        self._lookup_count = 0
-        self._next_lookup_ms: int | None = 0  # None: no further lookup is scheduled
 
     async def run(self) -> None:
         if is_finishing(self._target.labels):
@@ -207,7 +152,11 @@ class CompensationAttempt:
         tool_run = self._services.open_calls.runs.get(self._dispatch.call_id)
         if tool_run is not None:
             tool_run.apply(RunEvent.ABORTED)
-        has_started = await self._close_start_ledger() and self._get_local_phase() is not RunPhase.NOT_STARTED
+        if self._has_resources:
+            self._start_entry = await self._close_start_ledger()
+        if self._start_entry is not None:
+            self._effect = replace(self._effect, before=self._start_entry.before)
+        may_have_started = self._may_have_started()
         lease = self._create_lease()
         kind = parse_call_kind(self._effect.call_id)
 
@@ -215,9 +164,9 @@ class CompensationAttempt:
         # Rollbacks and transactions are logged as calls too. They only group others, and have no effect of their own.
         if kind == relations.ROLLBACK:
             await self._rollbacks.compensate(self._dispatch.call_id, self._dispatch.arguments)
-        elif self._target.may_have_nested_calls and (has_started or self._target.is_resumed):
+        elif self._target.may_have_nested_calls and (may_have_started or self._target.is_resumed):
             nested_error = await self._roll_back_nested_calls([] if tool_run is None else tool_run.nested_call_ids)
-        if has_started and kind not in (relations.ROLLBACK, relations.TRANSACTION):
+        if may_have_started and kind not in (relations.ROLLBACK, relations.TRANSACTION):
             await self._remove_effect(lease)
         if nested_error is not None:
             # The escalation is recorded in the lease's ledger, so the release must be written first.
@@ -257,23 +206,23 @@ class CompensationAttempt:
         reconciler = Reconciler(self._recovery, open_calls, opened, self._dispatch, self._target.nested_ledger_id)
         return await reconciler.reconcile(self._effect)
 
-    async def _close_start_ledger(self) -> bool:
-        """Return False if the ledger proves that the tool never starts. Otherwise load the old value from it.
+    async def _close_start_ledger(self) -> StartEntry | None:
+        """Keep the tool from starting, and return its entry if it already has.
 
         A tool that locks resources must append to this ledger before it starts, which fails once it is closed.
         """
-        if not self._has_resources:
-            return True
         start_ledger = self._call_log.ledger(ledgers.tool_start(self._target.ref))
         start = await start_ledger.read_newest_record(await start_ledger.close(keep_ms=UNDO_KEEP_MS))
-        if start is None:
-            # An expired ledger is empty too.
-            if self._effect.answer is not None or self._may_have_expired():
-                raise PersonNeeded("the log has forgotten the state before the call")
+        if start is not None:
+            return start.entry
+        if _has_result(self._effect) or self._may_have_expired():  # an expired ledger is empty too
+            raise PersonNeeded("the log has forgotten the state before the call")
+        return None
+
+    def _may_have_started(self) -> bool:
+        if self._has_resources and self._start_entry is None:
             return False
-        self._start_entry = start.entry
-        self._effect = replace(self._effect, before=start.entry.before)
-        return True
+        return self._get_local_phase() is not RunPhase.NOT_STARTED
 
     def _get_local_phase(self) -> RunPhase | None:
         """Return the tool's phase if this process ran its only attempt, otherwise None."""
@@ -317,7 +266,7 @@ class CompensationAttempt:
             if step.action is UndoAction.WAIT:
                 await self._recovery.wait_for_change(self._dispatch, step.until_ms, step.final_stage_ms)
             elif step.action is UndoAction.LOOKUP:
-                await self._run_lookup()
+                await self._lookup.poll(self._effect)
             elif await self._try_stage(lease, step.stage):
                 completed_stage = step.stage
 
@@ -343,11 +292,11 @@ class CompensationAttempt:
             deadline_ms=deadline_ms,
             linger_until_ms=min(deadline_ms, aborted_ms) + tool.linger_ms if tool.linger_ms else 0,
             tool_ended_ms=call.last_result_at_ms,
-            has_result=self._effect.answer is not None,
+            has_result=_has_result(self._effect),
             settles_after_result=tool.settles_after_answer and not self._undoes_success,
             had_no_effect=call.had_no_effect or self._get_local_phase() is RunPhase.NO_EFFECT,
-            is_effect_found=self._is_effect_found,
-            next_lookup_ms=self._next_lookup_ms,
+            is_effect_found=self._lookup.is_effect_found,
+            next_lookup_ms=self._lookup.next_poll_ms,
             completed_stage=completed_stage,
             head_start_ms=self._recovery.head_start_ms(call),
         )
@@ -402,20 +351,6 @@ class CompensationAttempt:
             if await self._call_log.may_have_effect(later_id) is not False:  # None: the call has expired
                 raise PersonNeeded(f"an equal call was made since ({later_id}), and the undo could remove its effect")
 
-    async def _run_lookup(self) -> None:
-        """Check whether the effect has appeared. Errors are ignored, because the final stage checks again."""
-        assert self._tool.lookup is not None
-        reports_no_effect = False
-        with suppress(Exception):
-            try:
-                async with timeout(self._tool.timeout_ms / 1000):
-                    self._is_effect_found = await self._tool.lookup(replace(self._effect, is_last=False)) is not None
-            except NoEffect:
-                reports_no_effect = True
-        self._lookup_count += 1
-        backoff_ms = compute_backoff_ms(self._tool, self._lookup_count)
-        self._next_lookup_ms = None if reports_no_effect else self._call_log.now_ms() + backoff_ms
-
     async def _try_stage(self, lease: UndoLease, stage: UndoStage) -> bool:
         """Run a stage. If this process cannot do so now, e.g. without credentials, wait briefly and return False."""
         await self._require_no_expired_duplicate()
@@ -432,11 +367,11 @@ class CompensationAttempt:
         effect = replace(self._effect, is_last=is_last)
         with tracing.span("undo", tool.name, call_labels=self._target.labels, call_id=effect.call_id):
             try:
-                effect = await self._look_up_missing_result(effect)
+                effect = await self._lookup.fill_in_result(effect, self._tool_attempts)
             except NoEffect:
                 return
             if tool.undo is None:
-                if effect.answer is not None:
+                if _has_result(effect):
                     raise PersonNeeded(ReasonCode.NO_UNDO.value)
                 return
             await final_check()
@@ -445,25 +380,6 @@ class CompensationAttempt:
             except PersonNeeded:
                 if is_last:  # otherwise the final stage may still succeed
                     raise
-
-    async def _look_up_missing_result(self, effect: Effect) -> Effect:
-        """Return `effect` with the result that `lookup` finds. Raises NoEffect if the call definitely failed."""
-        if effect.answer is not None or self._tool.lookup is None:
-            return effect
-        try:
-            result = await self._tool.lookup(effect)
-        except NoEffect:
-            if self._tool_attempts is None or self._tool_attempts.started_count == 1:
-                raise
-            # A refused retry says nothing about the first attempt.
-            return effect
-        except Exception:
-            if self._tool.undo is None:
-                raise
-            # The undo can run without the result.
-            return effect
-        self._next_lookup_ms = self._call_log.now_ms() + compute_backoff_ms(self._tool, 0) if result is None else None
-        return replace(effect, answer=result)
 
     # ---- step 5: report OK -------------------------------------------------------------------------------------------
 

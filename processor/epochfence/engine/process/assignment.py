@@ -21,6 +21,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -78,12 +79,14 @@ class Assignment(NamedTuple):
     """The partitions without a task, for `restore_gained`."""
 
 
-class _GainedRestore(NamedTuple):
+@dataclass
+class _GainedRestore:
     """A `restore_gained` in progress."""
 
     partition: int
-    output_ends: dict[tuple[str, int], int]
-    """The output topics' high watermarks before reading began. Empty while waiting for the group's offsets."""
+    output_ends: dict[tuple[str, int], int] | None = None
+    """The output topics' high watermarks, set just before reading starts."""
+    is_cancelled: bool = False
 
 
 def ends_with_last_commit(
@@ -169,7 +172,6 @@ class Restorer:
         self._is_stop_requested = should_stop
         self._ignore_stop_until_s = 0.0
         self._gained_restore: _GainedRestore | None = None
-        """Set while `restore_gained` runs. A rebalance cancels that restore by resetting this to None."""
 
     def restore(self, assigned: list[TopicPartition], previous_tasks: dict[int, PartitionTask]) -> Assignment:
         """Reuse what it can of `previous_tasks`, which is emptied. If nothing is reusable, restore all partitions now.
@@ -183,11 +185,21 @@ class Restorer:
         previous_tasks.clear()  # free the other tasks before restoring new ones
         if self._snapshot_restores is not None:
             self._snapshot_restores.stop(exclude=tasks)
-        if not tasks or not self._can_resume_restore(partitions):
-            self._gained_restore = None  # cancel the `restore_gained` that this rebalance interrupted, if any
-        if tasks:
-            _trim_heap()
-            return Assignment(tasks, set(tasks), [partition for partition in partitions if partition not in tasks])
+        if not tasks:
+            self._cancel_gained_restore()
+            return self._restore_all(partitions)
+        if not self._can_resume_restore(partitions):
+            self._cancel_gained_restore()
+        _trim_heap()
+        gained = [partition for partition in partitions if partition not in tasks]
+        return Assignment(tasks, reused=set(tasks), gained=gained)
+
+    def _cancel_gained_restore(self) -> None:
+        if self._gained_restore is not None:
+            self._gained_restore.is_cancelled = True
+
+    def _restore_all(self, partitions: list[int]) -> Assignment:
+        tasks = {}
         positions = self._wait_for_group_offsets(partitions)
         for partition in partitions:
             tasks[partition] = self._restore_with_quota_retry(partition, positions[partition], self._should_stop)
@@ -221,11 +233,10 @@ class Restorer:
     def _can_resume_restore(self, partitions: list[int]) -> bool:
         """Whether the partition whose restore this rebalance interrupted is still assigned and unchanged."""
         active = self._gained_restore
-        if active is None or not active.output_ends or active.partition not in partitions:
+        if active is None or active.is_cancelled or not active.output_ends or active.partition not in partitions:
             return False
-        partition, ends = active
-        self._wait_for_group_offsets([partition])  # only to let another worker's open transaction end
-        return fetch_high_watermarks(self._admin, self._output_topics, [partition]) == ends
+        self._wait_for_group_offsets([active.partition])  # only to let another worker's open transaction end
+        return fetch_high_watermarks(self._admin, self._output_topics, [active.partition]) == active.output_ends
 
     def fetch_parking_offsets(self, gained: list[int]) -> list[TopicPartition]:
         """Return the end offsets of the gained partitions' inputs, where the consumer idles until they are restored.
@@ -243,15 +254,14 @@ class Restorer:
         `serve` must leave no transaction open, because the restore may commit its own. Raises the errors of `restore`,
         including Stopped if `serve` returns False or a rebalance cancels the restore.
         """
+        active = self._gained_restore = _GainedRestore(partition)
 
         def serve_and_check_stop() -> bool:
-            return not serve() or self._gained_restore is None
+            return not serve() or active.is_cancelled
 
-        self._gained_restore = _GainedRestore(partition, output_ends={})
         try:
             position = self._wait_for_offsets_in_thread(partition, offsets_config, serve_and_check_stop)
-            output_ends = fetch_high_watermarks(self._admin, self._output_topics, [partition])
-            self._gained_restore = _GainedRestore(partition, output_ends)
+            active.output_ends = fetch_high_watermarks(self._admin, self._output_topics, [partition])
             return self._restore_with_quota_retry(partition, position, serve_and_check_stop)
         finally:
             self._gained_restore = None

@@ -10,7 +10,8 @@ other processes read concurrently.
 - Older records of the other topics are compressed in batches, called *packs*.
 - Archiving advances a partition's start offset, but *retains* earlier records that `epoch-table` still needs.
 
-Format 1 (release 0.2.0) has no packs or back-references. The processor upgrades it unless pinned to rules version 2.
+Format 1 (release 0.2.0) has no packs or back-references. The processor upgrades it unless it is configured to stay
+compatible with that release.
 """
 
 import base64
@@ -61,6 +62,7 @@ _FETCH_BATCH_SIZE = 100
 _TOOL_CALLS_INDEX = INPUT_TOPICS.index("tool-calls")
 _VACUUM_BATCH_PAGES = 2_000
 _MIN_BACKREF_BYTES = 48
+_CLOSED_AT_COLUMN = 4
 
 
 class TableRow(NamedTuple):
@@ -301,10 +303,13 @@ class LogFile:
         table = f'"epoch-table-{partition}"'
         if deleted_keys:
             self._db.executemany(f'DELETE FROM {table} WHERE "key" = ?', ((key,) for key in deleted_keys))
-        has_backrefs = self._records.has_packs  # format 2 introduced both
-        columns = (self._deduplicate_arguments(partition, row) if has_backrefs else row[:4] for row in rows)
-        stored = [(timestamp_ms, *values) for values in columns]
-        placeholders = "?, ?, ?, ?, ?, ?" if has_backrefs else "?, ?, ?, ?, ?"
+        stored: list[tuple[object, ...]]
+        if self._records.has_packs:  # format 2, which also has back-references
+            stored = [(timestamp_ms, *self._deduplicate_arguments(partition, row)) for row in rows]
+            placeholders = "?, ?, ?, ?, ?, ?"
+        else:
+            stored = [(timestamp_ms, row.key, row.value, row.closed_at_ms, row.has_late_effect) for row in rows]
+            placeholders = "?, ?, ?, ?, ?"
         next_offset_sql = f'SELECT ifnull(max("offset") + 1, 0) FROM {table}'
         self._db.executemany(f"INSERT OR REPLACE INTO {table} VALUES (({next_offset_sql}), {placeholders})", stored)
 
@@ -455,7 +460,11 @@ class LogFile:
     def query_table(self, partition: int, condition: str, *values: object) -> list[tuple[bytes, bytes, int | None]]:
         """Return (key, value, closed_at_ms) of the `epoch-table` rows that match an SQL condition."""
         selected = self._query_rows(f'SELECT * FROM "epoch-table-{partition}" WHERE {condition}', *values)
-        return [(row[2], self._restore_table_row(partition, row)[3], row[4]) for row in selected]
+        matches = []
+        for row in selected:
+            _, _, key, value = self._restore_table_row(partition, row)
+            matches.append((key, value, row[_CLOSED_AT_COLUMN]))
+        return matches
 
     def _restore_table_row(self, partition: int, row: tuple[Any, ...]) -> Row:
         """Resolve the row's back-reference. A broken one gives an empty value, which the decoder then reports."""

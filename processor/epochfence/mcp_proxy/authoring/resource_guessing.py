@@ -1,7 +1,10 @@
 """Guesses a tool's `resource` setting from its parameter names, for `mcp check`.
 
-A resource is a lock key for the object that a call changes, such as `{ issue = "$.arguments.issue_id" }`, where "issue"
-is its *kind*. Calls that share one are serialized, so that a late call or its undo cannot overwrite a newer change.
+A resource is a lock on what a call changes, so that a late call or its undo cannot overwrite a newer change. It is
+guessed as a JSON path or a literal word. `group_by_kind` then files it under a *kind* of object:
+
+    "$.arguments.issue_id"  ->  { issue = "$.arguments.issue_id" }  locks one issue
+    "row"                   ->  { row = "all" }                     locks all rows
 """
 
 from collections.abc import Iterable
@@ -21,7 +24,10 @@ _FILE_WORDS: Final = frozenset(["dir", "directory", "file", "filename", "filepat
 
 
 def guess_undo_resources(tool: ListedTool, guess: UndoGuess) -> list[str]:
-    """Return the resources that identify what the undo would change."""
+    """Return the resources that the guessed undo would change.
+
+    The undo's arguments are paths into the call's `$.arguments`, its `$.result`, or the old state, `$.before`.
+    """
     if guess.uses_result:
         return _find_created_item_paths(tool, guess)
     # A tool that undoes itself without the old state is a move, which changes both source and destination.
@@ -31,13 +37,16 @@ def guess_undo_resources(tool: ListedTool, guess: UndoGuess) -> list[str]:
 
 
 def _find_created_item_paths(tool: ListedTool, guess: UndoGuess) -> list[str]:
-    """Locks are taken before the call, so a result field such as `entities[*].name` helps only if it is an argument."""
+    """Return the arguments that mirror the result fields which the undo uses, such as `entities[*].name`.
+
+    The result itself cannot name a lock, because locks are taken before the call.
+    """
     paths = [path.replace("$.result.structuredContent", "$.arguments") for path in iter_paths(guess.arguments)]
     return [path for path in paths if "[*]" in path and _is_list_item_field(parse_path(path)[1:], tool)]
 
 
 def _guess_changed_object(tool: ListedTool, guess: UndoGuess) -> str:
-    """Return the path of the argument that names it, or else a literal: "row" for `add_row`, which locks all rows."""
+    """Return the path of the argument that names the object, or else a literal: "row" for `add_row`."""
     undo_arguments = guess.arguments or {}
     passed_to_undo = [name for name in tool.required if name in undo_arguments and name not in CONTENT_PARAMETERS]
     string_parameters = [name for name in passed_to_undo if tool.parameters[name].get("type", "string") == "string"]

@@ -27,22 +27,22 @@ _FINISH_PAUSE_MS = FINISH_TIMEOUT_S * 1000
 class PausingTool(Tool):
     """A tool whose timeout can be suspended, for example while the server waits for user input.
 
-    With a timeout of 30 s, counted from the start of a call:
+    It builds on three durations of `Tool`, which `build_tool_options` sets:
 
-        30 s + settle_ms              an unanswered request can no longer take effect (`quiet_ms`)
-        30 s + settle_ms + linger_ms  an undo has also had time to wait for a late result
-        30 s + pause_ms               the deadline after the longest allowed pause (`longest_ms`)
+        longest_ms  from a call's start to its latest deadline: the timeout plus `pause_ms`
+        settle_ms   how long after the deadline an unanswered request may still take effect
+        linger_ms   how long an undo waits for a late result
     """
 
     pause_ms: int = _INPUT_PAUSE_MS
 
     @property
     def quiet_ms(self) -> int:
-        """An aborted call without an undo keeps its locks this long, so the rarely used pause is left out."""
-        if self.finishes and self.undo is None:
-            # With `in_doubt = "finish"`, the proxy has already waited for the call before aborting it.
-            return self.settle_ms
-        return self.longest_ms - self.pause_ms + self.settle_ms
+        """How long a call may take to have an effect. An aborted call without an undo keeps its locks this long."""
+        if self.in_doubt == "finish" and self.undo is None:
+            return self.settle_ms  # the proxy has already waited for the call before aborting it
+        unpaused_timeout_ms = self.longest_ms - self.pause_ms  # pauses are too rare to hold every lock for one
+        return unpaused_timeout_ms + self.settle_ms
 
     @property
     def timeout_in_log_ms(self) -> int:
