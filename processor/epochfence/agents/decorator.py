@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, TypeVar, overload
 
-from epochfence.agents import framework_tools
+from epochfence.agents import framework_tools, tool_copies
 from epochfence.agents.history.recorded_result import RECORDED_RESULT, RecordedResult
 from epochfence.agents.identity.key_option import KeyOption, to_key_function, validate_key_option
 from epochfence.agents.legacy.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
@@ -260,10 +260,10 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
 
 
 def _wrap_tool(tool: FencedTool) -> Any:
-    if framework_tools.is_tool_object(tool.function):
-        return framework_tools.make_fenced_copy(tool.function, framework_tools.WrapOptions(tool, _wrap_tool))
+    if tool_copies.is_tool_object(tool.function):
+        return tool_copies.make_fenced_copy(tool.function, framework_tools.WrapOptions(tool, _wrap_tool))
     function = tool.function
-    if framework_tools.is_tool_collection(function):
+    if tool_copies.is_tool_collection(function):
         raise UsageError(f"a {type(function).__name__} has many tools: load them, and fence each that has an effect")
     if not inspect.isroutine(function):
         raise UsageError(f"{function!r:.60} is not a function: write @fenced below the framework's own decorator")

@@ -1,8 +1,7 @@
-"""Apply `fenced(undo=…)` to a framework's tool object, returning a copy with the same name, schema and settings.
+"""Fence the code behind a framework's tool, so that its calls are logged and can be undone.
 
-`fenced` wraps a function, so that its calls are logged and can be undone. Given a tool object, it calls
-`make_fenced_copy`, which recognizes the framework by class name, without importing it. If the tool has a Python
-function, the copy gets a fenced one. Otherwise, as with an MCP tool, a generated *stub* is fenced in its place:
+`tool_copies` uses this to build a fenced copy of the tool. `fence_function` wraps the tool's Python function. If it has
+none, as with an MCP tool, `make_fenced_stub` generates a *stub* to fence in its place:
 
     framework -> the copy -> call_fenced_stub -> the fence -> stub -> send -> the original tool
 
@@ -11,23 +10,17 @@ callback recognizes. Some frameworks raise a server's errors, and others return 
 
     error     handled by              a refusal          any other
     raised    _detect_refusals        ToolRefusedError   propagates
-    returned  _raise_unless_refused   is returned        ToolReportedError
+    returned  raise_unless_refused    is returned        ToolReportedError
 """
 
-import asyncio
-import copy
 import inspect
-import json
-import traceback
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from functools import partial
-from importlib import import_module
 from typing import Any
 
-from epochfence.agents.tool_options import FencedTool, Undo, find_fenced_tool
+from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.undo_signature import check_callback
 from epochfence.clients.function_runner import call_function
 from epochfence.errors import UsageError
@@ -40,10 +33,6 @@ Send = Callable[[dict[str, Any]], Awaitable[Any]]
 
 _SEND: ContextVar[Send] = ContextVar("epochfence_send")
 """The stub's callback for the current call. It carries the framework's context, which is not a tool argument."""
-
-_IS_MCP_ERROR: ContextVar[bool] = ContextVar("epochfence_is_mcp_error")
-"""Whether the last MCP result that OpenAI Agents received in this task had `isError` set."""
-
 
 _ERROR_RESPONSE_CLASSES = {
     ("fastmcp", "ToolError"),
@@ -103,40 +92,15 @@ class WrapOptions:
         return replace(self, declaration=replace(self.declaration, lookup=lookup), original_lookup=original_lookup)
 
 
-def is_tool_object(obj: object) -> bool:
-    return _find_copier(obj) is not None
-
-
-def is_tool_collection(obj: object) -> bool:
-    """Return whether the object is a list of tools, a toolkit, or an MCP server or client."""
-    return isinstance(obj, list | tuple) or hasattr(obj, "get_tools") or hasattr(obj, "list_tools")
-
-
-def make_fenced_copy(obj: Any, options: WrapOptions) -> Any:
-    """Return a fenced copy of a framework's tool. Raises UsageError if it is already fenced."""
-    copier = _find_copier(obj)
-    assert copier is not None
-    if not is_tool_collection(obj) and find_fenced_tool(obj) is not None:
-        raise UsageError(f"{obj.name} is fenced already: fence the tool or its function, and not both")
-    return copier(obj, options)
-
-
-def _find_copier(obj: object) -> Callable[[Any, WrapOptions], Any] | None:
-    return next((_COPIERS[name] for name in _list_class_names(obj) if name in _COPIERS), None)
-
-
-def _list_class_names(obj: object) -> list[tuple[str, str]]:
+def list_class_names(obj: object) -> list[tuple[str, str]]:
     return [(cls.__module__.partition(".")[0], cls.__name__) for cls in type(obj).__mro__]
-
-
-# ---- error responses -------------------------------------------------------------------------------------------------
 
 
 def _is_refusal(result: Any, declaration: FencedTool) -> bool:
     return declaration.refused is not None and bool(declaration.refused(result))
 
 
-def _raise_unless_refused(error_result: Any, declaration: FencedTool) -> None:
+def raise_unless_refused(error_result: Any, declaration: FencedTool) -> None:
     """Raise for a server error that the framework returned as a normal value, so it is not logged as a success."""
     # A refusal is returned as it is. `ToolInvocation` applies `refused` again, and logs it as a definite failure.
     if not _is_refusal(error_result, declaration):
@@ -167,13 +131,10 @@ def _is_error_response(error: BaseException) -> bool:
     """Check the root cause, because frameworks wrap connection failures in the same exception classes."""
     if error.__cause__ is not None:
         return _is_error_response(error.__cause__)
-    return not _ERROR_RESPONSE_CLASSES.isdisjoint(_list_class_names(error))
+    return not _ERROR_RESPONSE_CLASSES.isdisjoint(list_class_names(error))
 
 
-# ---- functions ------------------------------------------------------------------------------------------------------
-
-
-def _fence_function(function: Callable[..., Any], name: str, options: WrapOptions) -> Any:
+def fence_function(function: Callable[..., Any], name: str, options: WrapOptions) -> Any:
     """Fence a tool's function under the tool's name, which becomes its name in the log."""
 
     async def async_wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -190,7 +151,7 @@ def _fence_function(function: Callable[..., Any], name: str, options: WrapOption
     return options.fence(renamed)
 
 
-def _make_fenced_stub(name: str, options: WrapOptions, returns: type | None = None) -> Callable[..., Awaitable[Any]]:
+def make_fenced_stub(name: str, options: WrapOptions, returns: type | None = None) -> Callable[..., Awaitable[Any]]:
 
     async def stub(**arguments):  # type: ignore[no-untyped-def]  # `fenced` would act on an annotation
         with _detect_refusals(options):
@@ -205,7 +166,7 @@ def _make_fenced_stub(name: str, options: WrapOptions, returns: type | None = No
 
 
 async def call_fenced_stub(stub: Callable[..., Awaitable[Any]], arguments: dict[str, Any], send: Send) -> Any:
-    """Call a stub created by `_make_fenced_stub`. It invokes `send` once per attempt."""
+    """Call a stub created by `make_fenced_stub`. It invokes `send` once per attempt."""
     token = _SEND.set(send)
     try:
         return await stub(**arguments)
@@ -213,247 +174,6 @@ async def call_fenced_stub(stub: Callable[..., Awaitable[Any]], arguments: dict[
         _SEND.reset(token)
 
 
-def _to_blocking(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Derive a tool's sync entry point from its fenced async one, so that both count as the same tool."""
-
-    @wraps(function)
-    def blocking(*args: Any, **kwargs: Any) -> Any:
-        return asyncio.run(function(*args, **kwargs))
-
-    return blocking
-
-
-# ---- LangChain ------------------------------------------------------------------------------------------------------
-
-
-def _fence_langchain_tool(tool: Any, options: WrapOptions) -> Any:
-    clone = tool.model_copy()
-    if tool.response_format == "content_and_artifact":
-        options = options.with_lookup_converter(_to_content_and_artifact)
-    wraps_function = getattr(tool, "coroutine", None) or getattr(tool, "func", None)
-    if wraps_function:
-        async_attribute = "coroutine"
-        sync_attribute = "func"
-        is_async = tool.coroutine is not None
-    else:  # a BaseTool subclass, which is async only if it overrides `_arun`
-        async_attribute = "_arun"
-        sync_attribute = "_run"
-        is_async = not type(tool)._arun.__module__.startswith("langchain_core.")
-    if not is_async:
-        vars(clone)[sync_attribute] = _fence_function(getattr(tool, sync_attribute), tool.name, options)
-        return clone
-    vars(clone)[async_attribute] = _fence_function(getattr(tool, async_attribute), tool.name, options)
-    if getattr(tool, sync_attribute) is not None:
-        vars(clone)[sync_attribute] = _to_blocking(getattr(clone, async_attribute))
-    return clone
-
-
-def _to_content_and_artifact(value: Any) -> tuple[Any, Any]:
-    if isinstance(value, tuple) and len(value) == 2:
-        return value
-    return value, None
-
-
-# ---- OpenAI Agents --------------------------------------------------------------------------------------------------
-
-
-def find_invoker(tool: Any) -> tuple[Any, str]:
-    """Return (object, attribute name) of a FunctionTool's implementation, beneath the framework's error handling."""
-    holder = tool.on_invoke_tool
-    while hasattr(holder, "_invoke"):
-        holder = holder._invoke
-    if hasattr(holder, "_invoke_tool_impl"):
-        return holder, "_invoke_tool_impl"
-    return tool, "on_invoke_tool"
-
-
-def _fence_openai_agents_tool(tool: Any, options: WrapOptions) -> Any:
-    """Always use a stub, since these tools take raw JSON. The fence gets it parsed, and the tool gets it unchanged."""
-    clone = copy.copy(tool)
-    holder, attribute = find_invoker(clone)
-    invoke = getattr(holder, attribute)
-    stub = _make_fenced_stub(tool.name, options)
-    server = None if tool._mcp_server_ref is None else tool._mcp_server_ref()
-    if server is not None:
-        _reject_client_retries(server, tool.name, options)
-        _watch_errors(server)
-
-    async def send(context: Any, arguments_json: str, arguments: dict[str, Any]) -> Any:
-        _IS_MCP_ERROR.set(False)
-        try:
-            result = await invoke(context, arguments_json)
-        except Exception as error:
-            if not tool._is_agent_tool and _is_validation_error(error):
-                raise ToolRefusedError(str(error)) from error
-            raise
-        if server is not None and _IS_MCP_ERROR.get():
-            _raise_unless_refused(result, options.declaration)
-        return result
-
-    async def invoke_fenced(context: Any, arguments_json: str) -> Any:
-        return await call_fenced_stub(stub, json.loads(arguments_json or "{}"), partial(send, context, arguments_json))
-
-    vars(invoke_fenced).update(getattr(invoke, "__dict__", {}))
-    setattr(holder, attribute, invoke_fenced)
-    clone.__fenced__ = find_fenced_tool(stub)  # lets `find_fenced_tool` recognize the copy
-    return clone
-
-
-@dataclass(frozen=True)
-class _ErrorWatcher:
-    """A `custom_data_extractor` that records `isError`, then delegates to the server's original extractor."""
-
-    wrapped: Callable[[Any], Any] | None
-
-    def __call__(self, result: Any) -> Any:
-        _IS_MCP_ERROR.set(bool(result.is_error))
-        return None if self.wrapped is None else self.wrapped(result)
-
-
-def _reject_client_retries(server: Any, name: str, options: WrapOptions) -> None:
-    if getattr(server, "max_retry_attempts", 0) and not options.declaration.idempotent:
-        raise UsageError(
-            f"the client of {name} would send a lost request again, and the fence would not see that: leave out "
-            "max_retry_attempts, or write idempotent=True if a second request has no second effect"
-        )
-
-
-def _watch_errors(server: Any) -> None:
-    """The framework returns an MCP error like a success. Only the server's `custom_data_extractor` sees the flag."""
-    if not isinstance(server.custom_data_extractor, _ErrorWatcher):
-        server.custom_data_extractor = _ErrorWatcher(server.custom_data_extractor)
-
-
-def _is_validation_error(error: Exception) -> bool:
-    """Return whether argument validation failed, judging by a traceback that contains none of the tool's code."""
-    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    packages = {frame.f_globals.get("__name__", "").partition(".")[0] for frame in frames}
-    return type(error).__name__ == "ModelBehaviorError" and packages <= {"agents", "epochfence"}
-
-
-# ---- Pydantic AI ----------------------------------------------------------------------------------------------------
-
-
-def _fence_pydantic_ai_tool(tool: Any, options: WrapOptions) -> Any:
-    clone = copy.copy(tool)
-    clone.function = _fence_function(tool.function, tool.name, options)
-    clone.function_schema = replace(tool.function_schema, function=clone.function)
-    return clone
-
-
-# ---- toolsets -------------------------------------------------------------------------------------------------------
-
-
-def _fence_toolset(adapter: str, toolset: Any, options: WrapOptions) -> Any:
-    """Wrap the whole toolset and select the tool by name, because a toolset recreates its tools on every run."""
-    name = options.declaration.given_name
-    if name is None:
-        raise UsageError('a toolset has many tools: say which one to fence, with fenced(name="…", undo=…)(toolset)')
-    wrapper = import_module(f"epochfence.agents.{adapter}").FencedToolset
-    return wrapper(toolset, name, _make_fenced_stub(name, options))
-
-
 def build_unknown_tool_error(name: str, available: Iterable[str]) -> UsageError:
     """Build the error for a name missing from a toolset. Ignoring a typo would leave the real tool unfenced."""
     return UsageError(f"fenced(name={name!r}) names no tool of its toolset: {', '.join(available):.300}")
-
-
-# ---- Google ADK -----------------------------------------------------------------------------------------------------
-
-
-def _fence_adk_tool(tool: Any, options: WrapOptions) -> Any:
-    if not callable(getattr(tool, "func", None)):
-        return route_adk_tool(_make_fenced_stub(tool.name, options), tool)
-    clone = _copy_adk_tool(tool)
-    clone.func = _fence_function(tool.func, tool.name, options)
-    return clone
-
-
-def route_adk_tool(stub: Callable[..., Awaitable[Any]], tool: Any) -> Any:
-    """Return a copy of an ADK tool whose calls go through a fenced stub."""
-    clone = _copy_adk_tool(tool)
-    declaration = find_fenced_tool(stub)
-    assert declaration is not None
-
-    async def send(context: Any, arguments: dict[str, Any]) -> Any:
-        result = await type(tool).run_async(clone, args=arguments, tool_context=context)
-        if _needs_user_input(context):
-            return AdkInterrupt(result)
-        if _is_adk_error_result(result):
-            if _is_denied_by_user(context):
-                return AdkInterrupt(result)
-            _raise_unless_refused(result, declaration)
-        return result
-
-    async def run_async(*, args: dict[str, Any], tool_context: Any) -> Any:
-        result = await call_fenced_stub(stub, args, partial(send, tool_context))
-        return result.result if isinstance(result, AdkInterrupt) else result
-
-    clone.run_async = run_async
-    clone.__fenced__ = declaration
-    return clone
-
-
-def _copy_adk_tool(tool: Any) -> Any:
-    clone = copy.copy(tool)
-    # Drop FencePlugin's wrapper, which is bound to the original tool.
-    vars(clone).pop("run_async", None)
-    return clone
-
-
-def _is_adk_error_result(result: Any) -> bool:
-    """ADK's MCP and OpenAPI tools return errors instead of raising, even for lost connections and HTTP 500."""
-    if not isinstance(result, dict):
-        return False
-    return result.keys() == {"error"} or result.get("isError") is True or result.get("is_error") is True
-
-
-def _needs_user_input(context: Any) -> bool:
-    return bool(context.actions.requested_tool_confirmations or context.actions.requested_auth_configs)
-
-
-def _is_denied_by_user(context: Any) -> bool:
-    return context.tool_confirmation is not None and not context.tool_confirmation.confirmed
-
-
-# ---- FastMCP --------------------------------------------------------------------------------------------------------
-
-
-def _fence_fastmcp_tool(tool: Any, options: WrapOptions) -> Any:
-    clone = tool.model_copy()
-    if callable(getattr(tool, "fn", None)):
-        vars(clone)["fn"] = _fence_function(tool.fn, tool.name, options)
-        return clone
-    result_class = import_module("fastmcp.tools").ToolResult
-
-    def to_result(value: Any) -> Any:
-        if isinstance(value, result_class):
-            return value
-        return result_class(content=value, structured_content=value if isinstance(value, dict) else {"result": value})
-
-    stub = _make_fenced_stub(tool.name, options.with_lookup_converter(to_result), result_class)
-
-    async def send(arguments: dict[str, Any]) -> Any:
-        result = await tool.run(arguments)
-        if result.is_error:
-            _raise_unless_refused(result, options.declaration)
-        return result
-
-    async def run(arguments: dict[str, Any]) -> Any:
-        return await call_fenced_stub(stub, arguments, send)
-
-    vars(run)["__fenced__"] = find_fenced_tool(stub)
-    vars(clone)["run"] = run
-    return clone
-
-
-_COPIERS: dict[tuple[str, str], Callable[[Any, WrapOptions], Any]] = {
-    ("agents", "FunctionTool"): _fence_openai_agents_tool,
-    ("fastmcp", "Tool"): _fence_fastmcp_tool,
-    ("google", "BaseTool"): _fence_adk_tool,
-    ("google", "BaseToolset"): partial(_fence_toolset, "google_adk"),
-    ("langchain_core", "BaseTool"): _fence_langchain_tool,
-    ("pydantic_ai", "AbstractToolset"): partial(_fence_toolset, "pydantic_ai"),
-    ("pydantic_ai", "Tool"): _fence_pydantic_ai_tool,
-}
-"""Keyed by (top-level package, base class name)."""

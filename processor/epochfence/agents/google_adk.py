@@ -35,13 +35,14 @@ from typing import Any
 
 from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall, current_model_call
-from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error, route_adk_tool
+from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error
 from epochfence.agents.history import ordering, restored_ids
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.provider_messages import parse_arguments
 from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, is_exclusive
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
+from epochfence.agents.tool_copies import route_adk_tool
 from epochfence.agents.tool_options import find_fenced_tool
 from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.errors import extra

@@ -47,12 +47,12 @@ from weakref import WeakKeyDictionary, finalize
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ModelCall, current_model_call
 from epochfence.agents.fence import Fence
-from epochfence.agents.framework_tools import find_invoker
 from epochfence.agents.history import openai_agents_items
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.provider_messages import parse_arguments
 from epochfence.agents.history.turns import Turn, TurnIds, create_exclusive_run
 from epochfence.agents.restoring import History, Restore
+from epochfence.agents.tool_copies import find_invoker
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.calls import exclusive_runs
 from epochfence.calls.exclusive_runs import ExclusiveRun

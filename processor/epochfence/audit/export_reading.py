@@ -3,24 +3,18 @@
 - `ExportSource` reads one export: a directory with a manifest and one Avro file per topic-partition.
 - `SegmentedArchive` reads the consecutive exports ("segments") that `epochfence archive` writes.
 - `LogWithArchive` joins these segments and the live log into one history.
-
-Each file's SHA-256 is checked against the manifest before its first read. Files are streamed one block at a time.
 """
 
-import hashlib
 import re
-import sys
-from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import lru_cache
 from pathlib import Path
-from stat import S_ISREG
 from typing import Generic, TypeVar
 
 from epochfence.audit.archive import Archive, ClusterSource, Extent, FileSource, open_source_log
 from epochfence.audit.erasure import mark_erased
-from epochfence.audit.export_files import ContainerReader, RecordDecoder
-from epochfence.audit.export_manifest import MANIFEST_FILE_NAME, ExportedFile, read_manifest
+from epochfence.audit.export_manifest import MANIFEST_FILE_NAME, read_manifest
+from epochfence.audit.export_records import ExportedSchemas, ExportFileReader, ExportHistory
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.history import FileHistory
@@ -31,15 +25,13 @@ from epochfence.log.topics import SCHEMAS
 from epochfence.logger import Logger
 from epochfence.settings import Settings, load_settings
 from epochfence.wire.codec import OutputDecoder, SchemaLookup
-from epochfence.wire.errors import DecodeError
-from epochfence.wire.fingerprint import fingerprint_key, matches_schema_key
 
 log = Logger()
 
 _SEGMENT_DIGITS = 6
 WITHOUT_BODIES_SUFFIX = "-without-bodies"
 _SEGMENT_PATTERN = re.compile(rf"[0-9]{{{_SEGMENT_DIGITS}}}({WITHOUT_BODIES_SUFFIX}|-erased-before-[0-9]+)?")
-_EMPTY_BOUNDS = Bounds(0, 0)
+
 
 LiveHistoryT = TypeVar("LiveHistoryT", FileHistory, KafkaHistory)
 
@@ -54,9 +46,9 @@ class ExportSource:
             partition.number: manifest.extent(partition)
             for partition in sorted(manifest.partitions, key=lambda partition: partition.number)
         }
-        self._files = {(file.topic, file.partition): _ExportFileReader(directory, file) for file in manifest.files}
+        self._files = {(file.topic, file.partition): ExportFileReader(directory, file) for file in manifest.files}
         registry_schemas = {int(schema_id): text for schema_id, text in manifest.registry_schemas.items()}
-        self.lookup: SchemaLookup = _ExportedSchemas(self._files[SCHEMAS, 0], registry_schemas)
+        self.lookup: SchemaLookup = ExportedSchemas(self._files[SCHEMAS, 0], registry_schemas)
 
     def check_files(self) -> None:
         """Raises LogError if any file differs from the manifest."""
@@ -67,124 +59,7 @@ class ExportSource:
         if number not in self.partitions:
             available = ", ".join(map(str, self.partitions))
             raise UsageError(f"partition {number} is not in the export, which has {available or 'none'}")
-        return _ExportHistory(self.prefix, number, self._files)
-
-
-class _ExportHistory:
-    """One partition of an export. A topic that was not exported reads as empty."""
-
-    def __init__(self, prefix: str, partition: int, files: Mapping[tuple[str, int], "_ExportFileReader"]) -> None:
-        self._prefix = prefix
-        self._partition = partition
-        self._files = files
-
-    def _get_reader(self, topic: str) -> "_ExportFileReader | None":
-        return self._files.get((topic.removeprefix(self._prefix), self._partition))
-
-    def bounds(self, topic: str) -> Bounds:
-        file = self._get_reader(topic)
-        return _EMPTY_BOUNDS if file is None else file.bounds
-
-    def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        file = self._get_reader(topic)
-        return iter(()) if file is None else file.read(start, end)
-
-
-class _ExportFileReader:
-    def __init__(self, directory: Path, manifest_entry: ExportedFile) -> None:
-        self._path = directory / manifest_entry.path
-        self._manifest_entry = manifest_entry
-        self.bounds = Bounds(manifest_entry.first_offset, manifest_entry.next_offset)
-        self._container: ContainerReader | None = None
-        self._block_index: list[tuple[int, int]] = []
-        """(first offset, byte position) of each block seen so far, so that later reads can seek."""
-        try:
-            file_stat = self._path.stat()
-        except OSError as error:
-            raise LogError(f"{self._path}: a file of the export is missing ({error.strerror})") from None
-        if not S_ISREG(file_stat.st_mode):
-            raise LogError(f"{self._path}: a file of the export is missing: a folder or a device has its name")
-        size = file_stat.st_size
-        if size != manifest_entry.size_bytes:
-            raise LogError(f"{self._path} has {size} bytes, and the manifest says {manifest_entry.size_bytes}")
-
-    def read(self, start: int, end: int) -> Iterator[LogRecord]:
-        """Yield the records with offsets in [start, end). Raises LogError if the file contradicts the manifest."""
-        container = self.open_verified()
-        try:
-            decoder = RecordDecoder(container.schema)
-        except ValueError as error:
-            raise LogError(f"{self._path}: {error}") from None
-        # Seek to the last indexed block that starts at or before `start`.
-        index_slot = bisect_right(self._block_index, (start, sys.maxsize)) - 1
-        if index_slot >= 0:
-            offset, position = self._block_index[index_slot]
-        else:
-            offset = -1
-            position = container.first_block_position
-        is_from_start = index_slot <= 0
-        previous_offset = offset - 1
-        count = 0
-        try:
-            for block in container.read_blocks(position):
-                for index, record in enumerate(decoder.decode_block(block)):
-                    if index == 0:
-                        self._index_block(record.offset, block.position)
-                    if not max(previous_offset + 1, self.bounds.earliest) <= record.offset < self.bounds.high_watermark:
-                        raise LogError(
-                            f"{self._path}: offset {record.offset} is out of order, or not in the range that the "
-                            "manifest states"
-                        )
-                    previous_offset = record.offset
-                    if record.offset >= end:
-                        return
-                    count += 1
-                    if record.offset >= start:
-                        yield record
-        except DecodeError as error:
-            raise LogError(f"{self._path}: {error}") from None
-        if is_from_start and count != self._manifest_entry.records:
-            raise LogError(f"{self._path} has {count} records, and the manifest says {self._manifest_entry.records}")
-
-    def _index_block(self, offset: int, position: int) -> None:
-        if not self._block_index or position > self._block_index[-1][1]:
-            self._block_index.append((offset, position))
-
-    def open_verified(self) -> ContainerReader:
-        """Return the container, verifying its SHA-256 on first use. Raises LogError if the file is corrupt."""
-        if self._container is not None:
-            return self._container
-        try:
-            with self._path.open("rb") as file:
-                digest = hashlib.file_digest(file, "sha256").hexdigest()
-            if digest != self._manifest_entry.sha256:
-                raise LogError(
-                    f"{self._path} was changed after it was exported: its SHA-256 is {digest}, and the manifest says "
-                    f"{self._manifest_entry.sha256}"
-                )
-            self._container = ContainerReader(self._path)
-        except OSError as error:
-            raise LogError(f"cannot read {self._path}: {error.strerror}") from None
-        return self._container
-
-
-class _ExportedSchemas:
-    def __init__(self, file: _ExportFileReader, registry_schemas: Mapping[int, str]) -> None:
-        self._file = file
-        self._registry_schemas = registry_schemas
-        self._schemas_by_fingerprint: dict[str, str] | None = None
-
-    def by_fingerprint(self, fingerprint: bytes) -> str | None:
-        if self._schemas_by_fingerprint is None:
-            self._schemas_by_fingerprint = {}
-            for record in self._file.read(*self._file.bounds):
-                key, text = ((data or b"").decode("utf-8", "replace") for data in (record.key, record.value))
-                if matches_schema_key(key, text):
-                    self._schemas_by_fingerprint[key] = text
-        return self._schemas_by_fingerprint.get(fingerprint_key(fingerprint))
-
-    def by_registry_id(self, schema_id: int) -> str | None:
-        return self._registry_schemas.get(schema_id)
+        return ExportHistory(self.prefix, number, self._files)
 
 
 # ---- archive segments ------------------------------------------------------------------------------------------------
@@ -356,8 +231,10 @@ class _JoinedHistory(Generic[LiveHistoryT]):
         live_bounds = self._live.bounds(topic)
         live_offset = self._live.find_offset_by_time(topic, timestamp_ms)
         earliest = self._extend_bounds(topic, live_bounds).earliest
-        if earliest == live_bounds.earliest or live_offset > live_bounds.earliest:
-            return live_offset
+        if earliest == live_bounds.earliest:
+            return live_offset  # the archive adds nothing to this topic
+        if live_offset > live_bounds.earliest:
+            return live_offset  # the live log starts before that time, so the archive is older still
         archived_offset = self._archive.find_offset_by_time(topic, timestamp_ms)
         return max(earliest, archived_offset) if archived_offset < live_bounds.earliest else live_offset
 
@@ -375,7 +252,10 @@ class _JoinedFileHistory(_JoinedHistory[FileHistory]):
         self._decoder = OutputDecoder(log.lookup)
 
     def _read_archived(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """Prefer the originals that stayed in the file for `epoch-table`: the archived copies may have been erased."""
+        """Yield the archived records, but prefer an original that is still in the log file.
+
+        The file retains the records that the processor's state needs, while their archived copies may have been erased.
+        """
         retained_records = self._live.read_retained(topic, start, end)
         retained = next(retained_records, None)
         for record in super()._read_archived(topic, start, end):

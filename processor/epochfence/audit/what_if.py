@@ -392,11 +392,7 @@ class _PartitionComparison:
             start_checkpoint = first.checkpoint
             first = next(transactions, None)
         if start_checkpoint is not None:
-            self._starts_mid_log = True
-            self._baseline = _partition_from_checkpoint(start_checkpoint)
-            self._modified = _partition_from_checkpoint(start_checkpoint)
-            self._modified.parameters = self._change.of_parameters(self._modified.parameters)
-            inputs.seek([position.next_offset for position in start_checkpoint.inputs])
+            self._start_from(start_checkpoint, inputs)
         if first is not None:
             for transaction in chain((first,), transactions):
                 self._replay_transaction(transaction)
@@ -405,6 +401,13 @@ class _PartitionComparison:
             raise UsageError(f"no decision answers {positions}: there is no such record")
         self._result.differing += self._differences.values()
         self._result.not_folded += len(self._skipped_calls)
+
+    def _start_from(self, checkpoint: Checkpoint, inputs: InputCursors) -> None:
+        self._starts_mid_log = True
+        self._baseline = _partition_from_checkpoint(checkpoint)
+        self._modified = _partition_from_checkpoint(checkpoint)
+        self._modified.parameters = self._change.of_parameters(self._modified.parameters)
+        inputs.seek([position.next_offset for position in checkpoint.inputs])
 
     def _replay_transaction(self, transaction: _LoggedTransaction) -> None:
         checkpoint = transaction.checkpoint
@@ -450,47 +453,48 @@ class _PartitionComparison:
 
     def _replay_decision(self, decision: Decision) -> None:
         decoded = self._find_input(decision)
-        change = self._change
         position = Position(decision.input.topic, decision.input.partition, decision.input.offset)
-        # Ledgers are lists that clients store in the log. They are not calls, so they are not compared.
-        is_selected = not is_ledger_decision(decision) and change.call_id in (None, decision.call_id)
-        if not is_selected or self._skip_if_unreplayable(decision, decoded):
-            self._unseen_positions.discard(position)
-            return
-        assert decoded is not None
-        if change.move is not None and position == change.move.before:
-            self._replay_moved_event(change.move.what)
         self._unseen_positions.discard(position)
-        self._replay_baseline(decision, decoded)
-        if position in change.without:
-            self._compare(decision, computed=None)
-        elif change.move is not None and position == change.move.what:
-            if self._early_decision is None:
-                self._postponed_event = (decision, decoded)
-            else:
-                self._compare(decision, self._early_decision)
-        else:
-            self._compare(decision, self._replay_modified(decoded, decision))
-
-    def _skip_if_unreplayable(self, decision: Decision, decoded: FoldInput | None) -> bool:
-        """If this event or its call's earlier history is unavailable, record the call as skipped and return True."""
-        call_id = decision.call_id
-        # `call_seq` numbers a call's decisions from 1, and is 0 for a decision that belongs to no call.
+        if is_ledger_decision(decision):
+            return  # it is about a list that clients store in the log, and not about a call
+        if self._change.call_id not in (None, decision.call_id):
+            return
         if decoded is None:
-            if decision.call_seq:
-                self._calls_missing_input.add(call_id)
-                self._skipped_calls.add(call_id)
-            return True
-        if call_id in self._calls_missing_input:
-            return True
-        lacks_earlier_state = decision.call_seq > 1 and call_id not in self._baseline.calls
-        if not lacks_earlier_state:
-            return False
-        is_gap_expected = self._starts_mid_log or call_id in self._skipped_calls
+            self._skip_call_without_input(decision)
+            return
+        if decision.call_id in self._calls_missing_input:
+            return
+        # `call_seq` numbers a call's decisions from 1.
+        if decision.call_seq > 1 and decision.call_id not in self._baseline.calls:
+            self._skip_call_without_start(decision)
+            return
+        self._replay_both(decision, decoded, position)
+
+    def _replay_both(self, decision: Decision, decoded: FoldInput, position: Position) -> None:
+        move = self._change.move
+        if move is not None and position == move.before:
+            self._replay_moved_event(move.what)
+        self._replay_baseline(decision, decoded)
+        is_moved = move is not None and position == move.what
+        if position in self._change.without:
+            self._compare(decision, computed=None)
+        elif not is_moved:
+            self._compare(decision, self._replay_modified(decoded, decision))
+        elif self._early_decision is None:  # moved later
+            self._postponed_event = (decision, decoded)
+        else:  # moved earlier
+            self._compare(decision, self._early_decision)
+
+    def _skip_call_without_input(self, decision: Decision) -> None:
+        if decision.call_seq:  # 0 if the decision belongs to no call
+            self._calls_missing_input.add(decision.call_id)
+            self._skipped_calls.add(decision.call_id)
+
+    def _skip_call_without_start(self, decision: Decision) -> None:
+        is_gap_expected = self._starts_mid_log or decision.call_id in self._skipped_calls
         if not is_gap_expected:
             raise self._build_mismatch_error(decision, f"call_seq {decision.call_seq} of a call that never opened")
-        self._skipped_calls.add(call_id)
-        return True
+        self._skipped_calls.add(decision.call_id)
 
     def _replay_baseline(self, decision: Decision, decoded: FoldInput) -> None:
         self._baseline.seq = decision.seq - 1

@@ -66,7 +66,7 @@ class UnfinishedCall(CallProgress):
     - `aborted_at_ms`, `last_result_at_ms`: None until the call is aborted, or until its tool reports a result.
     - `has_failed_late`: after the abort, the tool reported a failure without an effect.
     - `is_finishing`: the call has `in_doubt="finish"`, so after a timeout it is completed instead of undone.
-    - `needs_epoch`: a late result needs an undo, but the call has used up its limited number of dispatches (epochs).
+    - `has_unhandled_result`: a late result needs an undo, but the call has used up its dispatches (epochs).
     """
 
     call_id: str
@@ -102,9 +102,9 @@ class UnfinishedCall(CallProgress):
         return self.has_failed_late and (self.is_finishing or not self.tool.idempotent)
 
     @property
-    def awaits_epoch(self) -> bool:
+    def wants_extra_epoch(self) -> bool:
         """Whether recovery must request an extra epoch in which to undo or keep a late result."""
-        return self.needs_epoch and (self.tool.undo is not None or self.is_finishing)
+        return self.has_unhandled_result and (self.tool.undo is not None or self.is_finishing)
 
     @property
     def timeouts_ms(self) -> tuple[int, int]:

@@ -13,7 +13,7 @@ In each replica, a `Compensator` reads the processor's decisions and runs the un
 4. `before_stopping`, `on_stopping` and `close` shut down. Undos that are due too late are left to another process.
 
 Each failed undo uses up one of the call's limited epochs. After the last, the processor *escalates* to an operator, and
-requests no more undos, even for a result that arrives later. The sweep then asks for an extra epoch.
+requests no more undos. A result that arrives after that is *unhandled*, and the sweep asks for an extra epoch for it.
 """
 
 import asyncio
@@ -25,14 +25,11 @@ from typing import Any, NoReturn
 
 from epochfence.calls.alert_deduplication import AlertDeduplicator
 from epochfence.calls.call_log import NO_RUNNER, CallLog
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
-from epochfence.calls.finishing.rules import deadline_ms, lease_end_ms, settled_at_ms
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.legacy.replicas import LegacyReplicaMonitor
-from epochfence.calls.legacy.undo_barrier import set_undo_barrier
+from epochfence.calls.liveness import fetch_alive_until_ms
 from epochfence.calls.never_started import close_if_never_started
 from epochfence.calls.open_calls import OpenCalls, Target, UnfinishedCall
-from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS
 from epochfence.calls.skipped_calls import SkippedCalls
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.clients.attention import AttentionFunction
@@ -47,8 +44,6 @@ from epochfence.clients.round_trip import cancel_and_wait, new_id, submit_event
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Timeout
@@ -178,7 +173,7 @@ class CallRecovery(RecoveryPolicy):
         call = self._open_calls.apply(committed)
         decision = committed.decision
         is_last_failure = decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION
-        if call is not None and is_last_failure and not _wants_extra_epoch(call):
+        if call is not None and is_last_failure and not call.wants_extra_epoch:
             self._retry_or_drop_escalated(call)
         if self._adopted_ids and decision.call_id not in self._open_calls.calls:
             self._adopted_ids.discard(decision.call_id)
@@ -241,7 +236,7 @@ class CallRecovery(RecoveryPolicy):
             await _gather_best_effort([self._fence(call) for call in self._open_calls if self._should_fence(call)])
 
     def _should_fence(self, call: UnfinishedCall) -> bool:
-        return _wants_extra_epoch(call) if _has_unhandled_result(call) else self._is_overdue(call)
+        return call.wants_extra_epoch if call.has_unhandled_result else self._is_overdue(call)
 
     def _is_overdue(self, call: UnfinishedCall) -> bool:
         if call.aborted_at_ms is not None or call.call_id in self._open_calls.followed:
@@ -253,17 +248,13 @@ class CallRecovery(RecoveryPolicy):
         return self._call_log.now_ms() >= max(overdue_at_ms, call.next_check_ms)
 
     async def _fence(self, call: UnfinishedCall) -> None:
-        await (self._request_extra_epoch(call) if _has_unhandled_result(call) else self._fence_unless_alive(call))
+        await (self._request_extra_epoch(call) if call.has_unhandled_result else self._fence_unless_alive(call))
 
     async def _fence_unless_alive(self, call: UnfinishedCall) -> None:
         # Fetching also syncs the log's clock, so local clock skew cannot abort another process's call.
-        fetch_deadline = self._fetch_finishing_deadline_ms if call.is_finishing else self._fetch_heartbeat_deadline_ms
-        alive_until_ms = await fetch_deadline(call)
-        if call.tool.idempotent and not call.is_finishing:
-            alive_until_ms = max(alive_until_ms, await self._fetch_retry_deadline_ms(call))
-        call.next_check_ms = alive_until_ms + OVERDUE_GRACE_MS
+        call.next_check_ms = await fetch_alive_until_ms(self._call_log, call) + OVERDUE_GRACE_MS
         # Check again: the deadline may have moved, and decisions may have arrived during the fetch.
-        if not _has_unhandled_result(call) and self._is_overdue(call):
+        if not call.has_unhandled_result and self._is_overdue(call):
             await self._send_timeout(call, Cause.WATCHDOG)
 
     async def _request_extra_epoch(self, call: UnfinishedCall) -> None:
@@ -273,7 +264,7 @@ class CallRecovery(RecoveryPolicy):
         """
         late_decision = call.reopened_by if call.undo_decision is None else None  # the decision on the late result
         may_be_kept = late_decision is not None and await may_be_kept_by_operator(self._connection, late_decision)
-        if not _has_unhandled_result(call) or self._open_calls.calls.get(call.call_id) is not call:
+        if not call.has_unhandled_result or self._open_calls.calls.get(call.call_id) is not call:
             return  # another replica or an operator was first
         if may_be_kept:
             self._open_calls.drop(call)
@@ -281,7 +272,7 @@ class CallRecovery(RecoveryPolicy):
         token = call.token
         await self._send_timeout(call, Cause.OPERATOR, ReasonCode.LATE_RESULT.value if call.is_finishing else "")
         if call.token == token:  # still the same (incarnation, epoch)
-            call.needs_epoch = False  # only now, so that an outage merely delays the request
+            call.has_unhandled_result = False  # only now, so that an outage merely delays the request
 
     async def _send_timeout(self, call: UnfinishedCall, cause: Cause, reason_code: str = "") -> None:
         self._adopted_ids.add(call.call_id)
@@ -290,35 +281,6 @@ class CallRecovery(RecoveryPolicy):
         event = Timeout(new_id(reason_code), call.call_id, epoch, incarnation, cause, source, self._connection.now_ms())
         with self._connection.watch(call.call_id) as watch:
             await submit_event(self._connection, watch, event, self._call_log.answer_timeout_ms)
-
-    async def _fetch_heartbeat_deadline_ms(self, call: UnfinishedCall) -> int:
-        """Return the deadline set by the last heartbeat, or 0 if none."""
-        timeout_ms, max_timeout_ms = call.timeouts_ms
-        heartbeats = self._call_log.ledger(ledgers.heartbeats(call.ref))
-        head = await heartbeats.fetch_head()
-        if head is None:  # an upgrade holds the processor at older rules, which cannot store heartbeats
-            return (call.opened_at_ms or 0) + max_timeout_ms
-        heartbeat = await heartbeats.read_newest_record(head)
-        return 0 if heartbeat is None else heartbeat.at_ms + HEARTBEAT_INTERVAL_MS + timeout_ms
-
-    async def _fetch_retry_deadline_ms(self, call: UnfinishedCall) -> int:
-        """Return the deadline of an idempotent tool that a repeated request has started again, or 0."""
-        ledger = AttemptLedger(self._call_log, call.ref, Attempts(), finishes=False)
-        return deadline_ms((await ledger.read()).attempts, call.tool.settle_ms)
-
-    async def _fetch_finishing_deadline_ms(self, call: UnfinishedCall) -> int:
-        """Return until when the caller may still try to complete an `in_doubt="finish"` call by retry or lookup."""
-        timeout_ms, max_timeout_ms = call.timeouts_ms
-        opened_ms = call.opened_at_ms or 0
-        ref = call.ref
-        attempts, entry_count = await AttemptLedger(self._call_log, ref, initial_attempts(opened_ms, timeout_ms)).read()
-        # Without any entry, the process died during the first attempt.
-        if not entry_count:
-            await set_undo_barrier(self._call_log, ref)  # keeps 0.3.0 replicas from undoing the call
-        if attempts.outcome is not None:
-            return 0
-        active_until_ms = max(lease_end_ms(attempts), settled_at_ms(attempts, call.tool.settle_ms))
-        return min(active_until_ms, opened_ms + max_timeout_ms)
 
     # ---- undo attempts -----------------------------------------------------------------------------------------------
 
@@ -367,7 +329,7 @@ class CallRecovery(RecoveryPolicy):
     def leave_to_operator(self, attempt: CompensationRun) -> NoReturn:
         """Stop retrying a refused undo. Callers may now rely on the effect, so a retry needs an explicit request."""
         call = self.require_live_call(attempt)
-        if not _wants_extra_epoch(call):
+        if not call.wants_extra_epoch:
             self._open_calls.drop(call)
         self.compensator.abandon(attempt)
         raise NoAnswer
@@ -427,14 +389,6 @@ class CallRecovery(RecoveryPolicy):
                 calls=len(deferred_ids),
                 first=deferred_ids[0],
             )
-
-
-def _has_unhandled_result(call: UnfinishedCall) -> bool:
-    return call.needs_epoch  # it arrived with no epochs left
-
-
-def _wants_extra_epoch(call: UnfinishedCall) -> bool:
-    return call.awaits_epoch  # it has an unhandled result, which its tool can undo or keep
 
 
 def _was_reopened(call: UnfinishedCall) -> bool:

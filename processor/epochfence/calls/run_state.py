@@ -242,6 +242,17 @@ def build_lookup_effect(call: ToolRun, before: bytes | None, labels: Mapping[str
     key = call.idempotency_key
     arguments = call.arguments or b""
     # `Effect` requires an undo attempt, so make a placeholder without a late result or an execution id.
-    run = CompensationRun(call.call_id, call.tool, arguments, None, call.token, key, key, "", call.deadline_s, 1)
+    run = CompensationRun(
+        call.call_id,
+        call.tool,
+        arguments,
+        evidence=None,
+        token=call.token,
+        idempotency_key=key,
+        call_idempotency_key=key,
+        execution_id="",
+        deadline_s=call.deadline_s,
+        attempt=1,
+    )
     effect = Effect(call.call_id, arguments, key, answer=None, before=before, labels=labels, is_last=False, run=run)
     return replace(effect, check_last=call.run.raise_if_too_late) if isinstance(call, RunningCall) else effect

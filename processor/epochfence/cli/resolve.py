@@ -157,37 +157,49 @@ def _choose_resolution(*, done: bool, keep: bool) -> ResolveAction:
     return ResolveAction.UNDO_AGAIN
 
 
-async def _resolve_one(settings: Settings, request: ResolveRequest, call_id: str) -> None:
-    resolution = request.resolution
-    tools_without_undo = set[str]()  # at most this call's tool
-    printed_seqs: list[int] = []
-
-    def on_decision(committed: CommittedDecision) -> None:
-        printed_seqs.append(committed.decision.seq)
-        _print_decision(request.as_json, committed)
-
+async def _resolve_one(settings: Settings, request: ResolveRequest, id_or_uuid: str) -> None:
+    is_retry = request.resolution is ResolveAction.UNDO_AGAIN
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {get_user_name()}")
-        resolver = Resolver(operator, resolution, request.note, on_decision)
-        call_id, decision = await _resolve_by_id_or_uuid(resolver, connection, call_id)
-        if not resolution.is_fulfilled_by(decision):
-            raise EpochfenceError(describe_conflict(decision))
-        was_resolved_by_someone_else = decision.seq < max(printed_seqs)  # before this request was decided
-        if was_resolved_by_someone_else:
-            notify(describe_conflict(decision))
-        if resolution is ResolveAction.UNDO_AGAIN:
+        call_id, decision = await _submit_resolution(operator, connection, request, id_or_uuid)
+        tools_without_undo = set[str]()
+        if is_retry:
             call = decision.tool or "", decision.call_id, decision.decided_at_ms
             tools_without_undo = fetch_tools_without_undo([call], request.bootstrap_servers, request.prefix)
         if tools_without_undo:
             # The retry took the call off the list of escalated calls, but will probably undo nothing. Put it back.
             decision = (await operator.leave_to_a_person(decision)).decision
     if not request.as_json:
-        state = state_after(decision) or resolution.value
-        message = "the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}"
-        LinePrinter().print_text(message)
-    if resolution is ResolveAction.UNDO_AGAIN:
+        _print_state(decision, request.resolution)
+    if is_retry:
         log_options = format_current_options(request.bootstrap_servers, request.prefix)
         _warn_of_pending_undo(call_id, tools_without_undo, log_options)
+
+
+async def _submit_resolution(
+    operator: Operator, connection: Connection, request: ResolveRequest, id_or_uuid: str
+) -> tuple[str, Decision]:
+    """Resolve the call, printing the processor's decisions. Raise if it ends up otherwise than requested."""
+    printed_seqs: list[int] = []
+
+    def on_decision(committed: CommittedDecision) -> None:
+        printed_seqs.append(committed.decision.seq)
+        _print_decision(request.as_json, committed)
+
+    resolver = Resolver(operator, request.resolution, request.note, on_decision)
+    call_id, decision = await _resolve_by_id_or_uuid(resolver, connection, id_or_uuid)
+    if not request.resolution.is_fulfilled_by(decision):
+        raise EpochfenceError(describe_conflict(decision))
+    # If the call was resolved before our last request was decided, someone else was first.
+    if decision.seq < max(printed_seqs):
+        notify(describe_conflict(decision))
+    return call_id, decision
+
+
+def _print_state(decision: Decision, resolution: ResolveAction) -> None:
+    state = state_after(decision) or resolution.value
+    message = "the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}"
+    LinePrinter().print_text(message)
 
 
 async def _resolve_by_id_or_uuid(resolver: Resolver, connection: Connection, id_or_uuid: str) -> tuple[str, Decision]:

@@ -8,8 +8,7 @@ an exception in `async for batch in stream.take(...)` loses records:
 3. The background task keeps reading, and acknowledges queued records that no agent has processed.
 
 So `faust.py` installs the stream class from `OpenBatches.extend`. Its `take()` gives the loop a `_GeneratorHandle`,
-and a `_GeneratorOwner` keeps the generator. When the restarted agent's loop begins, `next_batch` closes the old
-generator and starts the new one. That calls `add_processor` with its buffer, which is diverted to `replace_buffer`.
+which is harmless to drop. A `_GeneratorOwner` keeps the real generator until the restarted agent brings a new one.
 """
 
 import asyncio
@@ -33,7 +32,7 @@ class _GeneratorOwner:
     def __init__(self, stream: Any) -> None:
         self.stream = stream
         self.handles: weakref.WeakSet[_GeneratorHandle] = weakref.WeakSet()
-        self.expects_new_buffer = False
+        self._is_buffer_detached = False
         self._generator: Any = None
         self._gate = asyncio.Event()
 
@@ -41,25 +40,35 @@ class _GeneratorOwner:
     def is_finished(self) -> bool:
         return self._generator is not None and _is_closed(self._generator)
 
+    @property
+    def needs_buffer(self) -> bool:
+        return self._is_buffer_detached and not self.is_finished
+
     async def next_batch(self, generator: AsyncGenerator[Any, None]) -> Any:
         if self._generator is None:
             self.stream.add_processor(self._wait_at_gate)
         elif self._generator is not generator:
-            # This acknowledges the failed batch. Nothing suspends from here until the new generator has attached its
-            # buffer, so the background task never sees automatic acknowledgements enabled.
-            await self._generator.aclose()
-            self.expects_new_buffer = True
+            await self._close_previous_generator()
         self._generator = generator
         self._gate.set()
         batch = await anext(generator)
         self._gate.clear()
         return batch
 
-    def replace_buffer(self, buffer: Any) -> None:
-        """Reuse the old buffer's index. The background task is iterating over the list, and could repeat a record."""
+    async def _close_previous_generator(self) -> None:
+        """Acknowledge the failed batch and detach its buffer, after the agent has restarted.
+
+        The new generator's first step calls `stream.add_processor`, which leads to `attach_buffer`. Nothing suspends in
+        between, so the background task never sees automatic acknowledgements enabled.
+        """
+        await self._generator.aclose()
+        self._is_buffer_detached = True
+
+    def attach_buffer(self, buffer: Any) -> None:
+        """Insert at the old buffer's index. Appending could repeat a record, as the background task is iterating."""
         processors = self.stream._processors
         processors.insert(processors.index(self._wait_at_gate) + 1, buffer)
-        self.expects_new_buffer = False
+        self._is_buffer_detached = False
 
     async def _wait_at_gate(self, value: Any) -> Any:
         if not self.is_finished:
@@ -107,8 +116,8 @@ class OpenBatches:
 
         def add_processor(stream: Any, processor: Any) -> None:
             owner = self._by_root.get(stream.get_root_stream())
-            if owner is not None and owner.expects_new_buffer and not owner.is_finished:
-                owner.replace_buffer(processor)
+            if owner is not None and owner.needs_buffer:
+                owner.attach_buffer(processor)
             else:
                 stream_class.add_processor(stream, processor)
 

@@ -5,48 +5,41 @@ so the `epoch-table` topic caches the state of each call. A write to either topi
 input offsets and hash reached so far. After a crash, `decisions` may be at seq 1000 and the table at seq 900.
 `Recovery.run` then works as follows:
 
-1. `_scan_tail` finds the checkpoint to resume from, at seq 1000.
+1. `DecisionsTopic.scan_tail` finds the checkpoint to resume from, at seq 1000.
 2. The table is loaded, from its topic or from an optional copy on local disk (`_restore_from_store`).
 3. `_validate_and_restore` checks for lost records and recreated topics. Clients may have acted on a lost decision,
    so deciding its input again would be unsafe.
 4. `_restore_from_table` replays 901 to 1000, and returns the state and the table rows that the caller must write.
 
-Step 1 cannot just take the last record, because a Kafka transaction can be *torn*: a delayed commit or abort request
-ends the producer's next transaction halfway. So a transaction's decisions (a *run*) count only once they are *sealed*
-by a checkpoint that continues the previous one. All readers ignore other decisions, so their inputs are safely decided
-again. See docs/protocol.md, "The seal".
+Not every inconsistency is a loss. A delayed commit or abort request can leave a Kafka transaction *torn*, only partly
+visible. Readers ignore a transaction's decisions (a *run*) until a valid checkpoint *seals* them, so the inputs of a
+torn one are safely decided again.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import TypeVar
 
 from epochfence.engine.closed_calls_in_memory import MemoryTable
 from epochfence.engine.closed_calls_on_disk import TableStore, write_to_store
+from epochfence.engine.decisions_topic import RESTORE_HINT, DecisionsTopic
 from epochfence.engine.table_catch_up import TableReplayer
-from epochfence.engine.table_topic import PROGRESS_EVERY, LoadedTable, ProgressCallback, TableTopic, startup_error
+from epochfence.engine.table_topic import LoadedTable, ProgressCallback, TableTopic, startup_error
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import TIMEOUTS_INDEX, read_cut_checkpoints
-from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicFacts, iter_search_starts
+from epochfence.log.interface import Bounds, PartitionHistory, TopicFacts
 from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
 from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
-from epochfence.protocol.seal import Seal
 from epochfence.protocol.vocabulary import RULES_VERSION
-from epochfence.replay.sealed_runs import DecisionReader, LoggedDecision
+from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.wire.codec import EventDecoder, OutputDecoder
-from epochfence.wire.errors import DecodeError
 from epochfence.wire.schemas import INPUT_TOPICS
 
 log = Logger()
-
-_T = TypeVar("_T")
-
-_RESTORE_HINT = "restore the topic from a copy, or begin with an empty log under another topic_prefix"
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +98,7 @@ class Recovery:
         self._parameters = parameters
         self._decoders = decoders
         self._output_decoder = output_decoder
-        self._on_progress = on_progress
+        self._decisions = DecisionsTopic(partition_id, history, self._decisions_topic, output_decoder, on_progress)
         self._table_topic = TableTopic(partition_id, history, topic_metadata, output_decoder, on_progress)
         self._store = store
 
@@ -116,12 +109,14 @@ class Recovery:
         self._group_offsets = group_offsets
         self._group_seq = group_seq
         self._has_torn_tail = False
-        """Whether `_scan_tail`, the first step, saw decisions that are not sealed."""
 
     def run(self) -> RecoveryResult:
         """Restore the partition. Raises LogError if the log is inconsistent, ClusterError if it is unreachable."""
         bounds = self._history.bounds(self._decisions_topic)
-        last_sealed = self._scan_tail(bounds)
+        # A gap at the very end is a torn transaction or a loss. Without a group seq to tell which, assume a loss.
+        tail = self._decisions.scan_tail(bounds, allow_trailing_gap=self._group_seq is not None)
+        self._has_torn_tail = tail.is_torn
+        last_sealed = tail.last_sealed
         if last_sealed is not None:
             self._require_known_rules(last_sealed)
         self._require_no_lost_tail(last_sealed)
@@ -139,120 +134,10 @@ class Recovery:
         """Restore the state at `target`, the last sealed checkpoint, which is None if nothing was sealed yet."""
         if target is None:
             return self._restore_empty(bounds, table)
-        self._require_no_lost_start(bounds)
+        self._decisions.require_no_lost_start(bounds)
         self._require_same_topics(target)
         self._require_inputs([position.next_offset for position in target.inputs])
         return self._restore_from_table(table, target, bounds)
-
-    # ---- reading decisions -------------------------------------------------------------------------------------------
-
-    def _scan_tail(self, bounds: Bounds) -> Decision | None:
-        """Return the last sealed decision, if any, and set `_has_torn_tail`. Raises LogError if a seq is missing.
-
-        `Seal` has to trust the first checkpoint that it sees, having no previous one to compare it with. So the scanned
-        window grows backwards until it has two sealed runs, or covers the whole topic.
-        """
-        for start in iter_search_starts(bounds):
-            seal: Seal[LogRecord] = Seal()
-            last_record, sealed_runs, missing_seq = None, 0, None
-            for record in self._history.read(self._decisions_topic, start, bounds.high_watermark):
-                preview = self._decode_or_raise(record, self._output_decoder.peek)
-                if seal.add(record, preview.seq, preview.checkpoint):  # this decision seals a run
-                    last_record = record
-                    sealed_runs += 1
-                    missing_seq = missing_seq or seal.missing_seq
-            if sealed_runs > 1 or start == bounds.earliest:
-                if self._group_seq is None:
-                    # A gap after which nothing was sealed is either a torn transaction or a loss. Without a group seq,
-                    # `_require_no_lost_tail` cannot tell which, so assume a loss.
-                    missing_seq = missing_seq or seal.cut_off_seq
-                if missing_seq is not None:
-                    raise self._decision_gap_error(f"seq {missing_seq} is missing")
-                self._has_torn_tail = bool(seal.unsealed or seal.drain_void())
-                if last_record is None:
-                    return None
-                return self._decode_or_raise(last_record, self._output_decoder.decode_decision)
-        return None
-
-    def _require_no_lost_tail(self, last_sealed: Decision | None) -> None:
-        seq = 0 if last_sealed is None else last_sealed.seq
-        if self._group_seq is not None and self._group_seq > seq:
-            raise self._decisions_error(
-                f"the last sealed decision has seq {seq}, and the group's offsets were committed after seq "
-                f"{self._group_seq}: decisions were lost"
-            )
-
-    def _require_no_lost_start(self, bounds: Bounds) -> None:
-        """Raise LogError if `decisions` does not start at seq 1. Without a replay, nothing else would notice."""
-        if bounds.earliest > 0:
-            # The broker reports the oldest records as deleted, so a later seq is expected.
-            return
-        record = next(iter(self._history.read(self._decisions_topic, 0, bounds.high_watermark)), None)
-        if record is not None:
-            first = self._decode_or_raise(record, self._output_decoder.peek)
-            if first.seq != 1:
-                raise self._decision_gap_error(f"seq {first.seq} is its first decision, at offset {record.offset}")
-
-    def _decision_gap_error(self, reason: str) -> LogError:
-        return self._decisions_error(reason, "`epochfence audit verify` names every place")
-
-    def _decode_or_raise(self, record: LogRecord, decode: Callable[[bytes | None], _T]) -> _T:
-        try:
-            return decode(record.value)
-        except DecodeError as error:
-            raise self._invalid_decision_error(record.offset, error) from None
-
-    def _invalid_decision_error(self, offset: int, reason: object) -> LogError:
-        return self._decisions_error(
-            f"offset {offset} is no decision: {reason}",
-            "only the processor may write there, so take this right away from all other programs",
-        )
-
-    def _find_runs_after(self, base: Checkpoint | None, bounds: Bounds) -> Iterator[list[LoggedDecision]] | None:
-        """Return the sealed runs after the checkpoint `base`, or all of them if it is None.
-
-        The search goes backwards in growing windows. For a `base` at seq 900, it ends in one of four ways:
-
-        - A run ends with `base`: return the runs that follow.
-        - The window reaches back to 900, but no run ends with `base`: return None, as `base` was never sealed.
-        - The topic starts at 901, because older decisions were deleted: return all runs.
-        - The topic starts later: raise LogError, as decisions that are needed were deleted.
-        """
-        base_seq = 0 if base is None else base.seq
-        first_seq = None
-        for start in [bounds.earliest] if base is None else iter_search_starts(bounds):
-            runs, first_seq = self._read_sealed_runs(start, bounds), None
-            for run in runs:
-                first, last = run[0].decision, run[-1].decision
-                assert first is not None
-                assert last is not None
-                first_seq = first.seq if first_seq is None else first_seq
-                if last.checkpoint == base:
-                    # The iterator is now positioned just after `base`.
-                    return runs
-                if last.seq > base_seq:
-                    break
-            if first_seq is not None and first_seq <= base_seq:
-                return None
-        if first_seq != base_seq + 1:
-            reason = f"epoch-table ends at seq {base_seq}, and the decisions after it are gone: offsets begin at"
-            raise self._decisions_error(f"{reason} {bounds.earliest}")
-        return self._read_sealed_runs(bounds.earliest, bounds)
-
-    def _read_sealed_runs(self, start: int, bounds: Bounds) -> Iterator[list[LoggedDecision]]:
-        """Yield the sealed runs from offset `start`. The first one may be truncated."""
-        topic, end = self._decisions_topic, bounds.high_watermark
-        count, next_report_at = 0, 0
-        for run in DecisionReader(self._history, topic, self._output_decoder).read_runs(Bounds(start, end)):
-            last = run.decisions[-1]
-            if last.decision is None:
-                raise self._invalid_decision_error(last.offset, last.error)
-            if count >= next_report_at:
-                self._on_progress(topic, last.offset - start, end - start)
-                next_report_at = count + PROGRESS_EVERY
-            count += len(run.decisions)
-            if run.is_sealed:
-                yield run.decisions
 
     # ---- restoring from a local store --------------------------------------------------------------------------------
 
@@ -311,7 +196,7 @@ class Recovery:
         if bounds.earliest == 0 and is_same_topic and (may_be_torn or not has_prior_state):
             return
         table_end = f"seq {table_checkpoint.seq}" if table_checkpoint is not None else "an unknown seq"
-        raise self._decisions_error(
+        raise self._decisions.build_error(
             f"it has no decision, but epoch-table ends at {table_end} and the group has decided up to offset "
             f"{max_offset}: decisions were lost, or the topic was created again"
         )
@@ -330,12 +215,12 @@ class Recovery:
         if table_checkpoint == target and self._trust_table:
             return RecoveryResult(self._build_state(target, table), rewrite=None)
         if table_checkpoint is not None and table_checkpoint.seq > target.seq and not self._may_be_torn():
-            raise self._decisions_error(
+            raise self._decisions.build_error(
                 f"epoch-table ends at seq {table_checkpoint.seq}, and the last decision has seq {target.seq}, before "
                 f"offset {bounds.high_watermark}: decisions were lost"
             )
         if table_checkpoint is not None:
-            runs = self._find_runs_after(table_checkpoint, bounds) if self._trust_table else None
+            runs = self._decisions.find_runs_after(table_checkpoint, bounds) if self._trust_table else None
             if runs is not None:
                 state = self._build_state(table_checkpoint, table)
                 return self._roll_forward(state, stale={}, runs=runs, target=target)
@@ -349,12 +234,12 @@ class Recovery:
         there if there is one, and otherwise at seq 1.
         """
         cut = self._find_archive_cut(bounds, target)
-        if cut is not None and (runs := self._find_runs_after(cut, bounds)) is not None:
+        if cut is not None and (runs := self._decisions.find_runs_after(cut, bounds)) is not None:
             state_at_cut = self._build_state(cut, LoadedTable(cut, {}, MemoryTable()))
             return self._roll_forward(state_at_cut, table.collect_records(), runs, target, cut)
         state = TaskState(Partition(self._parameters), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS))
         stale = table.collect_records()
-        return self._roll_forward(state, stale, self._find_runs_after(None, bounds) or iter(()), target)
+        return self._roll_forward(state, stale, self._decisions.find_runs_after(None, bounds) or iter(()), target)
 
     def _find_archive_cut(self, bounds: Bounds, target: Checkpoint) -> Checkpoint | None:
         """Return the oldest archive cut after which all decisions are still in the log."""
@@ -363,7 +248,7 @@ class Recovery:
         first = next(self._history.read(self._decisions_topic, *bounds), None)
         if first is None:
             return None
-        min_seq = self._decode_or_raise(first, self._output_decoder.peek).seq - 1
+        min_seq = self._decisions.peek_seq(first) - 1
         decode_timeout = self._decoders[TIMEOUTS_INDEX]
         cuts = read_cut_checkpoints(self._history, self._topic_metadata, decode_timeout, self._output_decoder)
         return min((cut for cut in cuts if min_seq <= cut.seq < target.seq), key=lambda cut: cut.seq, default=None)
@@ -401,7 +286,7 @@ class Recovery:
         )
         changed = replayer.run(runs)
         if state.partition.seq != target.seq:
-            raise self._decision_gap_error(f"seq {state.partition.seq + 1} is missing before seq {target.seq}")
+            raise self._decisions.build_gap_error(f"seq {state.partition.seq + 1} is missing before seq {target.seq}")
         rewrite: dict[str, CallRecord | None] = dict.fromkeys(stale)
         rewrite.update({call_id: state.partition.get_record(call_id) for call_id in changed})
         return RecoveryResult(state, TableRewrite(rewrite, target))
@@ -410,16 +295,24 @@ class Recovery:
 
     def _require_known_rules(self, last: Decision) -> None:
         if last.rules_version > RULES_VERSION:
-            raise self._decisions_error(
+            raise self._decisions.build_error(
                 f"seq {last.seq} was decided under rules_version {last.rules_version}, and this version of epochfence "
                 f"knows {RULES_VERSION}: a partition never goes back to older rules",
                 "run the newer version, as the other slots do",
             )
 
+    def _require_no_lost_tail(self, last_sealed: Decision | None) -> None:
+        seq = 0 if last_sealed is None else last_sealed.seq
+        if self._group_seq is not None and self._group_seq > seq:
+            raise self._decisions.build_error(
+                f"the last sealed decision has seq {seq}, and the group's offsets were committed after seq "
+                f"{self._group_seq}: decisions were lost"
+            )
+
     def _require_same_topics(self, checkpoint: Checkpoint) -> None:
         topic_metadata = self._topic_metadata
         if checkpoint.partition_count != topic_metadata.partition_count:
-            raise self._decisions_error(
+            raise self._decisions.build_error(
                 f"the topics have {topic_metadata.partition_count} partitions, and had {checkpoint.partition_count} "
                 "when their events were decided: calls now belong to other partitions",
                 "a partition count must never change: copy the calls into new topics",
@@ -433,7 +326,7 @@ class Recovery:
                     topic,
                     f"it is not the topic that was decided at seq {checkpoint.seq}: it has the id {topic_id}, and had "
                     f"{expected_ids.get(topic)}; it was deleted and created again",
-                    _RESTORE_HINT,
+                    RESTORE_HINT,
                 )
 
     def _require_inputs(self, next_offsets: list[int]) -> None:
@@ -451,7 +344,7 @@ class Recovery:
                     topic,
                     f"it ends at offset {high_watermark}, but events up to offset {next_offset} were decided: records "
                     "were lost",
-                    _RESTORE_HINT,
+                    RESTORE_HINT,
                 )
 
     def _require_replay_inputs(self, next_offsets: list[int]) -> None:
@@ -462,11 +355,8 @@ class Recovery:
                     topic,
                     f"epoch-table lacks the decisions about the records from offset {next_offset} on, and the records "
                     f"up to offset {earliest - 1} are gone: they cannot be folded again",
-                    _RESTORE_HINT,
+                    RESTORE_HINT,
                 )
-
-    def _decisions_error(self, reason: str, hint: str = _RESTORE_HINT) -> LogError:
-        return self._startup_error(self._decisions_topic, reason, hint)
 
     def _startup_error(self, topic: str, reason: str, hint: str, error_type: type[LogError] = LogError) -> LogError:
         return startup_error(topic, self._partition_id, reason, hint, error_type)

@@ -6,6 +6,9 @@ the decision is written. Each `find_*` function returns a description of the fir
 Say a booking times out, is undone, and then reports success. Each attempt to run the tool or its undo (compensation)
 has a number, its *epoch*, and starts with a *dispatch*, the order to run it. The late success must not count. So only
 the newest (live) epoch may commit, only one ever does, and the tool is never dispatched again once its undo was.
+
+`before` and `after` are the stored record around one event. Its *incarnation*, the offset of the event that created it,
+tells apart two uses of one id.
 """
 
 from epochfence.protocol.decisions import Decision
@@ -33,33 +36,8 @@ def _raise_if_violated(violation: str | None, decision: Decision) -> None:
         raise InvariantError(f"{violation} (call {decision.call_id!r}, seq {decision.seq}, {position})")
 
 
-def _find_ledger_step_violation(before: CallRecord | None, step: LedgerStep) -> str | None:
-    decision = step.decision
-    if decision.dispatch is not None or decision.status is not None or decision.call_seq:
-        return "a decision about a ledger speaks of a call"
-    return None if step.record is None else find_ledger_violation(before, step.record, decision.seq)
-
-
-def find_ledger_violation(before: CallRecord | None, after: CallRecord, seq: int) -> str | None:
-    """Check decision `seq` about a ledger: an append-only list, whose state is stored in the fields of a call."""
-    # `to_ledger_state` would name these fields, but is too slow here.
-    old_entry_count = 0 if before is None else before.live_epoch
-    old_newest_seq = 0 if before is None else before.commit_seq or 0
-    was_closed = before is not None and before.settled_epoch is not None
-    # The incarnation is the offset of the event that created the record.
-    if after.incarnation is None or (before is not None and after.incarnation != before.incarnation):
-        return "the incarnation of a ledger changed"
-    if was_closed and (after.live_epoch != old_entry_count or after.settled_epoch is None):
-        return "a closed ledger changed"
-    has_same_entries = after.live_epoch == old_entry_count and (after.commit_seq or 0) == old_newest_seq
-    has_new_entry = after.live_epoch == old_entry_count + 1 and after.commit_seq == seq
-    if not has_same_entries and not has_new_entry:
-        return "the entries of a ledger changed, other than by a new entry in this decision"
-    return None
-
-
 def _find_step_violation(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
-    """`before` and `after` are the call's record, or None if it has none. A change always makes a new object."""
+    """Check a call that has no record (`after` is None), a new record (`before` is None), or an existing one."""
     if after is None:
         if before is not None:
             return "a step removed a record"
@@ -70,7 +48,7 @@ def _find_step_violation(before: CallRecord | None, after: CallRecord | None, de
         # `call_seq` counts the call's decisions. The first is a FENCE if the timeout arrived before the call itself.
         if decision.call_seq != 1 or decision.verdict not in (Verdict.OPEN, Verdict.FENCE):
             return "a record began with neither OPEN nor FENCE"
-    elif after is not before:
+    elif after is not before:  # the record has changed, which always makes a new object
         violation = find_transition_violation(before, after, decision.verdict, decision.dispatch is not None)
         if violation:
             return violation
@@ -130,4 +108,31 @@ def _find_decision_violation(record: CallRecord, decision: Decision) -> str | No
         return "a rejection without an orphan has a dispatch"
     if decision.reason is Reason.DUPLICATE:
         return "a duplicate has a dispatch"
+    return None
+
+
+def _find_ledger_step_violation(before: CallRecord | None, step: LedgerStep) -> str | None:
+    decision = step.decision
+    if decision.dispatch is not None or decision.status is not None or decision.call_seq:
+        return "a decision about a ledger speaks of a call"
+    return None if step.record is None else find_ledger_violation(before, step.record, decision.seq)
+
+
+def find_ledger_violation(before: CallRecord | None, after: CallRecord, seq: int) -> str | None:
+    """Check decision `seq` about a ledger: an append-only list, whose state is stored in the fields of a call.
+
+    `live_epoch` counts its entries, `commit_seq` is the decision that added the newest, and `settled_epoch` is set once
+    it is closed. `to_ledger_state` would name these fields, but is too slow here.
+    """
+    old_entry_count = 0 if before is None else before.live_epoch
+    old_newest_seq = 0 if before is None else before.commit_seq or 0
+    was_closed = before is not None and before.settled_epoch is not None
+    if after.incarnation is None or (before is not None and after.incarnation != before.incarnation):
+        return "the incarnation of a ledger changed"
+    if was_closed and (after.live_epoch != old_entry_count or after.settled_epoch is None):
+        return "a closed ledger changed"
+    has_same_entries = after.live_epoch == old_entry_count and (after.commit_seq or 0) == old_newest_seq
+    has_new_entry = after.live_epoch == old_entry_count + 1 and after.commit_seq == seq
+    if not has_same_entries and not has_new_entry:
+        return "the entries of a ledger changed, other than by a new entry in this decision"
     return None

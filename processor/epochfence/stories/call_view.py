@@ -13,7 +13,9 @@ For each decision, `take` first updates the detail fields, which `CallData` decl
 `_apply_*` methods still see the previous state.
 
 A tool can opt for *finishing*: after a timeout, the agent tries to obtain the result instead of running the undo. Such
-a call stays RUNNING, and ends as KEPT if that succeeds.
+a call stays RUNNING while `is_finishing`. If that succeeds, it `is_finished` and ends as KEPT.
+
+An effect that appears after the call was closed, and gets no undo, is only *reported*: the call NEEDS_A_PERSON.
 
 Every decision repeats the call's status and current epoch, so a view may start anywhere or skip decisions. Its state is
 correct again after the next change, and only the details from the skipped decisions are missing.
@@ -34,14 +36,14 @@ from epochfence.stories.call_data import CallData
 from epochfence.stories.states import State, state_after
 
 NOT_STARTED = "it did not start"
-_ABORT_SOURCE_BY_CAUSE = {
+_GIVE_UP_SOURCE_BY_CAUSE = {
     None: "error",
     Cause.DEADLINE: "timeout",
     Cause.WATCHDOG: "watchdog",
     Cause.CANCELLED: "cancelled",
     Cause.OPERATOR: "operator",
 }
-_ABORT_REASON_BY_CAUSE = {
+_GIVE_UP_REASON_BY_CAUSE = {
     Cause.DEADLINE: "deadline",
     Cause.WATCHDOG: "deadline: the watchdog asked",
     Cause.CANCELLED: "cancelled",
@@ -117,7 +119,7 @@ class CallView(CallData):
         self.is_finishing = reason_codes.parse_event_reason(decision.input.event_id).code == ReasonCode.LATE_RESULT
 
     def _apply_dispatch(self, decision: Decision, dispatch: Dispatch) -> None:
-        """Record the processor's command to run the tool or its undo. The first undo marks the call as aborted."""
+        """Record the processor's command to run the tool or its undo. With the first undo, the call is given up."""
         self.tool = dispatch.tool
         self.timeout_ms = dispatch.timeout_ms
         self.idempotency_key = dispatch.call_idempotency_key or dispatch.idempotency_key
@@ -127,10 +129,10 @@ class CallView(CallData):
         if dispatch.action is not Action.COMPENSATE:
             return
         self.is_reported = False  # this undo covers any effect from `_apply_reported_effect`
-        self.given_up_why = self.given_up_why or _describe_abort(decision)
+        self.given_up_why = self.given_up_why or _describe_give_up(decision)
         if dispatch.attempt == 1 and decision.verdict is Verdict.FENCE:
             self.given_up_at_ms = decision.input.timestamp_ms
-            self.given_up_by = _ABORT_SOURCE_BY_CAUSE.get(decision.cause, "operator")
+            self.given_up_by = _GIVE_UP_SOURCE_BY_CAUSE.get(decision.cause, "operator")
 
     def _store_bodies(self, dispatch: Dispatch) -> None:
         self.arguments = self.arguments or dispatch.arguments
@@ -194,13 +196,14 @@ class CallView(CallData):
             self.was_not_final = True  # the tool succeeded after its undo
 
     # ---- undo results ------------------------------------------------------------------------------------------------
-    # An aborted call is closed by a Compensation event with the outcome OK, which has three possible senders:
+    # A given-up call is closed by a Compensation event with the outcome OK, which has three possible senders:
     #
     #     Closer.UNDO    the undo function, which has removed the effect
     #     Closer.PERSON  an operator, who has removed the effect by hand or chosen to keep it
     #     Closer.FENCE   the agent, which has finished the call and keeps the effect
     #
     # They can race. The processor accepts the first OK and rejects the second, but the second sender has still acted.
+    # So `_is_redundant_ok` says whether to ignore a rejected OK, and `_closes_call` whether it also sets `closed_by`.
 
     def _is_redundant_ok(self, decision: Decision) -> bool:
         """Return whether this is a rejected OK that should not change the view.
@@ -285,9 +288,9 @@ class CallView(CallData):
         return True
 
 
-def _describe_abort(decision: Decision) -> str:
+def _describe_give_up(decision: Decision) -> str:
     if decision.cause is not None:
-        return _ABORT_REASON_BY_CAUSE.get(decision.cause, "unknown")
+        return _GIVE_UP_REASON_BY_CAUSE.get(decision.cause, "unknown")
     return reason_codes.parse_safe_reason_code(decision.input.event_id) or "unknown"
 
 

@@ -8,7 +8,7 @@ from decimal import Decimal
 from pydantic import create_model
 
 from epochfence.agents import fenced
-from epochfence.agents.framework_tools import WrapOptions, _make_fenced_stub
+from epochfence.agents.framework_tools import WrapOptions, make_fenced_stub
 from epochfence.agents.tool_options import find_fenced_tool
 
 # The digest covers the model's module, so do not let it depend on the location of this file.
@@ -25,4 +25,4 @@ def test_a_tool_with_a_pydantic_model_keeps_its_signature() -> None:
 
 def test_the_stub_of_a_framework_tool_keeps_its_signature() -> None:
     options = WrapOptions(find_fenced_tool(fenced(undo=None)(buy)), wrap=lambda tool: tool)
-    assert _make_fenced_stub("book", options).parameters.digest == "542162ba"
+    assert make_fenced_stub("book", options).parameters.digest == "542162ba"

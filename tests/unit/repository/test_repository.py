@@ -229,7 +229,7 @@ def test_only_the_readers_of_the_log_use_the_seal() -> None:
         "log.sealed_range",  # reads a range of one partition
         "log.snapshots",  # searches backwards for the last snapshot that counts
         "replay.sealed_runs",  # decodes each decision, and also gives the void ones
-        "engine.startup_recovery",  # searches backwards for the last checkpoint
+        "engine.decisions_topic",  # searches backwards for the last checkpoint
         "clients.faust_progress",  # Faust fetches the records
         "simulation.seal_model",  # checks the rule itself
     }

@@ -25,6 +25,34 @@ from epochfence.agents.history.rules import CLOSING, OPENING, AskedCall, Item, M
 
 
 @dataclass
+class _RestoredCalls(Generic[Item]):
+    """The calls and results that were restored from the log, grouped by the prompt for which that happened.
+
+    Calls are restored just before the model is asked to reply to a prompt: a user message or tool results. If that
+    request fails and the user writes again, they belong to an earlier turn. A following user message alone does not
+    prove this, because a streaming run may store the calls ahead of their own prompt:
+
+        user A, restored            for the latest prompt, A
+        restored, user A            for the latest prompt, A
+        user A, restored, user B    for an earlier prompt
+        restored, user A, user B    for an earlier prompt
+    """
+
+    awaiting_prompt: list[Message[Item]] = field(default_factory=list)
+    for_latest_prompt: list[Message[Item]] = field(default_factory=list)
+    for_earlier_prompts: list[Message[Item]] = field(default_factory=list)
+
+    def assign_to_latest_prompt(self) -> None:
+        self.for_latest_prompt += self.awaiting_prompt
+        self.awaiting_prompt = []
+
+    def start_new_prompt(self) -> None:
+        self.for_earlier_prompts += self.for_latest_prompt
+        self.for_latest_prompt = self.awaiting_prompt
+        self.awaiting_prompt = []
+
+
+@dataclass
 class _Segment(Generic[Item]):
     """One model reply and all messages up to the next reply."""
 
@@ -35,13 +63,9 @@ class _Segment(Generic[Item]):
     notices: list[Message[Item]] = field(default_factory=list)
     delimiters: dict[MessageKind, Message[Item]] = field(default_factory=dict)
     unanswered: list[AskedCall] = field(default_factory=list)
+    restored: _RestoredCalls[Item] = field(default_factory=_RestoredCalls)
     has_moved_result: bool = False
     """A result was stored out of order. No provider accepts that, so the model has not read this segment as stored."""
-
-    # Restored calls and their results. `add` moves them from each list to the next.
-    awaiting_prompt: list[Message[Item]] = field(default_factory=list)
-    for_latest_prompt: list[Message[Item]] = field(default_factory=list)
-    for_older_prompts: list[Message[Item]] = field(default_factory=list)
 
     @property
     def has_user_after_result(self) -> bool:
@@ -54,41 +78,24 @@ class _Segment(Generic[Item]):
         return has_user or (bool(self.results) and self.bridge is None)
 
     def add(self, message: Message[Item]) -> None:
-        """File a message by its kind, and track the prompt for which each call was restored.
-
-        Calls are restored just before the model is asked to reply to a prompt: a user message or tool results. If that
-        request fails and the user writes again, they belong to an earlier turn. A following user message alone does not
-        prove this, because a streaming run may store the calls ahead of their own prompt:
-
-            user A, restored            for the latest prompt, A
-            restored, user A            for the latest prompt, A
-            user A, restored, user B    for an older prompt
-            restored, user A, user B    for an older prompt
-        """
         match message.kind:
             case MessageKind.RESTORED | MessageKind.EARLIER:
-                self.awaiting_prompt.append(message)
+                self.restored.awaiting_prompt.append(message)
                 if self.has_prompt:
-                    self._assign_to_latest_prompt()
+                    self.restored.assign_to_latest_prompt()
             case MessageKind.OPENING | MessageKind.CLOSING:
                 # These enclose calls of an earlier turn, so the next user message is not their prompt.
                 self.delimiters[message.kind] = message
-                self._assign_to_latest_prompt()
+                self.restored.assign_to_latest_prompt()
             case MessageKind.BRIDGE:
                 self.bridge = message
             case MessageKind.NOTE:
                 self.notices.append(message)
             case MessageKind.USER:
                 self.inputs.append(message)
-                self.for_older_prompts += self.for_latest_prompt
-                self.for_latest_prompt = []
-                self._assign_to_latest_prompt()
+                self.restored.start_new_prompt()
             case _:
                 self.inputs.append(message)
-
-    def _assign_to_latest_prompt(self) -> None:
-        self.for_latest_prompt += self.awaiting_prompt
-        self.awaiting_prompt = []
 
 
 TextItemFactory = Callable[[str, str], Item]
@@ -128,11 +135,12 @@ def _insert_restored_calls(
     After that message, an earlier turn's call would look like the response to it. So it goes in front, between two
     fixed texts that explain it, or is dropped if the user message was trimmed away.
     """
-    latest = segment.for_latest_prompt + segment.awaiting_prompt
+    restored = segment.restored
+    latest = restored.for_latest_prompt + restored.awaiting_prompt
     if make_text_item is None:
-        return [*body, *segment.for_older_prompts, *latest]
+        return [*body, *restored.for_earlier_prompts, *latest]
     # A call has the kind EARLIER if its turn was already over when it was restored.
-    earlier = segment.for_older_prompts + [message for message in latest if message.kind is MessageKind.EARLIER]
+    earlier = restored.for_earlier_prompts + [message for message in latest if message.kind is MessageKind.EARLIER]
     current = [message for message in latest if message.kind is MessageKind.RESTORED]
     user_indexes = [index for index, message in enumerate(body) if message.kind is MessageKind.USER]
     if not earlier or not user_indexes:

@@ -10,32 +10,25 @@ skips a real call. So the retry is rejected if the code change could explain the
 `call_identity` creates a `CallMatcher` for the current call. For a logged call of that tool, it runs `match_call`:
 
 1. Equal arguments mean the same call. So does equal input from the model, however the framework converted it.
-2. Otherwise `_diff_arguments` classifies each difference. Only VALUE_CHANGED proves a different call.
+2. Otherwise `diff_arguments` classifies each difference. Only VALUE_CHANGED proves a different call.
    `_HARMLESS_DIFFERENCES` are ignored, and every other kind is ambiguous.
 3. If no difference is proven, `_match_instance` compares a method's `self`.
 """
 
 from collections.abc import Callable, Collection, Iterator
-from datetime import date, time, timedelta
-from decimal import Decimal
 from enum import Enum
-from typing import Any, TypeGuard
-from uuid import UUID
+from typing import Any
 
+from epochfence.agents.identity.argument_diffs import diff_arguments, diff_parameter, has_same_signature, secrets_differ
 from epochfence.agents.identity.instance_tags import is_digest_tag, parse_instance_id
 from epochfence.agents.legacy.identities import is_equal_in_0_2_0
-from epochfence.agents.values.arguments import CallArguments, fingerprint_arguments, to_json_value
-from epochfence.agents.values.classes import find_class, get_short_name
-from epochfence.agents.values.differences import Difference, iter_differences
-from epochfence.agents.values.serialization import BYTES, get_classes_by_path
-from epochfence.agents.values.stored_arguments import INSTANCE_KEY, MODEL_ARGUMENTS_KEY, UNLOGGED_KEY, StoredArguments
-from epochfence.agents.values.type_tags import has_enum
+from epochfence.agents.values.arguments import CallArguments, fingerprint_arguments
+from epochfence.agents.values.differences import Difference
+from epochfence.agents.values.stored_arguments import INSTANCE_KEY, MODEL_ARGUMENTS_KEY, StoredArguments
 from epochfence.calls.key_conflicts import find_differing_keys
 from epochfence.errors import UsageError
 from epochfence.protocol.events import ToolCall
 
-_TYPES_LOGGED_AS_TEXT = (Decimal, date, time, timedelta, UUID)
-_ADDITIONS = {Difference.ADDED, Difference.ADDED_NONE, Difference.ADDED_DEFAULT}
 _HARMLESS_DIFFERENCES = {Difference.ADDED_NONE, Difference.ADDED_DEFAULT, Difference.NUMBER_TYPE}
 
 
@@ -97,7 +90,7 @@ class CallMatcher:
         logged = StoredArguments.parse(call.arguments)
         verdict = match_call(arguments, call)
         # An ambiguous difference counts too, unless a new signature explains it.
-        is_unexplained = verdict is CallMatch.TOOL_CHANGED and _has_same_signature(arguments, logged)
+        is_unexplained = verdict is CallMatch.TOOL_CHANGED and has_same_signature(arguments, logged)
         if verdict is CallMatch.DIFFERENT or is_unexplained:
             return sorted(_iter_differing_names(arguments, logged))
         return []
@@ -115,16 +108,11 @@ class CallMatcher:
         return self._arguments_by_tool[name]
 
 
-def _has_same_signature(arguments: CallArguments, logged: StoredArguments) -> bool:
-    """Compare the tool's parameters and the classes in their annotations. Other classes may still have changed."""
-    return logged.signature == arguments.stored.signature
-
-
 def _iter_differing_names(arguments: CallArguments, logged: StoredArguments) -> Iterator[str]:
     current = arguments.stored
-    same_signature = _has_same_signature(arguments, logged)
+    same_signature = has_same_signature(arguments, logged)
     for name in current.explicit.keys() | logged.explicit.keys():
-        diffs = _diff_parameter(arguments, logged, name)
+        diffs = diff_parameter(arguments, logged, name)
         relevant_diffs = diffs - _HARMLESS_DIFFERENCES if same_signature else diffs & {Difference.VALUE_CHANGED}
         if not relevant_diffs:
             continue
@@ -133,7 +121,7 @@ def _iter_differing_names(arguments: CallArguments, logged: StoredArguments) -> 
             yield from find_differing_keys(current_json or {}, logged_json or {})
         elif not _are_equivalent(arguments, name, current_json, logged_json):
             yield name
-    if same_signature and arguments.hidden_names and _secrets_differ(current, logged):
+    if same_signature and arguments.hidden_names and secrets_differ(current, logged):
         yield " or ".join(arguments.hidden_names)  # they share one digest
 
 
@@ -160,19 +148,25 @@ def _has_equal_values(current: StoredArguments, logged: StoredArguments) -> bool
 
 def match_call(arguments: CallArguments, call: ToolCall) -> CallMatch:
     logged = StoredArguments.parse(call.arguments)
-    current = arguments.stored
     if logged.has_newer_format:
         return CallMatch.NEWER_VERSION
     is_equal = fingerprint_arguments(arguments.tool, logged) == arguments.fingerprint
     if is_equal or _has_equal_model_input(arguments, logged) or is_equal_in_0_2_0(arguments, logged, call):
         return CallMatch.SAME
-    same_signature = _has_same_signature(arguments, logged)
-    diffs = set(_diff_arguments(arguments, logged)) - _HARMLESS_DIFFERENCES
+    return _match_unequal_arguments(arguments, logged)
+
+
+def _match_unequal_arguments(arguments: CallArguments, logged: StoredArguments) -> CallMatch:
+    current = arguments.stored
+    same_signature = has_same_signature(arguments, logged)
+    diffs = set(diff_arguments(arguments, logged)) - _HARMLESS_DIFFERENCES
     only_renamed = not same_signature and logged.explicit != current.explicit and _has_equal_values(current, logged)
     if Difference.VALUE_CHANGED in diffs and not only_renamed:
         return CallMatch.DIFFERENT
     self_match = _match_instance(logged.digests.get(INSTANCE_KEY), current.digests.get(INSTANCE_KEY), same_signature)
-    return CallMatch.TOOL_CHANGED if diffs and self_match is CallMatch.SAME else self_match
+    if self_match is not CallMatch.SAME:
+        return self_match
+    return CallMatch.TOOL_CHANGED if diffs else CallMatch.SAME
 
 
 def _match_instance(logged: str | None, current: str | None, same_signature: bool) -> CallMatch:
@@ -186,14 +180,10 @@ def _match_instance(logged: str | None, current: str | None, same_signature: boo
     return CallMatch.DIFFERENT
 
 
-def _secrets_differ(current: StoredArguments, logged: StoredArguments) -> bool:
-    return current.digests.get(UNLOGGED_KEY) != logged.digests.get(UNLOGGED_KEY)
-
-
 def _has_equal_model_input(arguments: CallArguments, logged: StoredArguments) -> bool:
     """Compare what the model sent. The log has digests of that if the framework changed it, and else the values."""
     current = arguments.stored
-    if arguments.model_arguments is None or _secrets_differ(current, logged):
+    if arguments.model_arguments is None or secrets_differ(current, logged):
         return False
     normalized_digest = current.digests.get(MODEL_ARGUMENTS_KEY)
     if normalized_digest is not None and normalized_digest == logged.digests.get(MODEL_ARGUMENTS_KEY):
@@ -201,94 +191,3 @@ def _has_equal_model_input(arguments: CallArguments, logged: StoredArguments) ->
     if logged.model_digest:  # of the verbatim input, so changed defaults do not affect it
         return logged.model_digest == arguments.model_digest
     return MODEL_ARGUMENTS_KEY not in logged.digests and logged.explicit == arguments.model_json
-
-
-def _diff_arguments(arguments: CallArguments, logged: StoredArguments) -> Iterator[Difference]:
-    for name in arguments.stored.explicit.keys() | logged.explicit.keys():
-        yield from _diff_parameter(arguments, logged, name)
-    if _secrets_differ(arguments.stored, logged):  # their digest also changes if a parameter is renamed
-        yield Difference.VALUE_CHANGED if _has_same_signature(arguments, logged) else Difference.TYPE_CHANGED
-
-
-def _diff_parameter(arguments: CallArguments, logged: StoredArguments, name: str) -> set[Difference]:
-    same_signature = _has_same_signature(arguments, logged)
-    current = arguments.stored
-    defaults = arguments.tool.defaults
-    is_omitted = name not in current.explicit
-    uses_default = name in defaults and (is_omitted or to_json_value(defaults[name]) == current.explicit[name])
-    if name not in logged.explicit and uses_default:
-        return set()
-    if name not in logged.json_values or name not in current.json_values:
-        return {Difference.VALUE_CHANGED if same_signature else Difference.ADDED}
-    diffs = _diff_value(arguments, logged, name, same_signature)
-    if Difference.VALUE_CHANGED in diffs and _is_explained_by_validation(arguments, logged.json_values[name], name):
-        return {Difference.TYPE_CHANGED}
-    if Difference.VALUE_CHANGED in diffs and is_omitted and not same_signature:
-        # A framework may have passed the old default explicitly.
-        return {Difference.DEFAULT_CHANGED}
-    return diffs
-
-
-def _diff_value(arguments: CallArguments, logged: StoredArguments, name: str, same_signature: bool) -> set[Difference]:
-    """Compare one argument by its JSON, its *shape* (the types that JSON loses) and its type tag (their digest)."""
-    current = arguments.stored
-    value: Any = arguments.tool.with_defaults(arguments.passed)[name]
-    logged_shape = logged.shapes.get(name)
-    current_shape = current.shapes.get(name)
-    if _has_class_names(logged_shape) and _has_class_names(current_shape):
-        # An enum member with the same name (and so the same type tag) may have been given a new value.
-        may_be_renumbered = has_enum(value) and logged.type_tags.get(name) == current.type_tags.get(name)
-        return _diff_objects(logged_shape, current_shape, value, same_signature, may_be_renumbered)
-
-    diffs = set(iter_differences(logged.json_values[name], current.json_values[name], value))
-    if _has_class_names(logged_shape) or _has_class_names(current_shape):
-        diffs.add(Difference.TYPE_CHANGED)
-    is_from_application = arguments.model_arguments is None
-    if same_signature and is_from_application and diffs and diffs <= _ADDITIONS:
-        return {Difference.ADDED}  # the application may build this value from a class that gained a field
-    if same_signature and diffs - {Difference.NUMBER_TYPE}:
-        return {Difference.VALUE_CHANGED}  # the tool has not changed, so the caller passed something else
-    if diffs and (current_shape == BYTES) != (logged_shape == BYTES):
-        return {Difference.TYPE_CHANGED}  # only one is logged as base64, so the strings are not comparable
-    has_same_tag = logged.type_tags.get(name) == current.type_tags.get(name, "")
-    return _rule_out_type_change(diffs) if isinstance(value, _TYPES_LOGGED_AS_TEXT) and has_same_tag else diffs
-
-
-def _has_class_names(shape: object) -> TypeGuard[list[Any]]:
-    """Class names are logged if the annotation cannot restore the value, as for an instance of a subclass."""
-    return isinstance(shape, list)
-
-
-def _diff_objects(
-    logged_shape: list[Any], current_shape: list[Any], value: Any, same_signature: bool, may_be_renumbered: bool
-) -> set[Difference]:
-    _, logged_json, logged_types = logged_shape
-    _, current_json, current_types = current_shape
-    is_code_same = same_signature and not may_be_renumbered
-    diffs = set(iter_differences(logged_json, current_json, value, is_code_same=is_code_same))
-    diffs.update(_diff_classes(get_classes_by_path(logged_shape), get_classes_by_path(current_shape)))
-    return _rule_out_type_change(diffs) if logged_types == current_types and not may_be_renumbered else diffs
-
-
-def _rule_out_type_change(diffs: set[Difference]) -> set[Difference]:
-    """Correct the result for values known to have equal types. By JSON alone, two dates count as TYPE_CHANGED."""
-    return {Difference.VALUE_CHANGED} if diffs == {Difference.TYPE_CHANGED} else diffs
-
-
-def _is_explained_by_validation(arguments: CallArguments, logged_json: Any, name: str) -> bool:
-    """Return whether the current annotation, perhaps with a new validator, turns the logged value into this one."""
-    if not isinstance(logged_json, dict | list):  # scalar arguments are never validated
-        return False
-    value = arguments.tool.with_defaults(arguments.passed)[name]
-    converted = arguments.tool.forms[name].normalize(logged_json)
-    if converted == logged_json:
-        return False
-    return Difference.VALUE_CHANGED not in iter_differences(converted, arguments.stored.json_values[name], value)
-
-
-def _diff_classes(logged: dict[str, str], current: dict[str, str]) -> Iterator[Difference]:
-    for path in logged.keys() & current.keys():
-        if get_short_name(logged[path]) != get_short_name(current[path]):
-            logged_class = find_class(logged[path], namespace={})
-            is_renamed = logged_class is None or logged_class is find_class(current[path], namespace={})
-            yield Difference.TYPE_CHANGED if is_renamed else Difference.VALUE_CHANGED

@@ -24,6 +24,7 @@ from epochfence.agents.scope.host_warnings import COVERS_READER_HINT, Undeclared
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls import BusyError, Ended, NotUndone, OuterCallEndedError
 from epochfence.calls.advice.rules import AdviceInputs
+from epochfence.calls.transactions import Transaction
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
@@ -37,8 +38,8 @@ _MAX_LISTED_CALLS = 10
 class TransactionBlock:
     """A single-use context manager, sync or async. It may exit in a different thread or task than it entered.
 
-    `call_id` is set on entry. `covers_reader` says whether a generator that yields inside the block includes its
-    consumer's calls in the transaction. None excludes them, but warns.
+    `call_id` is set on entry. If a generator yields inside the block, the code that iterates over it is its *reader*.
+    `covers_reader` says whether the reader's calls belong to the transaction. None excludes them, but warns.
     """
 
     def __init__(
@@ -52,12 +53,8 @@ class TransactionBlock:
         self._open_block: call_sites.OpenBlock | None = None
         self._covers_reader = covers_reader
         self._is_used = False
+        self._checks = _UsageChecks(name, covers_reader)
         self.call_id = ""
-
-        # Only for warnings and notes.
-        self._initial_exception_id = id(sys.exception())
-        self._consumer_tracker: UndeclaredScope | None = None
-        self._escaped_calls: Counter[str] = Counter()
 
     async def __aenter__(self) -> "TransactionBlock":
         frame = self._claim_frame(sys._getframe(1))
@@ -81,7 +78,7 @@ class TransactionBlock:
     async def _begin(self, parent_site: call_sites.CallSite | None) -> None:
         try:
             if parent_site is None:
-                early_result = await self._transaction.begin(conversation=None, outer=None)
+                failed_start = await self._transaction.begin(conversation=None, outer=None)
             else:
                 parent_run = None
                 if parent_site.parent_fence is self._fence:
@@ -89,11 +86,11 @@ class TransactionBlock:
                     self._transaction.enclosing = parent_site.transaction
                 # The model message being handled, and a counter within it, give a retry the same call_id.
                 step, occurrence = parent_site.step.next_transaction_position(self._fence, self._name)
-                early_result = await self._transaction.begin(parent_site.conversation(), parent_run, step, occurrence)
+                failed_start = await self._transaction.begin(parent_site.conversation(), parent_run, step, occurrence)
         except (BusyError, OuterCallEndedError) as error:
             raise build_no_effect_error(self._label, outcome=None, message=str(error)) from None
-        if early_result is not None:
-            self._raise_unless_committed(early_result)
+        if failed_start is not None:
+            self._raise_unless_committed(failed_start)
 
     def _enter(self, parent_site: call_sites.CallSite | None, frame: FrameType) -> "TransactionBlock":
         own_call = self._transaction.outer
@@ -104,14 +101,9 @@ class TransactionBlock:
         covers_consumer = self._covers_reader is True
         block = Block(frame, covers_consumer=covers_consumer, is_declared=covers_consumer)
         self._open_block = call_sites.OpenBlock(site, parent_site, block)
-        self._start_counting_outside_calls(block)
+        self._checks.on_enter(block, self.call_id)
+        self._bridge.unscoped_calls[self] = self._checks.unscoped_calls
         return self
-
-    def _start_counting_outside_calls(self, block: Block) -> None:
-        """Have `host_warnings` count the calls of a generator's consumer, and of threads that inherit no call site."""
-        if block.generator is not None and self._covers_reader is None:
-            self._consumer_tracker = UndeclaredScope(self.call_id)
-        self._bridge.unscoped_calls[self] = self._escaped_calls
 
     async def __aexit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:
         self._exit_scope(error)
@@ -150,11 +142,7 @@ class TransactionBlock:
     def _exit_scope(self, error: BaseException | None) -> None:
         assert self._open_block is not None
         self._open_block.close()
-        if self._consumer_tracker is not None:
-            self._consumer_tracker.is_open = False
-        self._warn_if_context_was_dropped(self._open_block.block)
-        if error is None:
-            self._warn_if_error_was_not_raised()
+        self._checks.on_exit(self._open_block.block, self._transaction, error)
         # Break the reference cycle through the task's exception.
         self._transaction.future_of_block = None
         del self._bridge.unscoped_calls[self]
@@ -166,9 +154,53 @@ class TransactionBlock:
         if error is not None:
             error.add_note(f"An earlier run of {self._label} has ended well. Its calls stand, and were not undone.")
 
-    def _warn_if_context_was_dropped(self, block: Block) -> None:
+    def _report_outcome(self, call_result: Ended, not_undone: NotUndone | None, error: BaseException | None) -> None:
+        if error is None:
+            self._raise_unless_committed(call_result)
+            assert self._open_block is not None
+            self._open_block.block.is_committed = True
+            return
+        error.add_note(_describe_rollback(self._label, self._transaction, call_result, not_undone))
+        self._checks.report_outside_calls(error)
+
+    def _report_unavailable(self, unavailable: FenceAwayError, error: BaseException | None) -> None:
+        if error is None:
+            raise unavailable
+        error.add_note(f"The calls of {self._label} are undone when the log answers again.")
+
+    def _raise_unless_committed(self, call_result: Ended) -> None:
+        if isinstance(call_result.outcome, Failed):
+            raise build_no_effect_error(self._label, call_result.outcome, "it did not begin")
+        if not isinstance(call_result.outcome, Committed):
+            details = AdviceInputs(can_undo=self._transaction.has_all_undos)
+            raise build_aborted_error(self._label, call_result.outcome, details)
+
+
+class _UsageChecks:
+    """Detects blocks that undo less than their author expects. It only adds warnings and exception notes."""
+
+    def __init__(self, name: str, covers_reader: bool | None) -> None:
+        self._name = name
+        self._covers_reader = covers_reader
+        self._initial_exception_id = id(sys.exception())
+        # While the block is open, `host_warnings` counts the calls that it does not cover:
+        self._reader_tracker: UndeclaredScope | None = None  # those of the generator's reader
+        self.unscoped_calls: Counter[str] = Counter()  # those of threads that inherit no call site
+
+    def on_enter(self, block: Block, call_id: str) -> None:
+        if block.generator is not None and self._covers_reader is None:
+            self._reader_tracker = UndeclaredScope(call_id)
+
+    def on_exit(self, block: Block, transaction: Transaction, error: BaseException | None) -> None:
+        if self._reader_tracker is not None:
+            self._reader_tracker.is_open = False
+        self._warn_if_context_was_dropped(block, transaction)
+        if error is None:
+            self._warn_if_error_was_not_raised()
+
+    def _warn_if_context_was_dropped(self, block: Block, transaction: Transaction) -> None:
         """Detect a block opened in a short-lived setup task, whose context the request handler never saw."""
-        if self._covers_reader is False or not block.is_opener_done() or self._transaction.calls_with_effect:
+        if self._covers_reader is False or not block.is_opener_done() or transaction.calls_with_effect:
             return
         log.warning(
             "a transaction has covered no call, and the task that opened it ended first. Other tasks were outside",
@@ -187,52 +219,32 @@ class TransactionBlock:
                 what_to_do="in a provider of Dishka, write `if error := (yield): raise error`",
             )
 
-    def _report_outcome(self, call_result: Ended, not_undone: NotUndone | None, error: BaseException | None) -> None:
-        if error is None:
-            self._raise_unless_committed(call_result)
-            assert self._open_block is not None
-            self._open_block.block.is_committed = True
-            return
-        error.add_note(self._describe_rollback(call_result, not_undone))
-        self._report_outside_calls(error)
-
-    def _report_outside_calls(self, error: BaseException) -> None:
-        if self._consumer_tracker is not None and self._consumer_tracker.consumer_calls:
-            tools = _format_counts(self._consumer_tracker.consumer_calls)
+    def report_outside_calls(self, error: BaseException) -> None:
+        if self._reader_tracker is not None and self._reader_tracker.consumer_calls:
+            tools = _format_counts(self._reader_tracker.consumer_calls)
             error.add_note(f"The calls of the generator's reader were not undone ({tools}): {COVERS_READER_HINT}.")
-        if self._escaped_calls:
-            tools = _format_counts(self._escaped_calls)
+        if self.unscoped_calls:
+            tools = _format_counts(self.unscoped_calls)
             error.add_note(
                 f"Meanwhile this process made calls outside of any step or transaction, which were not undone: {tools}."
                 " Give a thread of the block its function as epochfence.agents.carry(function)."
             )
 
-    def _describe_rollback(self, call_result: Ended, not_undone: NotUndone | None) -> str:
-        if isinstance(call_result.outcome, Escalated):
-            reason = "" if not_undone is None else not_undone.reason
-            return f"A person has been asked to look at {self._label}: {reason}"
-        if not_undone is not None:
-            return f"The calls of {self._label} have been released. {not_undone}"
-        calls = [f"{tool} ({call_id})" for call_id, tool in self._transaction.calls_with_effect.items()]
-        if not calls and isinstance(call_result.outcome, Compensated):
-            return f"No call of {self._label} had an effect to undo."
-        verb = "have been" if isinstance(call_result.outcome, Compensated) else "are being"
-        if len(calls) > _MAX_LISTED_CALLS:
-            calls[_MAX_LISTED_CALLS:] = [f"and {len(calls) - _MAX_LISTED_CALLS} more"]
-        call_list = f" They are: {', '.join(calls)}." if calls else ""
-        return f"The calls of {self._label} {verb} undone.{call_list}"
 
-    def _report_unavailable(self, unavailable: FenceAwayError, error: BaseException | None) -> None:
-        if error is None:
-            raise unavailable
-        error.add_note(f"The calls of {self._label} are undone when the log answers again.")
-
-    def _raise_unless_committed(self, call_result: Ended) -> None:
-        if isinstance(call_result.outcome, Failed):
-            raise build_no_effect_error(self._label, call_result.outcome, "it did not begin")
-        if not isinstance(call_result.outcome, Committed):
-            details = AdviceInputs(can_undo=self._transaction.has_all_undos)
-            raise build_aborted_error(self._label, call_result.outcome, details)
+def _describe_rollback(label: str, transaction: Transaction, call_result: Ended, not_undone: NotUndone | None) -> str:
+    if isinstance(call_result.outcome, Escalated):
+        reason = "" if not_undone is None else not_undone.reason
+        return f"A person has been asked to look at {label}: {reason}"
+    if not_undone is not None:
+        return f"The calls of {label} have been released. {not_undone}"
+    calls = [f"{tool} ({call_id})" for call_id, tool in transaction.calls_with_effect.items()]
+    if not calls and isinstance(call_result.outcome, Compensated):
+        return f"No call of {label} had an effect to undo."
+    verb = "have been" if isinstance(call_result.outcome, Compensated) else "are being"
+    if len(calls) > _MAX_LISTED_CALLS:
+        calls[_MAX_LISTED_CALLS:] = [f"and {len(calls) - _MAX_LISTED_CALLS} more"]
+    call_list = f" They are: {', '.join(calls)}." if calls else ""
+    return f"The calls of {label} {verb} undone.{call_list}"
 
 
 def _format_counts(calls: Counter[str]) -> str:

@@ -8,14 +8,19 @@ attempt count and the lease's expiry (`Attempts`). Once it also stores an `outco
 2. The tool runs inside `async with lease`, which renews the lease.
 3. Before the attempt resends its request, as after a rate limit, it calls `extend_for_request`.
 
-Take a timeout of 8 s. A call that is undone at its deadline must be taken over before then, so its lease lasts 2 s and
-is renewed after 1 s. A call that `finishes` may be retried after its deadline, so its lease lasts the full 8 s.
+Normally a call is undone at its deadline, so another replica must be able to take over before then. A call that
+`finishes` is retried instead, even after its deadline, so it can afford a longer lease. With a timeout of 8 s:
+
+                 lease   first renewal
+    normal       2 s     after 1 s
+    `finishes`   8 s     at the deadline, which is in time because others wait `rules.LEASE_MARGIN_MS` longer
 
 `_ms` timestamps use the log's clock, and `_s` timestamps use the event loop's.
 """
 
 import asyncio
 from contextlib import suppress
+from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing import rules
@@ -42,6 +47,11 @@ def _is_current(attempts: Attempts, attempt_number: int) -> bool:
     return attempts.started_count == attempt_number and attempts.outcome is None
 
 
+class _LeaseRequest(NamedTuple):
+    sent_at_s: float
+    expires_ms: int
+
+
 class AttemptLease:
     def __init__(self, call_log: CallLog, ledger: AttemptLedger, run: Run) -> None:
         self._call_log = call_log
@@ -57,33 +67,35 @@ class AttemptLease:
 
     async def extend_for_request(self, attempt_number: int) -> bool:
         """Restart the attempt's timeout before it resends. Return False if another process has taken over."""
-        requested_at_s = asyncio.get_running_loop().time()
-        expires_ms = self._call_log.now_ms() + self._duration_ms
+        request = self._new_request()
         self._run.restart_timeout(max_timeout_s=self._run.tool.longest_ms / 1000)
         attempts = await self._renew(self._duration_ms)
-        return _is_current(attempts, attempt_number) and self._is_confirmed_in_time(requested_at_s, expires_ms)
+        return _is_current(attempts, attempt_number) and self._is_confirmed_in_time(request)
 
     async def acquire_next(self, snapshot: AttemptSnapshot) -> AttemptSnapshot | None:
         """Claim the attempt that follows `snapshot` and restart the timeout. Return None if the tool must not run."""
         tool = self._run.tool
-        requested_at_s = asyncio.get_running_loop().time()
-        expires_ms = self._call_log.now_ms() + self._duration_ms
+        request = self._new_request()
         self._run.restart_timeout(max_timeout_s=tool.longest_ms / 1000)
-        started = rules.start_attempt(snapshot.attempts, expires_ms, tool.settle_ms)
+        started = rules.start_attempt(snapshot.attempts, request.expires_ms, tool.settle_ms)
         updated = self._with_landing_time(started, self._duration_ms)
         if not await self._ledger.compare_and_set(snapshot, updated):
             return None
-        if not self._is_confirmed_in_time(requested_at_s, expires_ms):
+        if not self._is_confirmed_in_time(request):
             return None
         return AttemptSnapshot(updated, snapshot.entry_count + 1)
 
-    def _is_confirmed_in_time(self, requested_at_s: float, expires_ms: int) -> bool:
+    def _new_request(self) -> _LeaseRequest:
+        return _LeaseRequest(asyncio.get_running_loop().time(), self._call_log.now_ms() + self._duration_ms)
+
+    def _is_confirmed_in_time(self, request: _LeaseRequest) -> bool:
         """Whether the log confirmed the lease before it expired. If not, another process may have taken over.
 
         `now_ms` is an estimate, and lags if every response so far was slow. So the local clock limits the wait too.
         """
-        waited_ms = (asyncio.get_running_loop().time() - requested_at_s) * 1000
-        return self._call_log.now_ms() < expires_ms and waited_ms < max(self._duration_ms, self._run.tool.timeout_ms)
+        waited_ms = (asyncio.get_running_loop().time() - request.sent_at_s) * 1000
+        has_expired = self._call_log.now_ms() >= request.expires_ms
+        return not has_expired and waited_ms < max(self._duration_ms, self._run.tool.timeout_ms)
 
     async def __aenter__(self) -> None:
         if self._ledger.finishes:
@@ -110,7 +122,7 @@ class AttemptLease:
     async def _renew_periodically(self) -> None:
         """Renew at half-life. Leases grow with the attempt's age, so a tool that hangs for days writes few entries."""
         started_ms = self._call_log.now_ms()
-        while self._call_log.has_ledgers:  # false while an upgrade holds the processor at older rules
+        while self._call_log.has_ledgers:  # a processor that is not fully upgraded cannot store leases
             duration_ms = max(self._duration_ms, (self._call_log.now_ms() - started_ms) // _AGE_TO_LEASE_RATIO)
             with suppress(ClusterError):
                 if (await self._renew(duration_ms)).outcome is not None:
@@ -124,9 +136,9 @@ class AttemptLease:
         )
 
     def _with_landing_time(self, attempts: Attempts, duration_ms: int) -> Attempts:
-        """Record until when the request can still take effect: `settle_ms` after the attempt's deadline.
+        """Record until when the tool's request can still *land* (take effect): `settle_ms` after its deadline.
 
-        Other processes derive that from the lease's expiry, which works only if the lease covers the whole timeout.
+        A call that `finishes` need not: its lease covers the whole timeout, so others count from the lease's expiry.
         """
         if self._ledger.finishes:
             return attempts

@@ -14,7 +14,13 @@ from typing import Any, NamedTuple
 
 from epochfence.clients.lazy_results import to_sync_bool
 from epochfence.clients.tool_errors import user_code
-from epochfence.clients.tool_errors.classification import classify, classify_single, indicates_lost_request, is_refusal
+from epochfence.clients.tool_errors.classification import (
+    Classification,
+    classify,
+    classify_single,
+    indicates_lost_request,
+    is_refusal,
+)
 from epochfence.clients.tool_errors.messages import add_advice
 from epochfence.clients.tool_errors.responses import extract_http_response
 from epochfence.clients.tool_errors.table import ErrorKind, get_top_package
@@ -101,7 +107,9 @@ class NoEffectDeclaration:
         if not all(isinstance(matcher, type) and not user_code.is_user_class(matcher) for matcher in matching):
             return
         is_local = get_top_package(type(error)) in (*sys.stdlib_module_names, "pydantic_core")
-        if not is_local and not user_code.is_raised_by_user(error) and classify(error) == (ErrorKind.UNKNOWN, None):
+        if is_local or user_code.is_raised_by_user(error):
+            return
+        if classify(error) == Classification(ErrorKind.UNKNOWN, response=None):
             message = "no_effect names a library's class whose status cannot be read, so a 5xx would pass as no effect"
             self._warn_once(message, type(error), _HINT_USE_PREDICATE)
 
@@ -111,31 +119,46 @@ class NoEffectDeclaration:
         for result in results:
             if (raised := result.predicate_error) is not None:
                 self._warn_once("a predicate of no_effect has raised", raised, "let it return a bool for any exception")
-        classification = classify(error)
-        kind, response = classification
-        if any(result.is_match for result in results):
-            message = "no_effect names what may be the error of a lost request, so its call is in doubt"
-            self._warn_once(message, type(error), _HINT_RAISE_USER_CLASS)
-        elif kind is ErrorKind.UNKNOWN and classify_single(error) is ErrorKind.REFUSED:
-            message = "the status of your own exception may not be the backend's, so its call is in doubt"
-            self._warn_once(message, type(error), _HINT_USER_STATUS)
-        elif classification.is_refusal and response is not None and response.is_read_request:
-            self._warn_once("a refused read leaves its call in doubt", type(error), _HINT_RAISE_USER_CLASS)
-        elif classification.is_refusal:
-            add_advice(error, _HINT_USE_IS_REFUSAL)
-            self._warn_once("a refused request leaves its call in doubt", type(error), _HINT_USE_IS_REFUSAL)
-        elif self.has_is_refusal and kind is ErrorKind.UNKNOWN:
-            if response is None:
-                message = "is_refusal does not know this error, so its call is in doubt"
-                self._warn_once(message, type(error), _HINT_RAISE_USER_CLASS)
-            else:
-                message = f"is_refusal does not cover this {response.label}, so its call is in doubt"
-                self._warn_once(message, type(error), _HINT_MATCH_STATUS)
+        is_declared = any(result.is_match for result in results)
+        suggestion = _choose_suggestion(error, is_declared=is_declared, has_is_refusal=self.has_is_refusal)
+        if suggestion is None:
+            return
+        if suggestion.attach_to_error:
+            add_advice(error, suggestion.hint)
+        self._warn_once(suggestion.message, type(error), suggestion.hint)
 
     def _warn_once(self, message: str, error_class: type, advice: str) -> None:
         if message not in self._warned:
             self._warned.add(message)
             log.warning(message, tool=self._tool, error=error_class.__name__, what_to_do=advice)
+
+
+class _Suggestion(NamedTuple):
+    message: str
+    hint: str
+    attach_to_error: bool = False
+
+
+def _choose_suggestion(error: BaseException, *, is_declared: bool, has_is_refusal: bool) -> _Suggestion | None:
+    """Explain why the error leaves its call in doubt. Return None if there is no declaration to suggest."""
+    classification = classify(error)
+    kind, response = classification
+    if is_declared:
+        message = "no_effect names what may be the error of a lost request, so its call is in doubt"
+        return _Suggestion(message, _HINT_RAISE_USER_CLASS)
+    # `classify` distrusts an HTTP status on a user-defined exception, while `classify_single` takes it at face value.
+    if kind is ErrorKind.UNKNOWN and classify_single(error) is ErrorKind.REFUSED:
+        message = "the status of your own exception may not be the backend's, so its call is in doubt"
+        return _Suggestion(message, _HINT_USER_STATUS)
+    if classification.is_refusal:
+        if response is not None and response.is_read_request:  # the tool may have written before this read
+            return _Suggestion("a refused read leaves its call in doubt", _HINT_RAISE_USER_CLASS)
+        return _Suggestion("a refused request leaves its call in doubt", _HINT_USE_IS_REFUSAL, attach_to_error=True)
+    if not has_is_refusal or kind is not ErrorKind.UNKNOWN:
+        return None
+    if response is None:
+        return _Suggestion("is_refusal does not know this error, so its call is in doubt", _HINT_RAISE_USER_CLASS)
+    return _Suggestion(f"is_refusal does not cover this {response.label}, so its call is in doubt", _HINT_MATCH_STATUS)
 
 
 def strip_advice(detail: str) -> str:

@@ -1,0 +1,170 @@
+"""Search one partition of the `decisions` topic for what `startup_recovery` needs to resume.
+
+Decisions are numbered by `seq`, from 1. The decisions of one Kafka transaction are a *run*, and its last one carries a
+*checkpoint* of the processor's position.
+
+The newest record cannot simply be trusted, because a transaction can be *torn*: a delayed commit or abort request ends
+the producer's next transaction halfway. So a run counts only once it is *sealed* by a checkpoint that continues the
+previous one. See docs/protocol.md, "The seal".
+"""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import NamedTuple, TypeVar
+
+from epochfence.engine.table_topic import PROGRESS_EVERY, ProgressCallback, startup_error
+from epochfence.errors import LogError
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, iter_search_starts
+from epochfence.protocol.decisions import Checkpoint, Decision
+from epochfence.protocol.seal import Seal
+from epochfence.replay.sealed_runs import DecisionReader, LoggedDecision
+from epochfence.wire.codec import OutputDecoder
+from epochfence.wire.errors import DecodeError
+
+_T = TypeVar("_T")
+
+RESTORE_HINT = "restore the topic from a copy, or begin with an empty log under another topic_prefix"
+
+
+class Tail(NamedTuple):
+    last_sealed: Decision | None
+    is_torn: bool
+    """Whether the scan saw decisions that are not sealed."""
+
+
+@dataclass
+class _WindowScan:
+    sealed_runs: int = 0
+    last_sealed: LogRecord | None = None
+    lost_seq: int | None = None
+    """The first missing seq after which a run was sealed, which proves a loss."""
+    trailing_gap_seq: int | None = None
+    """A missing seq after which nothing was sealed: either a loss or a torn transaction."""
+    is_torn: bool = False
+
+
+class DecisionsTopic:
+    """Throughout, `bounds` is the topic's offset range. Methods raise LogError for lost or invalid decisions."""
+
+    def __init__(
+        self,
+        partition_id: int,
+        history: PartitionHistory,
+        topic: str,
+        decoder: OutputDecoder,
+        on_progress: ProgressCallback,
+    ) -> None:
+        self._partition_id = partition_id
+        self._history = history
+        self._topic = topic
+        self._decoder = decoder
+        self._on_progress = on_progress
+
+    def scan_tail(self, bounds: Bounds, *, allow_trailing_gap: bool) -> Tail:
+        """Find the last sealed decision, and check that no seq is missing around it."""
+        scan = self._scan_backwards(bounds)
+        missing_seq = scan.lost_seq if allow_trailing_gap else (scan.lost_seq or scan.trailing_gap_seq)
+        if missing_seq is not None:
+            raise self.build_gap_error(f"seq {missing_seq} is missing")
+        if scan.last_sealed is None:
+            return Tail(last_sealed=None, is_torn=scan.is_torn)
+        return Tail(self._decode_or_raise(scan.last_sealed, self._decoder.decode_decision), scan.is_torn)
+
+    def _scan_backwards(self, bounds: Bounds) -> _WindowScan:
+        """Widen the window until it has two sealed runs, since `Seal` cannot verify the first one that it sees."""
+        for start in iter_search_starts(bounds):
+            scan = self._scan_window(start, bounds.high_watermark)
+            if scan.sealed_runs > 1 or start == bounds.earliest:
+                return scan
+        return _WindowScan()  # the topic is empty
+
+    def _scan_window(self, start: int, end: int) -> _WindowScan:
+        scan = _WindowScan()
+        seal: Seal[LogRecord] = Seal()
+        for record in self._history.read(self._topic, start, end):
+            preview = self._decode_or_raise(record, self._decoder.peek)
+            if seal.add(record, preview.seq, preview.checkpoint):  # this decision seals a run
+                scan.last_sealed = record
+                scan.sealed_runs += 1
+                scan.lost_seq = scan.lost_seq or seal.missing_seq
+        scan.trailing_gap_seq = seal.cut_off_seq
+        scan.is_torn = bool(seal.unsealed or seal.drain_void())
+        return scan
+
+    def require_no_lost_start(self, bounds: Bounds) -> None:
+        """Raise LogError if `decisions` does not start at seq 1. Without a replay, nothing else would notice."""
+        if bounds.earliest > 0:
+            # The broker reports the oldest records as deleted, so a later seq is expected.
+            return
+        record = next(iter(self._history.read(self._topic, 0, bounds.high_watermark)), None)
+        if record is not None:
+            first = self._decode_or_raise(record, self._decoder.peek)
+            if first.seq != 1:
+                raise self.build_gap_error(f"seq {first.seq} is its first decision, at offset {record.offset}")
+
+    def find_runs_after(self, base: Checkpoint | None, bounds: Bounds) -> Iterator[list[LoggedDecision]] | None:
+        """Return the sealed runs after the checkpoint `base`, or all of them if it is None.
+
+        The search goes backwards in growing windows. For a `base` at seq 900, it ends in one of four ways:
+
+        - A run ends with `base`: return the runs that follow.
+        - The window reaches back to 900, but no run ends with `base`: return None, as `base` was never sealed.
+        - The topic starts at 901, because older decisions were deleted: return all runs.
+        - The topic starts later: raise LogError, as decisions that are needed were deleted.
+        """
+        base_seq = 0 if base is None else base.seq
+        first_seq = None
+        for start in [bounds.earliest] if base is None else iter_search_starts(bounds):
+            runs, first_seq = self._read_sealed_runs(start, bounds), None
+            for run in runs:
+                first, last = run[0].decision, run[-1].decision
+                assert first is not None
+                assert last is not None
+                first_seq = first.seq if first_seq is None else first_seq
+                if last.checkpoint == base:
+                    # The iterator is now positioned just after `base`.
+                    return runs
+                if last.seq > base_seq:
+                    break
+            if first_seq is not None and first_seq <= base_seq:
+                return None
+        if first_seq != base_seq + 1:
+            reason = f"epoch-table ends at seq {base_seq}, and the decisions after it are gone: offsets begin at"
+            raise self.build_error(f"{reason} {bounds.earliest}")
+        return self._read_sealed_runs(bounds.earliest, bounds)
+
+    def _read_sealed_runs(self, start: int, bounds: Bounds) -> Iterator[list[LoggedDecision]]:
+        """Yield the sealed runs from offset `start`. The first one may be truncated."""
+        topic, end = self._topic, bounds.high_watermark
+        count, next_report_at = 0, 0
+        for run in DecisionReader(self._history, topic, self._decoder).read_runs(Bounds(start, end)):
+            last = run.decisions[-1]
+            if last.decision is None:
+                raise self._invalid_decision_error(last.offset, last.error)
+            if count >= next_report_at:
+                self._on_progress(topic, last.offset - start, end - start)
+                next_report_at = count + PROGRESS_EVERY
+            count += len(run.decisions)
+            if run.is_sealed:
+                yield run.decisions
+
+    def peek_seq(self, record: LogRecord) -> int:
+        return self._decode_or_raise(record, self._decoder.peek).seq
+
+    def _decode_or_raise(self, record: LogRecord, decode: Callable[[bytes | None], _T]) -> _T:
+        try:
+            return decode(record.value)
+        except DecodeError as error:
+            raise self._invalid_decision_error(record.offset, error) from None
+
+    def _invalid_decision_error(self, offset: int, reason: object) -> LogError:
+        return self.build_error(
+            f"offset {offset} is no decision: {reason}",
+            "only the processor may write there, so take this right away from all other programs",
+        )
+
+    def build_gap_error(self, reason: str) -> LogError:
+        return self.build_error(reason, "`epochfence audit verify` names every place")
+
+    def build_error(self, reason: str, hint: str = RESTORE_HINT) -> LogError:
+        return startup_error(self._topic, self._partition_id, reason, hint, LogError)
