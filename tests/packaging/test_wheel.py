@@ -58,6 +58,7 @@ OF_AN_EXTRA = {
     "agents.history.langchain_history": "langchain_core",
     "agents.history.langchain_messages": "langchain_core",
     "agents.history.langchain_replay": "langchain_core",
+    "agents.history.langchain_turns": "langchain_core",
     "agents.history.langgraph_runs": "langchain_core",
     "agents.history.langgraph_streams": "langchain_core",
     "agents.mcp": "mcp",

@@ -50,7 +50,7 @@ from typing import Annotated, Any, NotRequired, TypeAlias
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, MissedCall, ModelCall
 from epochfence.agents.fence import Fence
-from epochfence.agents.history import langchain_history, langchain_replay, langgraph_runs, recorded_result
+from epochfence.agents.history import langchain_replay, langchain_turns, langgraph_runs, recorded_result
 from epochfence.agents.history.langchain_history import build_history, with_bookmark
 from epochfence.agents.history.langchain_messages import (
     FENCED_RESULT,
@@ -205,7 +205,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             tool=tool,
             asks=(GraphBubbleUp,),  # an interrupt requests user input before the tool has any effect
             rebuild=tuple if _has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
-            turn=partial(langchain_history.find_turn, request.state, request.runtime.config),
+            turn=partial(langchain_turns.find_turn, request.state, request.runtime.config),
             exclusive_run=langgraph_runs.find_exclusive_run(request.runtime.config),
         )
 
@@ -454,7 +454,7 @@ def _should_end_turn(request: ToolCallRequest) -> bool:
     """No model reply follows a `return_direct` tool, so the tool call itself must log the end of the turn."""
     if not getattr(request.tool, "return_direct", False):
         return False
-    turn = langchain_history.find_turn(request.state, request.runtime.config)
+    turn = langchain_turns.find_turn(request.state, request.runtime.config)
     return turn is not None and turn.texts() is not None  # None if the history has no user message
 
 

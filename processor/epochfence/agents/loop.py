@@ -19,19 +19,18 @@ from functools import partial
 from typing import Any, Literal, NamedTuple
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter import CallIdentity, MissedCall, ModelCall
+from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import ordering, provider_messages, rules
+from epochfence.agents.history.loop_messages import LoopMessageWriter, list_results
 from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.history.provider_messages import (
     CONTENT_READER,
     MessageFormat,
-    build_text_item,
-    get_content,
     get_text,
     parse_arguments,
 )
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.history.turns import Turn, TurnIds, create_exclusive_run, find_current_turn
 from epochfence.agents.restoring import History, Restore, Restored
 from epochfence.agents.values.answers import NOT_STORED, serialize_result
@@ -131,6 +130,7 @@ class ToolLoop:
         self._tools = tools if isinstance(tools, Mapping) else {tool.__name__: tool for tool in tools}
         self._format = _FORMATS[api]
         self._render = render
+        self._writer = LoopMessageWriter(messages, self._format, render)
         self._restore_mode = restoring.checked(restore)
         self._exclusive_run = create_exclusive_run(exclusive=exclusive)
         self._turn_ids = TurnIds.declared(turn, after, self._exclusive_run)
@@ -164,18 +164,21 @@ class ToolLoop:
     def _build_history(self, *, for_rewind: bool = False) -> History:
         """Describe what the model has been told, so that `restoring` can compare it with the calls in the log.
 
-        With `for_rewind`, ignore the bookmark, because the application may have truncated the messages.
+        The first request of a turn compares all results, and later ones only those since the previous `restore`.
+        A rewind compares all of them again, because the application may have truncated the messages.
         """
         messages = self._format.wrap_all(self._messages)
         executed_tool_by_id = dict(self._returned_results.keys())
+        bookmark = None if for_rewind else self._bookmark
+        is_first_request = not self._has_restored
         tool_by_id, result_counts = _index_calls_and_results(messages, executed_tool_by_id)
-        if self._has_restored and not for_rewind:
+        if not is_first_request and not for_rewind:
             # The bookmark covers older results. A new one counts only if `call` returned it: the application may have
             # written "timed out" itself, and then the model still has to learn the real outcome.
             result_counts &= self._returned_results
         return History(
             self._conversation,
-            None if for_rewind else self._bookmark,
+            bookmark,
             answered=list(result_counts.elements()),
             # Notices that already appear in these texts are not repeated.
             said=[get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL],
@@ -186,30 +189,14 @@ class ToolLoop:
             keeps_ids=False,  # restored calls get new tool_call_ids
             turn=self._find_turn(messages),
             inserts_earlier_calls=True,
-            has_answer=partial(self._has_result, messages),
+            has_answer=partial(self._writer.has_result, messages),
             messages=messages,
-            begins_run=not self._has_restored,
+            begins_run=is_first_request,
             # Results that this loop did not produce, such as a user's denial, may not show what really happened. These
             # two let `restoring` check them: their contents, and the ids of those that the model has yet to read.
-            answers_to=None if self._has_restored else partial(_list_results, messages),
+            answers_to=partial(list_results, messages) if is_first_request else None,
             bypassed=ordering.find_unread_result_ids(messages) - executed_tool_by_id.keys(),
         )
-
-    def _has_result(self, messages: list[Message[Any]], call: MissedCall) -> bool:
-        """Return whether the messages already contain the result that restoring `call` would add."""
-
-        def normalize(content: Any) -> Any:
-            if isinstance(content, str):
-                return rules.without_notes(content).strip()
-            blocks = [block for block in content or () if rules.NOTICE_HEADER not in str(block)]
-            item = {"content": blocks}
-            return blocks if CONTENT_READER.attachments(item) else get_text(item).strip()
-
-        results = _list_results(messages, call.tool_call_id)
-        if not call.is_direct or not results:  # direct: made by the model, not inside another tool
-            return False
-        restored = normalize(self._render_restored_result(call, Restored()))
-        return all(normalize(result) == restored for result in results)
 
     def _apply_additions(self, history: History, additions: Restored) -> None:
         self._bookmark = additions.bookmark
@@ -218,41 +205,7 @@ class ToolLoop:
         self._unreturned_ids = []
         self._cached_reply = None
         if self._restore_mode != "nothing":
-            self._insert_messages(history, additions)
-
-    def _insert_messages(self, history: History, additions: Restored) -> None:
-        """Append what is missing, then let `arrange_messages` move it to where providers accept it."""
-        message_format = self._format
-        added = []
-        # 1. Results for calls that have none. Newest first: if an id repeats, a result goes to its latest open call.
-        for unanswered, missed in reversed(additions.for_each(history.unanswered)):
-            text = rules.get_placeholder_result() if missed is None else self._render_restored_result(missed, additions)
-            added.append(message_format.build_result(unanswered.tool_call_id, text))
-        # 2. A filler assistant message, which some providers require between a tool result and a user message.
-        bridge = build_text_item("assistant", rules.BRIDGE)
-        if message_format.needs_bridge and ordering.needs_bridge([*history.messages, *message_format.wrap_all(added)]):
-            added.append(bridge)
-        # 3. Notices, such as "book(seat=12) was undone".
-        if additions.note:
-            added.append(build_text_item("user", additions.note))
-        # 4. Calls that the messages have lost entirely.
-        for missed in additions.calls:
-            added.append(message_format.build_call(AskedCall(missed.tool_call_id, missed.name, missed.arguments)))
-            text = self._render_restored_result(missed, additions)
-            added.append(message_format.build_result(missed.tool_call_id, text))
-        messages = [*history.messages, *message_format.wrap_all(added)]
-        arranged = ordering.arrange_messages(messages, message_format.wrap(bridge), build_text_item)
-        if added or arranged != messages:
-            self._messages[:] = message_format.unwrap_all(arranged)
-
-    def _render_restored_result(self, missed: MissedCall, additions: Restored) -> str | list[Any]:
-        if missed.error is not None:
-            return str(missed.error)
-        try:
-            return self._render(missed.name, missed.answer)
-        except Exception as error:  # noqa: BLE001 - `render` is application code
-            restoring.warn_hook_failed(missed, error)
-            return additions.left_out(missed)  # describes the call without its result
+            self._writer.insert(history, additions)
 
     # ---- for each tool call -----------------------------------------------------------------------------------------
 
@@ -284,7 +237,7 @@ class ToolLoop:
 
     @contextmanager
     def _track_call(self, tool_call_id: str, name: str) -> Iterator[None]:
-        """There is deliberately no `finally`: a call that is cancelled or raises has not returned."""
+        """Record whether a call returns a result. One that is cancelled or raises stays in `_unreturned_ids`."""
         unreturned_ids = self._unreturned_ids
         unreturned_ids.append(tool_call_id)
         yield
@@ -298,14 +251,15 @@ class ToolLoop:
             raise UsageError("response_id is empty. If the provider sends none, make a uuid4 for each response")
         function = self._tools.get(name)
         if function is None:
-            raise build_no_effect_error(name, None, f"there is no such tool. The tools are: {', '.join(self._tools)}")
+            message = f"there is no such tool. The tools are: {', '.join(self._tools)}"
+            raise build_no_effect_error(name, outcome=None, message=message)
         raw_arguments = arguments if isinstance(arguments, Mapping) else parse_arguments(arguments)
         if raw_arguments is None:
             raise build_no_effect_error(name, outcome=None, message="its arguments are not a JSON object")
         try:
             values = validate_arguments(function, raw_arguments, validate=self._validate)
         except InvalidArgumentsError as error:
-            raise build_no_effect_error(name, None, str(error)) from None
+            raise build_no_effect_error(name, outcome=None, message=str(error)) from None
         reply = self._get_reply_context(response_id)
         call = ModelCall(
             identity=partial(CallIdentity, self._conversation, reply.step, tool_call_id or "none"),
@@ -366,7 +320,10 @@ class ToolLoop:
         return History(self._conversation, turn=self._find_turn(self._format.wrap_all(self._messages)))
 
     def _can_rewind_by_id(self, turn_ids: TurnIds) -> bool:
-        """`after=None` undoes everything, but may be an omission. So only an exclusive first turn may rely on it."""
+        """Whether `after` reliably says where to rewind to.
+
+        None means "undo everything", but is also the default. So it is trusted only on a first turn with `exclusive`.
+        """
         if turn_ids.after is not None:
             return True
         kinds = [message.kind for message in self._format.wrap_all(self._messages)]
@@ -391,7 +348,7 @@ class ToolLoop:
 def _index_calls_and_results(
     messages: list[Message[Any]], fallback_tool_by_id: dict[str, str]
 ) -> tuple[dict[str, str], Counter[_IdAndTool]]:
-    """The fallback is for providers that store the calls server-side, so that `messages` has only the results."""
+    """Map call ids to tools, and count the results. The fallback covers calls that are stored only server-side."""
     tool_by_id: dict[str, str] = {}
     result_counts: Counter[_IdAndTool] = Counter()
     for message in messages:
@@ -401,10 +358,6 @@ def _index_calls_and_results(
             name = tool_by_id.get(answered_id) or fallback_tool_by_id.get(answered_id, "")
             result_counts[answered_id, name] += 1
     return tool_by_id, result_counts
-
-
-def _list_results(messages: list[Message[Any]], tool_call_id: str) -> list[Any]:
-    return [get_content(message.item) for message in messages if message.answers == tool_call_id]
 
 
 async def _run_tool(name: str, function: Callable[[], Any]) -> Any:

@@ -14,6 +14,7 @@ import typing
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import fields
+from enum import Enum, auto
 from functools import partial
 from itertools import pairwise
 from types import CodeType, FunctionType, SimpleNamespace, UnionType
@@ -29,8 +30,14 @@ _UNDO_PARAMETER_NAMES = ("undo", "u", "call", "context", "ctx")
 _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
+class _CallbackVerdict(Enum):
+    ACCEPT = auto()
+    WARN = auto()
+    REJECT = auto()
+
+
 def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] | None) -> None:
-    """`option` is "undo" or "lookup". Raises UsageError."""
+    """Warn or raise UsageError if the callback seems not to expect an Undo. `option` is "undo" or "lookup"."""
     if callback is None or callback is UNSET:
         return
     try:
@@ -43,22 +50,37 @@ def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] |
     name = parameter.name
     annotation = _resolve_annotation(parameter, function)
     tool_parameters = [param.name for param in tool.signature.parameters.values() if param.kind not in _VARIADIC]
-    has_wrong_type = _rules_out_undo(annotation)
-    has_suspect_name = name in tool_parameters and Undo not in (annotation, *typing.get_args(annotation))
-
-    if not has_wrong_type and not has_suspect_name:
-        return
-    # Reading `order.uuid` suggests that `order` is an Undo, unless both its name and its annotation say otherwise.
-    expects_tool_argument = has_wrong_type and has_suspect_name and name in function.__code__.co_varnames
-    if _reads_undo_field(function) and not expects_tool_argument:
+    has_argument_name = name in tool_parameters and Undo not in (annotation, *typing.get_args(annotation))
+    if _rules_out_undo(annotation):
+        verdict = _judge_wrong_type(callback, function, name, has_argument_name=has_argument_name)
+    else:
+        verdict = _judge_argument_name(function, name) if has_argument_name else _CallbackVerdict.ACCEPT
+    if verdict is _CallbackVerdict.ACCEPT:
         return
     problem = f"the function in {option}= gets an Undo, but its parameter {name} seems to expect another value"
     fix = _format_fix(option, callback, name, tool_parameters)
-    is_named_as_undo = name in _UNDO_PARAMETER_NAMES and not has_suspect_name
-    if has_wrong_type and not is_named_as_undo and not _may_accept_undo(callback, function, name):
+    if verdict is _CallbackVerdict.REJECT:
         raise UsageError(f"{tool.name}: {problem} ({inspect.formatannotation(annotation)}): {fix}")
-    if has_wrong_type or _may_use_parameter(function, name):
-        tool.warn_once(problem, what_to_do=fix)
+    tool.warn_once(problem, what_to_do=fix)
+
+
+def _judge_argument_name(function: FunctionType, name: str) -> _CallbackVerdict:
+    """Judge `def cancel(seat)`, whose parameter is merely named like an argument of the tool."""
+    is_harmless = _reads_undo_field(function) or not _may_use_parameter(function, name)
+    return _CallbackVerdict.ACCEPT if is_harmless else _CallbackVerdict.WARN
+
+
+def _judge_wrong_type(
+    callback: object, function: FunctionType, name: str, *, has_argument_name: bool
+) -> _CallbackVerdict:
+    """Judge `def cancel(order: Order)`, whose annotation rules out an Undo."""
+    # Reading `order.uuid` suggests an Undo. But if the tool also takes an `order`, that may have a `uuid` of its own.
+    may_read_tool_argument = has_argument_name and name in function.__code__.co_varnames
+    if _reads_undo_field(function) and not may_read_tool_argument:
+        return _CallbackVerdict.ACCEPT
+    if name in _UNDO_PARAMETER_NAMES and not has_argument_name:
+        return _CallbackVerdict.WARN  # as in `undo: dict`, probably only the annotation is wrong
+    return _CallbackVerdict.WARN if _may_accept_undo(callback, function, name) else _CallbackVerdict.REJECT
 
 
 def _format_fix(option: str, callback: object, name: str, tool_parameters: list[str]) -> str:

@@ -34,7 +34,7 @@ class SnapshotEscalations(NamedTuple):
 
 
 def read_snapshot_escalations(log: ClusterSource, partition: int) -> SnapshotEscalations | None:
-    """Return None if no snapshot lists all of the partition's unfinished calls. Raises ClusterError."""
+    """Summarize the escalated calls in the newest snapshot. None if it is missing or partial. Raises ClusterError."""
     with closing(log.open_point_lookup()) as point_lookup:
         latest = point_lookup.fetch_newest_snapshot(partition)
         if latest is None or _is_truncated(latest):
@@ -42,27 +42,40 @@ def read_snapshot_escalations(log: ClusterSource, partition: int) -> SnapshotEsc
         unfinished = fetch_snapshot_work(_with_own_decision(latest), partial(point_lookup.fetch_decisions, partition))
         if unfinished is None:
             return None
-        unsummarized: dict[str, int] = {}
-        decisions: list[Decision] = []
-        for call_decisions in _group_escalated_calls(unfinished.decisions):
-            first = call_decisions[0].decision
-            unsummarized[first.call_id] = first.input.timestamp_ms
-            with suppress(EpochfenceError):
-                decisions += _fetch_full_history(point_lookup, call_decisions)
-        # Snapshots only count long series of failed undo attempts, instead of listing each one.
-        omitted_failures = {entry.incarnation: entry.omitted for entry in latest.snapshot.entries}
-        summaries = []
-        for summary in build_summaries(fetch_input_events(log, partition, decisions)):
-            summary.undo_failures += omitted_failures[summary.incarnation or 0]
-            merged = _merge_with_undo_target(log, point_lookup, summary) if is_undo(summary.call_id) else summary
-            if merged is not None:
-                summaries.append(merged)
-                del unsummarized[summary.call_id]
-        return SnapshotEscalations(summaries, calls_to_reload=unsummarized, next_offset=latest.offset + 1)
+        escalated = _group_escalated_calls(unfinished.decisions)
+        summary_by_id = _summarize_calls(log, point_lookup, partition, latest, escalated)
+    first_decisions = [call_decisions[0].decision for call_decisions in escalated]
+    calls_to_reload = {
+        first.call_id: first.input.timestamp_ms for first in first_decisions if first.call_id not in summary_by_id
+    }
+    return SnapshotEscalations(list(summary_by_id.values()), calls_to_reload, next_offset=latest.offset + 1)
+
+
+def _summarize_calls(
+    log: ClusterSource,
+    point_lookup: PointLookup,
+    partition: int,
+    located: LocatedSnapshot,
+    calls: list[list[CommittedDecision]],
+) -> dict[str, Story]:
+    """Return a summary (`Story`) by call_id, leaving out the calls whose history cannot be fetched."""
+    decisions: list[Decision] = []
+    for call_decisions in calls:
+        with suppress(EpochfenceError):
+            decisions += _fetch_full_history(point_lookup, call_decisions)
+    # A snapshot only counts a long series of failed undos. It names the call by `incarnation`, its opening offset.
+    omitted_failures = {entry.incarnation: entry.omitted for entry in located.snapshot.entries}
+    summary_by_id = {}
+    for summary in build_summaries(fetch_input_events(log, partition, decisions)):
+        summary.undo_failures += omitted_failures[summary.incarnation or 0]
+        merged = _merge_with_undo_target(log, point_lookup, summary) if is_undo(summary.call_id) else summary
+        if merged is not None:
+            summary_by_id[summary.call_id] = merged
+    return summary_by_id
 
 
 def _is_truncated(located: LocatedSnapshot) -> bool:
-    """A snapshot covers the decisions before `read_from_seq`, which is its own seq if all calls fit into it."""
+    """Whether some calls did not fit. A snapshot covers only the decisions before its `read_from_seq`."""
     return located.snapshot.read_from_seq < located.snapshot.seq
 
 

@@ -20,8 +20,9 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from typing import Any, Generic
+from typing import Any, Generic, NamedTuple
 
+from epochfence.calls.log_clock import LogClock
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.ledgers import LedgerEntry, LedgerHead, Ledgers, LedgersUnavailableError
@@ -72,6 +73,13 @@ class LedgerRecord(Generic[EntryType]):
     entry: EntryType
 
 
+class StateWithUndo(NamedTuple):
+    """`state` is None if the call is not in the log. `undo` is None unless it succeeded and has an undo call."""
+
+    state: CallState | None
+    undo: OpenedState | None = None
+
+
 def parse_json_object(payload: bytes | None) -> dict[str, Any]:
     """Parse a JSON object. Return {} for anything else, since other programs can write to the log."""
     try:
@@ -111,8 +119,12 @@ def require_known(response: CallState | Unknown) -> CallState:
 class CallLog:
     """The runtime's access to the log. All I/O methods raise ClusterError if the log does not respond.
 
-    How long finished calls last is a setting of the processor, which this class learns from ledger responses. Its
-    `retention_ms` is None until the first one, and RETAIN_UNTIL_ARCHIVED_MS if only archiving removes calls.
+    How long finished calls last is a setting of the processor, which this class learns from ledger responses:
+
+        retention_ms              guaranteed_retention_ms  expires_by_time  is_expiry_expected
+        a duration                that duration            True             True
+        RETAIN_UNTIL_ARCHIVED_MS  MIN_ARCHIVE_AGE_MS       False            False
+        None (no response yet)    0                        True             True on Kafka, False on SQLite
     """
 
     def __init__(self, connection: Connection, source: str, answer_timeout_ms: int) -> None:
@@ -126,10 +138,7 @@ class CallLog:
 
         # What is known about the processor. `await_head` updates all of it from each ledger response.
         self._no_ledgers_until_s = -math.inf
-        self._wall_clock_offset_ms = 0
-        """How far the log's clock is ahead of this machine's."""
-        self._loop_clock_offset_ms = -math.inf
-        """The same offset from the event loop's monotonic clock."""
+        self._log_clock = LogClock()
         self.retention_ms: int | None = None
         self.max_body_bytes: int | None = None
 
@@ -163,7 +172,7 @@ class CallLog:
 
     def now_ms(self) -> int:
         """Estimate the log's clock from ledger responses. The estimate lags by the fastest response's latency."""
-        return self.connection.now_ms() + self._wall_clock_offset_ms
+        return self.connection.now_ms() + self._log_clock.wall_offset_ms
 
     # ---- calls ------------------------------------------------------------------------------------------------------
 
@@ -257,19 +266,21 @@ class CallLog:
             if response is None or response.accepted or response.closed:
                 return
 
-    async def fetch_with_undo(self, state: CallState | None) -> tuple[CallState | None, OpenedState | None]:
-        """Return (state, undo state). The undo state is None unless the call succeeded and has an undo call.
-
-        The two calls may be in different partitions, and a partition expires old calls only when it processes an event.
-        So `state` may be a stale success whose undo has already expired. If no undo is found, the call is therefore
-        queried again, and the result is (None, None) if it has expired too.
-        """
+    async def fetch_with_undo(self, state: CallState | None) -> StateWithUndo:
+        """Pair a call's state with that of its undo call."""
         if not isinstance(state, Committed):
-            return state, None
+            return StateWithUndo(state)
         undo = await self.fetch_state(to_undo_id(state.call_id))
         if undo is not None and not isinstance(undo, Cancelled) and await self.is_undo_of(undo, state):
-            return state, undo
-        return (state if await self.fetch_state(state.call_id) == state else None), None
+            return StateWithUndo(state, undo)
+        # The undo may have expired before the success: they can be in different partitions, and a partition expires
+        # calls only when it processes an event. A second query reveals such a stale success.
+        is_current = await self.fetch_state(state.call_id) == state
+        return StateWithUndo(state if is_current else None)
+
+    async def is_still_in_effect(self, success: Committed) -> bool:
+        """Whether a success is still in the log, and has no undo call."""
+        return await self.fetch_with_undo(success) == StateWithUndo(success, undo=None)
 
     async def is_undo_of(self, undo: OpenedState, success: Committed) -> bool:
         """Return False if `undo` targets an older call with the same id. An undo call outlives its target."""
@@ -295,7 +306,7 @@ class CallLog:
     def has_ledgers(self) -> bool:
         """False if the processor recently rejected a ledger request as unsupported.
 
-        That happens during an upgrade, while the processor is still held at a rules version that predates ledgers.
+        That happens during an upgrade, while the processor still behaves like a release that had no ledgers.
         """
         return asyncio.get_running_loop().time() >= self._no_ledgers_until_s
 
@@ -310,20 +321,13 @@ class CallLog:
             return None
 
     async def await_head(self, request: Awaitable[LedgerHead]) -> LedgerHead:
-        """Await a ledger response (a *head*), and update the clock estimate and the log's limits from it.
-
-        The log read its clock between `sent_ms` and `received_ms`, which bounds the offset on both sides. The previous
-        estimate is only clamped to those bounds: if a slow response could set it back, the next lease or deadline
-        written by this process would expire too early.
-        """
+        """Await a ledger response (a *head*), and update the clock estimate and the log's limits from it."""
         clock = asyncio.get_running_loop().time
         sent_ms = int(clock() * 1000)
         head = await request
         received_ms = int(clock() * 1000)
-        min_offset_ms = head.now_ms - received_ms
-        max_offset_ms = head.now_ms - sent_ms
-        self._loop_clock_offset_ms = min(max(self._loop_clock_offset_ms, min_offset_ms), max_offset_ms)
-        self._wall_clock_offset_ms = received_ms + int(self._loop_clock_offset_ms) - self.connection.now_ms()
+        wall_ms = self.connection.now_ms()
+        self._log_clock.update(log_ms=head.now_ms, sent_ms=sent_ms, received_ms=received_ms, wall_ms=wall_ms)
         self._no_ledgers_until_s = -math.inf
         self.retention_ms = head.retention_ms
         self.max_body_bytes = head.max_body_bytes

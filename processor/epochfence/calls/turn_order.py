@@ -69,7 +69,8 @@ class TurnOrder:
     def _add_mark(self, position: int, mark: TurnMark) -> None:
         is_new = mark.turn not in self._start_by_turn
         self._link_to_predecessor(position, mark, is_new=is_new)
-        if not mark.is_end or (is_new and mark.is_declared):  # a declared turn may have only an end mark
+        lacks_start_mark = mark.is_end and is_new and mark.is_declared
+        if not mark.is_end or lacks_start_mark:
             self._start_turn(position, mark.turn, is_declared=mark.is_declared)
         if mark.is_end and mark.turn == self._current_turn:
             self._has_current_ended = True
@@ -86,7 +87,7 @@ class TurnOrder:
             self._predecessor_by_turn[mark.turn] = mark.previous_turn
 
     def _adopt_requests(self, position: int, mark: TurnMark) -> None:
-        """Give a retried turn the calls of an earlier attempt without ids, since its model was shown them."""
+        """Move into this turn the calls of its earlier attempt, which had no turn id. The retry relies on them."""
         for index, request in enumerate(self._requests):
             if request.call_id in mark.adopted_call_ids:
                 self._requests[index] = request._replace(turn=mark.turn, turn_start=position)
@@ -100,19 +101,23 @@ class TurnOrder:
         self._has_current_ended = False
 
     def _add_request(self, position: int, request: CallRequested) -> None:
-        """Assign a request to the turn that it names, or else to the current one."""
-        turn = request.turn_id
-        if turn is not None and turn not in self._start_by_turn and request.is_turn_declared:
-            self._start_turn(position, turn, is_declared=True)
-        if turn is None and request.is_model_call and self._has_current_ended:
-            self._current_turn = None  # the model is at work again, so a turn without an id has started
-        if turn not in self._start_by_turn:  # no id, or a new one that the framework gave to a resumed run
-            turn = self._current_turn
-        if request.is_model_call and not self._start_by_turn:
-            self.has_ids_from_start = False
-        self._has_model_call |= request.is_model_call
+        self._start_unmarked_turn(position, request)
+        # An unknown id is no new turn: frameworks give a fresh id to a run that they resume.
+        turn = request.turn_id if request.turn_id in self._start_by_turn else self._current_turn
         turn_start = position if turn is None else self._start_by_turn[turn]
         self._requests.append(_TurnRequest(position, request.call_id, turn, turn_start))
+        if request.is_model_call:
+            self._has_model_call = True
+            if not self._start_by_turn:
+                self.has_ids_from_start = False
+
+    def _start_unmarked_turn(self, position: int, request: CallRequested) -> None:
+        """Switch turns if the request shows that one has started without a mark."""
+        if request.turn_id is None:
+            if request.is_model_call and self._has_current_ended:
+                self._current_turn = None  # the model is at work again, in a turn without an id
+        elif request.is_turn_declared and request.turn_id not in self._start_by_turn:
+            self._start_turn(position, request.turn_id, is_declared=True)
 
     def _iter_chain(self, turn: str | None) -> Iterator[str]:
         """Yield the turn and its declared predecessors, newest first."""
@@ -141,9 +146,13 @@ class TurnOrder:
         for request in reversed(self._requests):
             started_later = request.turn not in kept_turns and request.turn_start > kept_start
             is_later = request.turn in successors or started_later
-            was_already_undone = request.position < self._rollback_position_by_id.get(request.call_id, 0) < kept_start
             if not is_later:
                 kept_call_ids.add(request.call_id)
-            elif request.call_id not in kept_call_ids and not was_already_undone:
+            elif request.call_id not in kept_call_ids and not self._was_undone_before(request, kept_start):
                 positions.add(request.position)
         return positions
+
+    def _was_undone_before(self, request: _TurnRequest, position: int) -> bool:
+        """Whether an earlier rollback has dealt with the request, as when the kept turn was itself regenerated."""
+        rollback_position = self._rollback_position_by_id.get(request.call_id)
+        return rollback_position is not None and request.position < rollback_position < position

@@ -6,6 +6,7 @@ Suppose a `charge` times out, and the bank refuses every attempt at the refund. 
 
 An operator cannot edit a call. Like any client, it sends events, and the processor responds to each with a decision.
 A call's attempts are numbered by its *epoch*, and only events for the current one (`live_epoch`) are accepted.
+A call is *closed* once it has an outcome, which the log calls COMMITTED. A `CommittedDecision` is any logged decision.
 
 1. `_query_resolvable_state` fetches the call's state and current epoch.
 2. `_start_undo_epoch` asks for a new epoch, in which a *compensator* (a client that runs undos) tries again.
@@ -23,6 +24,7 @@ from typing import NamedTuple
 from epochfence.clients.closing_search import find_last_transition
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.connections.log_reader import as_log_reader
+from epochfence.clients.operator_watches import ChangeTrackingWatch, IdleTimer
 from epochfence.clients.round_trip import NoSuchCallError, build_state_query, cancel_and_wait, new_id, submit_event
 from epochfence.errors import ClusterError, EpochfenceError, UsageError, require_text
 from epochfence.log.committed_decision import CommittedDecision
@@ -36,7 +38,6 @@ from epochfence.stories import State, state_after
 from epochfence.stories.progress import ends_call
 from epochfence.stories.resolutions import describe_resolution
 from epochfence.stories.sentences import matches_tool_name
-from epochfence.system.asyncio_compat import timeout
 
 _OPEN_STATE_BY_STATUS: dict[Status | None, str] = {
     Status.INFLIGHT: State.RUNNING,
@@ -48,7 +49,7 @@ _MAX_REQUESTS = 8
 
 
 class NothingToResolveError(EpochfenceError):
-    """The call is settled and has no effect to undo."""
+    """The call needs no operator."""
 
 
 class CallChangedError(EpochfenceError):
@@ -124,13 +125,13 @@ class Operator:
         - `tool`: filter by tool name. If nothing matches exactly, prefixed names such as `shop/TOOL` match too.
         - `since_ms`, `until_ms`: filter by when the last epoch started or the late success arrived, in broker time.
 
-        Includes calls with `has_flagged_effect`, which cannot be undone because rules version 1 dropped the arguments.
+        Includes calls with `has_flagged_effect`, which cannot be undone because an old processor dropped the arguments.
         """
         has_exact_name = False
 
         def visit_and_filter(record: CallRecord) -> bool:
             nonlocal has_exact_name
-            has_exact_name = has_exact_name or record.tool == tool  # a settled call counts too
+            has_exact_name = has_exact_name or record.tool == tool  # a closed call counts too
             if tool is not None and not matches_tool_name(record.tool, tool):
                 return False
             waiting_since_ms = _waiting_since_ms(record)
@@ -170,7 +171,7 @@ class Operator:
         that cannot be retried is yielded with the reason.
         """
         ids = iter(call_ids)
-        idle_timer = _IdleTimer(silence_ms / 1000)
+        idle_timer = IdleTimer(silence_ms / 1000)
         while batch := list(islice(ids, _BATCH_SIZE)):
             tasks = [asyncio.ensure_future(self._retry_undo_and_wait(call_id, idle_timer)) for call_id in batch]
             try:
@@ -179,9 +180,9 @@ class Operator:
             finally:
                 await cancel_and_wait([task for task in tasks if not task.done()])
 
-    async def _retry_undo_and_wait(self, call_id: str, idle_timer: "_IdleTimer") -> Resolved:
+    async def _retry_undo_and_wait(self, call_id: str, idle_timer: IdleTimer) -> Resolved:
         with self._connection.watch(call_id) as watch:
-            tracker = _ChangeTrackingWatch(watch)
+            tracker = ChangeTrackingWatch(watch)
             try:
                 state_response = await self._query_resolvable_state(watch, call_id)
                 epoch_response = await self._start_undo_epoch(tracker, state_response.decision)
@@ -237,31 +238,35 @@ class Operator:
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
             state = state_response.decision
-            if reviewed is not None and _has_changed(reviewed, state):
-                closing = await self._describe_closing(state_response)
-                detail = f" ({closing})" if closing else ""
-                raise CallChangedError(f"call {call_id!r} has changed since it was listed{detail}")
+            if reviewed is not None:
+                await self._raise_if_changed(call_id, reviewed, state_response)
             should_send_ok = await self._is_awaiting_ok(state_response)
-            tracker = _ChangeTrackingWatch(watch)
+            tracker = ChangeTrackingWatch(watch)
             for _ in range(_MAX_REQUESTS):
                 if should_send_ok:
                     response = await self._send_ok(tracker, state, reason, execution_id)
-                    # If the call stays unresolved, another OK helps only if someone has just started a newer epoch.
+                    # If this OK was not enough, use the epoch that someone has just started, or else start one.
                     should_send_ok = response.decision.live_epoch != state.live_epoch
                 else:
                     response = await self._start_undo_epoch(tracker, state, ReasonCode.OPERATOR_EPOCH)
                     should_send_ok = True
-                if tracker.final_decision is None:
-                    await self._raise_if_closed(response)
-                yield response
                 if tracker.final_decision is not None:
+                    yield response
                     if tracker.final_decision is not response:  # another client's event came first
                         yield tracker.final_decision
                     return
+                await self._raise_if_closed(response)
+                yield response
                 state = response.decision
 
+    async def _raise_if_changed(self, call_id: str, reviewed: CallRecord, state_response: CommittedDecision) -> None:
+        if _has_changed(reviewed, state_response.decision):
+            closing = await self._describe_closing(state_response)
+            detail = f" ({closing})" if closing else ""
+            raise CallChangedError(f"call {call_id!r} has changed since it was listed{detail}")
+
     async def _is_awaiting_ok(self, state_response: CommittedDecision) -> bool:
-        """A call with only a reported effect is closed, and awaits no OK until an operator starts an epoch for one."""
+        """Whether the current epoch takes an OK. For a reported effect, an operator must have started that epoch."""
         state = state_response.decision
         if _is_escalated_or_unsettled(state):
             return True
@@ -332,56 +337,6 @@ class Operator:
         return await submit_event(self._connection, watch, event, self._decision_timeout_ms)
 
 
-class _ChangeTrackingWatch(Watch):
-    """Wraps a subscription to one call's decisions, and records the state changes that pass through it.
-
-    `submit_event` reads past other clients' decisions while it waits for its own. If its event is rejected, only those
-    show what happened to the call instead.
-    """
-
-    def __init__(self, watch: Watch) -> None:
-        self._watch = watch
-        self.newest: CommittedDecision | None = None
-        self.final_decision: CommittedDecision | None = None
-        """The latest decision that ends the operator's request: it closes the call or reports another late effect."""
-
-    def __exit__(self, *_: object) -> None:
-        """Do nothing: the wrapped watch is closed by its owner."""
-
-    async def next(self) -> CommittedDecision:
-        committed = await self._watch.next()
-        if state_after(committed.decision) is not None:  # None: the decision changed nothing
-            self.newest = committed
-            if ends_call(committed.decision) or committed.decision.orphaned_effect:
-                self.final_decision = committed
-        return committed
-
-
-class _IdleTimer:
-    """An inactivity timeout shared by many calls. A decision about any of them resets it."""
-
-    def __init__(self, timeout_s: float) -> None:
-        self._timeout_s = timeout_s
-        self._last_activity_s: float | None = None
-
-    def start(self) -> None:
-        if self._last_activity_s is None:
-            self._last_activity_s = asyncio.get_running_loop().time()
-
-    async def next_decision(self, watch: Watch) -> CommittedDecision | None:
-        """Return the watch's next decision, or None once the timer expires."""
-        clock = asyncio.get_running_loop().time
-        while self._last_activity_s is not None and (wait_s := self._last_activity_s + self._timeout_s - clock()) > 0:
-            try:
-                async with timeout(wait_s):
-                    committed = await watch.next()
-            except TimeoutError:
-                continue  # another call may have reset the timer
-            self._last_activity_s = clock()
-            return committed
-        return None
-
-
 def _waiting_since_ms(record: CallRecord) -> int:
     return record.live_since_ms if record.closed_at_ms is None else record.closed_at_ms
 
@@ -393,7 +348,7 @@ def _may_have_reported_effect(decision: Decision) -> bool:
 
 def _has_changed(reviewed: CallRecord, state: Decision) -> bool:
     """Whether the call has had a late result or a new epoch since review. A failed undo retry does not count."""
-    if state.incarnation != reviewed.incarnation:
+    if state.incarnation != reviewed.incarnation:  # the id now belongs to another call
         return True
     return state.live_epoch != reviewed.live_epoch or (state.unsettled and not reviewed.unsettled)
 

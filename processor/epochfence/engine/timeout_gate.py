@@ -5,8 +5,8 @@ behind another producer's open transaction at offset 10. A read_committed consum
 win. Only the high watermark, 13, reveals the hidden records. So the scheduler keeps calling `update`:
 
 1. `_add_barrier` gives the newly seen Timeouts a *barrier*: the offset that fetching a reply topic must reach first.
-2. `_resolve_barriers` sets it to the high watermark, once that is known to be recent. The barrier never moves again, so
-   a producer that always has a transaction open cannot starve the Timeout.
+2. `_fill_in_watermarks` sets it to the high watermark, once that is known to be recent. The barrier never moves again,
+   so a producer that always has a transaction open cannot starve the Timeout.
 3. The merge holds the first Timeout that must wait, and all behind it. The other inputs continue.
 
 Nothing is persisted: the partition's next owner simply waits again. See docs/protocol.md, "Merge order".
@@ -28,7 +28,7 @@ from epochfence.wire.schemas import INPUT_TOPICS
 TIMEOUTS_INDEX: Final[int] = INPUT_TOPICS.index("timeouts")
 RESULTS_INDEX: Final[int] = INPUT_TOPICS.index("results")
 REPLY_INPUTS: Final[tuple[int, ...]] = (RESULTS_INDEX, INPUT_TOPICS.index("compensations"))
-_UNRESOLVED: Final[int] = 1 << 60
+_UNKNOWN_WATERMARK: Final[int] = 1 << 60
 """A watermark that fetching never reaches."""
 _BY_TIMEOUTS_END: Final = attrgetter("timeouts_end")
 _BY_SEEN_S: Final = attrgetter("seen_s")
@@ -37,8 +37,8 @@ _BY_SEEN_S: Final = attrgetter("seen_s")
 class InputEnd(NamedTuple):
     """Where fetching an input has stopped. The offsets in [fetched_to, high_watermark) are hidden.
 
-    If the broker hangs, a new leader may accept records beyond this watermark. So it holds only for the Timeouts that
-    were first seen by `valid_until_s`.
+    The watermark may be stale: if its broker hangs, a new leader accepts records beyond it. So it is trusted only until
+    `valid_until_s`, and a Timeout that is first seen later must wait for a fresher one.
     """
 
     fetched_to: int
@@ -47,7 +47,10 @@ class InputEnd(NamedTuple):
 
 
 class _Barrier(NamedTuple):
-    """Shared by the Timeouts first seen at `seen_s`: those after the previous barrier's, up to `timeouts_end` - 1."""
+    """The reply offset (`high_watermark`) that the Timeouts first seen at `seen_s` wait for.
+
+    Two barriers with `timeouts_end` 5 and 8 cover the Timeouts at offsets up to 4, and from 5 to 7.
+    """
 
     timeouts_end: int
     high_watermark: int
@@ -56,7 +59,7 @@ class _Barrier(NamedTuple):
 
 def get_awaited_inputs(event: Event | None) -> tuple[int, ...]:
     """Return the inputs that could hold a reply for the epoch being timed out."""
-    if not isinstance(event, Timeout) or event.incarnation == NO_INCARNATION:  # the latter is only a state query
+    if not isinstance(event, Timeout) or event.incarnation == NO_INCARNATION:  # a state query, sent as a Timeout
         return ()
     return (RESULTS_INDEX,) if event.epoch == 1 else REPLY_INPUTS  # epoch 1 runs the tool, so only a result can reply
 
@@ -87,21 +90,21 @@ class TimeoutGate:
         self._merge.hold_from(TIMEOUTS_INDEX, None)  # release all
         self.waiting_since_s = None
         timeouts = self._merge.get_records(TIMEOUTS_INDEX)
-        uncertain_ends = {
+        hidden_or_stale_ends = {
             input_index: end
             for input_index, end in ends.items()
             if end.fetched_to < end.high_watermark or end.valid_until_s < now_s
         }
-        if not timeouts or not uncertain_ends:
+        if not timeouts or not hidden_or_stale_ends:
             return 0
         for input_index, end in ends.items():
-            barrier = _Barrier(timeouts[-1].offset + 1, _UNRESOLVED, now_s)
+            barrier = _Barrier(timeouts[-1].offset + 1, _UNKNOWN_WATERMARK, now_s)
             self._add_barrier(input_index, barrier, timeouts[0].offset)
-            self._resolve_barriers(input_index, end)
+            self._fill_in_watermarks(input_index, end)
         overdue_count = 0
         for timeout in timeouts:
-            is_released = timeout.offset <= self._last_overdue_offset
-            since_s = None if is_released else self._get_wait_start_s(timeout, uncertain_ends)
+            is_overdue = timeout.offset <= self._last_overdue_offset
+            since_s = None if is_overdue else self._get_wait_start_s(timeout, hidden_or_stale_ends)
             if since_s is None:
                 continue
             if now_s - since_s < max_wait_s:
@@ -113,23 +116,24 @@ class TimeoutGate:
         return overdue_count
 
     def _add_barrier(self, input_index: int, barrier: _Barrier, first_undecided: int) -> None:
+        """Drop the barriers whose Timeouts are all decided, and append this one if it covers new Timeouts."""
         barriers = self._barriers.setdefault(input_index, [])
         del barriers[: bisect_right(barriers, first_undecided, key=_BY_TIMEOUTS_END)]
         has_new_timeouts = not barriers or barriers[-1].timeouts_end < barrier.timeouts_end
         if has_new_timeouts:
             barriers.append(barrier)
 
-    def _resolve_barriers(self, input_index: int, end: InputEnd) -> None:
-        """Assign this high watermark to the unresolved barriers for which it is recent enough."""
+    def _fill_in_watermarks(self, input_index: int, end: InputEnd) -> None:
+        """Assign this high watermark to the barriers that still lack one, if it is recent enough for them."""
         barriers = self._barriers[input_index]
         index = bisect_right(barriers, end.valid_until_s, key=_BY_SEEN_S) - 1
-        while index >= 0 and barriers[index].high_watermark == _UNRESOLVED:
+        while index >= 0 and barriers[index].high_watermark == _UNKNOWN_WATERMARK:
             barriers[index] = _Barrier(barriers[index].timeouts_end, end.high_watermark, barriers[index].seen_s)
             index -= 1
 
-    def _get_wait_start_s(self, timeout: InputRecord, uncertain_ends: dict[int, InputEnd]) -> float | None:
+    def _get_wait_start_s(self, timeout: InputRecord, ends: dict[int, InputEnd]) -> float | None:
         """Return when the Timeout was first seen, or None if it need not wait."""
-        for input_index, end in uncertain_ends.items():
+        for input_index, end in ends.items():
             barriers = self._barriers[input_index]
             barrier = barriers[bisect_right(barriers, timeout.offset, key=_BY_TIMEOUTS_END)]
             may_hide = may_hide_earlier_reply(

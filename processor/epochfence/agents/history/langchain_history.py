@@ -11,26 +11,21 @@ conversation, a *bookmark* records the log position up to which the messages are
 3. `restoring` reads the log from the bookmark on, and returns the calls that are missing from that list.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
-from functools import cache, partial
-from itertools import islice
-from typing import Any
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple
 
 from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.langchain_messages import (
     FENCED_RESULT,
     NO_FENCED_CALL,
     REPLAY_KEY,
-    WrappedMessage,
     get_messages,
     to_messages,
     wrap_messages,
 )
-from epochfence.agents.history.langgraph_runs import find_exclusive_run, get_namespace, get_step_calls, get_thread_id
-from epochfence.agents.history.rules import ContentReader, Message, MessageKind
-from epochfence.agents.history.text_turns import build_text_turn
-from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
+from epochfence.agents.history.langchain_turns import find_turn_in_messages, get_text
+from epochfence.agents.history.langgraph_runs import get_namespace, get_step_calls, get_thread_id
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
 from epochfence.system.lazy_list import LazyList
@@ -38,13 +33,6 @@ from epochfence.system.lazy_list import LazyList
 with extra("langchain"):
     from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
     from langchain_core.runnables import RunnableConfig
-
-_KIND_BY_TYPE = {
-    "human": MessageKind.USER,
-    "HumanMessageChunk": MessageKind.USER,
-    "ai": MessageKind.MODEL,
-    "AIMessageChunk": MessageKind.MODEL,
-}
 
 
 def build_history(state: Any, config: RunnableConfig) -> History:
@@ -60,6 +48,14 @@ def with_bookmark(message: Any, bookmark: str | None) -> Any:
 
 def get_bookmark(state: Any) -> str | None:
     return state.get(BOOKMARK) if isinstance(state, Mapping) else None
+
+
+class _Bookmarked(NamedTuple):
+    """A bookmark, and the index of the first message that it does not cover."""
+
+    bookmark: str | None
+    start: int
+    is_only_in_state: bool = False
 
 
 def describe_messages(
@@ -82,9 +78,7 @@ def describe_messages(
     # Wrapping classifies each message, and drops the calls that an attempt to restore them left without a result.
     recent_wrapped = wrap_messages(stored[stable_count:])
     recent = [message.item for message in recent_wrapped]
-    bookmark, bookmark_index = _locate_bookmark(recent, bookmark)
-    is_bookmark_only_in_state = bookmark is not None and bookmark_index is None
-    start = 0 if bookmark_index is None else bookmark_index
+    bookmark, start, is_bookmark_only_in_state = _locate_bookmark(recent, bookmark)
     after_bookmark = recent[start:]
     answered = _list_answered_calls(after_bookmark, config)
     return History(
@@ -96,24 +90,25 @@ def describe_messages(
         tools=tools,
         unanswered=ordering.find_unanswered_calls(recent_wrapped),
         successes=_find_restored_successes(stored[stable_count:], {tool_call_id for tool_call_id, _ in answered}),
-        turn=_find_turn(stored, config),
+        turn=find_turn_in_messages(stored, config),
         inserts_earlier_calls=True,  # a lost call that predates the latest user message is inserted before it
         # A rollback to this state uses `messages` to find where the state ends in the log. If there is a bookmark, it
         # assumes that the first message carries it.
         messages=() if is_bookmark_only_in_state else recent_wrapped[start:],
+        # The results to check against the log, and the ids of those among them that the model has yet to read.
         answers_to=partial(_get_unverified_results, after_bookmark),
         bypassed=_select_unverified(after_bookmark, ordering.find_unread_result_ids(recent_wrapped)),
         list_calls=partial(_list_calls, stored),
     )
 
 
-def _locate_bookmark(messages: Sequence[BaseMessage], bookmark: str | None) -> tuple[str | None, int | None]:
-    """Return the bookmark (by default the newest on a message) and the index of the last message that has it."""
+def _locate_bookmark(messages: Sequence[BaseMessage], bookmark: str | None) -> _Bookmarked:
+    """Find the last message with this bookmark, or with any bookmark if none is given."""
     for index in reversed(range(len(messages))):
         candidate = messages[index].response_metadata.get(BOOKMARK)
         if candidate and (not bookmark or candidate == bookmark):
-            return candidate, index
-    return bookmark, None
+            return _Bookmarked(candidate, start=index)
+    return _Bookmarked(bookmark, start=0, is_only_in_state=bookmark is not None)
 
 
 def _list_answered_calls(messages: Sequence[BaseMessage], config: RunnableConfig) -> list[tuple[str, str]]:
@@ -131,8 +126,8 @@ def _list_answered_calls(messages: Sequence[BaseMessage], config: RunnableConfig
 
 def _list_texts(stored: Sequence[Any], stable_count: int, recent: Sequence[Any]) -> list[str]:
     """List the texts in which `restoring` looks for its earlier notices to the model, so as not to repeat them."""
-    texts = [_get_text(message) for message in stored[:stable_count] if message.type in ("human", "tool")]
-    return texts + [_get_text(message) for message in recent if isinstance(message, HumanMessage | ToolMessage)]
+    texts = [get_text(message) for message in stored[:stable_count] if message.type in ("human", "tool")]
+    return texts + [get_text(message) for message in recent if isinstance(message, HumanMessage | ToolMessage)]
 
 
 def _list_tool_call_ids(stored: Sequence[Any], stable_count: int, recent: Sequence[Any]) -> list[str]:
@@ -179,57 +174,3 @@ def _get_unverified_results(messages: Sequence[BaseMessage], tool_call_id: str) 
 
 def _select_unverified(messages: Sequence[BaseMessage], tool_call_ids: Iterable[str]) -> set[str]:
     return {tool_call_id for tool_call_id in tool_call_ids if _get_unverified_results(messages, tool_call_id)}
-
-
-def find_turn(state: Any, config: RunnableConfig) -> Turn | None:
-    """Identify the current turn: the latest user message and everything up to the model's final reply."""
-    try:
-        messages = to_messages(get_messages(state))
-    except (AttributeError, ValueError):  # a ToolNode also takes bare tool calls
-        messages = []
-    return _find_turn(messages, config)
-
-
-def _find_turn(messages: list[BaseMessage], config: RunnableConfig) -> Turn | None:
-    # The latest user message is the first item, or the second if the model has replied to it.
-    newest = list(islice(_iter_dialogue_reversed(messages), 2))
-    user_message = next((message.item for message in newest if message.kind is MessageKind.USER), None)
-    # "lc_source" marks a middleware's summary. It has the user role, but its id does not identify a turn.
-    message_id = None if user_message is None or "lc_source" in user_message.additional_kwargs else user_message.id
-    ids = TurnIds.of_run(config.get("configurable"), message_id, find_exclusive_run(config))
-    turn = find_current_turn(newest[::-1], _CONTENT_READER, ids)
-    if turn is None:
-        return None
-    # A resent user message gets a new id, so retries are recognized by digests of the dialogue's text. These must cover
-    # the whole dialogue, whereas `turn` was built from two messages at most.
-    get_digests = cache(lambda: build_text_turn([*_iter_dialogue_reversed(messages)][::-1], _CONTENT_READER))
-    return replace(turn, texts=get_digests)
-
-
-def _iter_dialogue_reversed(messages: Sequence[BaseMessage]) -> Iterator[WrappedMessage]:
-    """Yield each user message and the model's last reply to it, newest first."""
-    has_reply = False
-    for message in reversed(messages):
-        kind = _KIND_BY_TYPE.get(message.type)
-        is_earlier_reply = kind is MessageKind.MODEL and has_reply
-        if kind is not None and not is_earlier_reply and not _is_added_by_epochfence(message, kind):
-            has_reply = kind is MessageKind.MODEL
-            yield Message(kind, message)
-
-
-def _is_added_by_epochfence(message: BaseMessage, kind: MessageKind) -> bool:
-    if kind is MessageKind.MODEL and REPLAY_KEY in message.response_metadata:
-        return True
-    return isinstance(message.content, str) and rules.classify_text(kind, message.content) is not kind
-
-
-def _get_text(message: BaseMessage) -> str:
-    return message.content if isinstance(message.content, str) else message.text
-
-
-def _get_attachments(message: BaseMessage) -> list[Any]:
-    blocks = message.content if isinstance(message.content, list) else []
-    return [block for block in blocks if isinstance(block, dict) and block.get("type") != "text"]
-
-
-_CONTENT_READER = ContentReader[Any](_get_text, _get_attachments, lambda message: message.id)

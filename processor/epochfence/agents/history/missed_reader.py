@@ -131,9 +131,10 @@ class MissedCallsReader:
         def is_missing(entry: RequestView) -> bool | None:
             if not entry.is_step_call:
                 return matcher.check_missing(entry)
-            lost = steps.is_lost(conversation, entry, has_result)  # None while its caller is still waiting
-            if lost is not None:
-                bookmarked_ids.append(entry.call_id)
+            if steps.has_waiting_caller(entry):
+                return None
+            lost = steps.is_lost(conversation, entry, has_result)
+            bookmarked_ids.append(entry.call_id)
             return lost
 
         unseen = await self._fetch_unseen(conversation, bookmark, is_missing)

@@ -42,6 +42,7 @@ class StepOutcomes:
         """Hashed ids of calls for which the history may hold a placeholder, such as "Stopped"."""
 
     async def wait(self, runtime: Calls, started: Started) -> Ended:
+        """Wait for a call's result, and record whether its caller got it."""
         request = started.call.request
         if request.conversation is None or not RequestView(request.note).is_step_call:  # `note` is its metadata
             return await self._wait_for_model_call(runtime, started)
@@ -61,6 +62,7 @@ class StepOutcomes:
         return call_result
 
     async def _wait_for_model_call(self, runtime: Calls, started: Started) -> Ended:
+        """Wait for a call made through a framework, and record a cancellation under the model's tool call."""
         enclosing_calls = RequestView(started.call.request.note).path
         if not enclosing_calls:
             return await runtime.wait(started)
@@ -72,26 +74,26 @@ class StepOutcomes:
             self.cancelled_model_calls[outermost_id] = None
             raise
 
+    def has_waiting_caller(self, request: RequestView) -> bool:
+        return request.step in self._waiters_by_step
+
     def is_lost(
         self, conversation: str, request: RequestView, is_in_history: Callable[[str, str], bool] | None
-    ) -> bool | None:
-        """Return whether the application missed this request's outcome, or None while its caller is waiting.
+    ) -> bool:
+        """Whether the application missed the outcome of a request that no caller is waiting for.
 
-        The application may supply `is_in_history(tool_call_id, tool)`. Its "no" is final, but its "yes" does not count
-        if the caller was cancelled, since that caller never got the real result.
+        `is_in_history(tool_call_id, tool)` is the application's optional check of what it has saved.
         """
-        step = request.step
-        if step in self._waiters_by_step:
-            return None
         if is_in_history is not None and not is_in_history(*request.step_tool_call):
             return True
-        if step is None:
-            return False  # untracked
-        is_follow_up_scheduled = request.is_awaited
-        if is_follow_up_scheduled or (conversation, request.call_id) in self._returned:
+        if request.step is None:
+            return False  # it cannot be tracked
+        will_be_reported_later = request.is_awaited
+        if will_be_reported_later or (conversation, request.call_id) in self._returned:
             return False
-        is_confirmed_by_history = is_in_history is not None and step not in self._cancelled_steps
-        return not is_confirmed_by_history
+        if is_in_history is None:
+            return True  # nothing shows that it arrived
+        return request.step in self._cancelled_steps  # what a cancelled caller saved is not the real result
 
     def mark_bookmarked(self, conversation: str, call_ids: Iterable[str]) -> None:
         self._uses_bookmarks = True

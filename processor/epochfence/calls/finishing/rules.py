@@ -86,7 +86,7 @@ class FinishingStep(NamedTuple):
 _ACTION_BY_OUTCOME = {
     AttemptOutcome.KEPT: FinishingAction.KEEP,
     AttemptOutcome.NO_EFFECT: FinishingAction.CLOSE,
-    AttemptOutcome.DROPPED: FinishingAction.UNDO,  # recovery was abandoned
+    AttemptOutcome.DROPPED: FinishingAction.UNDO,  # nobody could find out whether it had an effect
     AttemptOutcome.ROLLED_BACK: FinishingAction.UNDO,
 }
 
@@ -132,29 +132,43 @@ def _resolve_doubt(options: FinishOptions, inputs: FinishingInputs, *, is_runnin
 def _schedule_actions(
     options: FinishOptions, inputs: FinishingInputs, *, is_running: bool
 ) -> dict[FinishingAction, int]:
-    """Map each action that could still resolve the call to its due time. WAIT marks a time to re-evaluate."""
-    schedule = {}
+    """Map each action that could still resolve the call to its due time."""
+    due_ms_by_action = {
+        FinishingAction.LOOKUP: _schedule_lookup(options, inputs, is_running=is_running),
+        FinishingAction.RETRY: _schedule_retry(options, inputs, is_running=is_running),
+        FinishingAction.WAIT: _schedule_recheck(options, inputs, is_running=is_running),
+    }
+    return {action: due_ms for action, due_ms in due_ms_by_action.items() if due_ms is not None}
+
+
+def _schedule_lookup(options: FinishOptions, inputs: FinishingInputs, *, is_running: bool) -> int | None:
+    if not options.has_lookup:
+        return None
     settled_ms = settled_at_ms(inputs.attempts, options.settle_ms)
-    if options.has_lookup:
-        schedule[FinishingAction.LOOKUP] = inputs.next_lookup_ms
-        if not is_running and inputs.last_lookup_ms < settled_ms:  # the conclusive lookup skips the backoff
-            schedule[FinishingAction.LOOKUP] = min(inputs.next_lookup_ms, settled_ms)
-    if _can_resend(options, inputs, is_running=is_running):
-        schedule[FinishingAction.RETRY] = max(inputs.retry_at_ms, inputs.attempts.retry_after_ms)
-    is_running_elsewhere = is_running and not inputs.is_running_locally
-    if is_running_elsewhere:
-        schedule[FinishingAction.WAIT] = lease_end_ms(inputs.attempts)
-    elif options.is_idempotent and not is_running and inputs.now_ms < settled_ms:
-        # Do not give up yet: a restarted caller may still arrive and resend.
-        schedule[FinishingAction.WAIT] = settled_ms
-    return schedule
+    if is_running or inputs.last_lookup_ms >= settled_ms:
+        return inputs.next_lookup_ms
+    return min(inputs.next_lookup_ms, settled_ms)  # the first lookup that can be conclusive skips the backoff
 
 
-def _can_resend(options: FinishOptions, inputs: FinishingInputs, *, is_running: bool) -> bool:
+def _schedule_retry(options: FinishOptions, inputs: FinishingInputs, *, is_running: bool) -> int | None:
     is_key_valid = options.is_idempotent and inputs.now_ms < inputs.opened_ms + KEY_LIFETIME_MS
+    if not is_key_valid or not inputs.can_retry:
+        return None
     # A new caller does not wait for the lease: its holder has most likely died, and the key makes an overlap safe.
     is_new_caller = not inputs.has_attempted and not inputs.is_running_locally
-    return is_key_valid and inputs.can_retry and (is_new_caller or not is_running)
+    if is_running and not is_new_caller:
+        return None
+    return max(inputs.retry_at_ms, inputs.attempts.retry_after_ms)
+
+
+def _schedule_recheck(options: FinishOptions, inputs: FinishingInputs, *, is_running: bool) -> int | None:
+    """Return until when another process may still resolve the call."""
+    if is_running:
+        return None if inputs.is_running_locally else lease_end_ms(inputs.attempts)
+    settled_ms = settled_at_ms(inputs.attempts, options.settle_ms)
+    if options.is_idempotent and inputs.now_ms < settled_ms:
+        return settled_ms  # a restarted caller may still arrive and retry
+    return None
 
 
 def lease_end_ms(attempts: Attempts) -> int:
@@ -231,7 +245,7 @@ def mark_refused(attempts: Attempts, attempt_number: int) -> Attempts:
 
 
 def mark_dropped(attempts: Attempts, attempt_number: int) -> Attempts:
-    """Abandon forward recovery, unless a newer attempt has started and may still succeed."""
+    """Stop trying to find out the outcome, unless a newer attempt has started and may still succeed."""
     return set_outcome(attempts, AttemptOutcome.DROPPED) if attempt_number == attempts.started_count else attempts
 
 
@@ -247,10 +261,13 @@ def set_outcome(attempts: Attempts, outcome: AttemptOutcome, result_seq: int | N
 
 
 def takeover_ms(attempts: Attempts, *, age_ms: int) -> int | None:
-    """Return when a new caller may replace a dead process's attempt with its own, if ever."""
+    """Return when a new caller may *take over*, replacing a dead process's attempt with its own. None means never."""
     return attempts.lease_until_ms if attempts.outcome is None and age_ms < KEY_LIFETIME_MS else None
 
 
 def deadline_ms(attempts: Attempts, settle_ms: int) -> int:
-    """Return the latest takeover's deadline, or 0. Each stores its deadline plus `settle_ms` as `lands_until_ms`."""
+    """Return when the latest takeover times out, or 0 if there was none.
+
+    The deadline has no field of its own, but a takeover stores `lands_until_ms = deadline + settle_ms`.
+    """
     return attempts.lands_until_ms - settle_ms if attempts.started_count > 1 else 0

@@ -10,7 +10,7 @@ cancelled. The compensation of that call cancels the flight.
 
 1. `_execute_step` reloads the call, and aborts it if it is still running.
 2. `_ensure_compensation` opens the undo call (`_open_undo`) if the call had succeeded (`Committed`).
-3. `_wait_for_undo` waits for the compensation. It returns a `Blocker`, the reason, if the call cannot be undone.
+3. `wait_for_undo` waits for the compensation. It returns a `Blocker`, the reason, if the call cannot be undone.
 
 `rollbacks.py` calls `execute_plan` for a whole rollback, and the runtime calls `undo` for a single call. If a tool has
 called other tools, its compensation calls `roll_back_nested_calls`. So once a parent's undo is stored, those of its
@@ -19,8 +19,8 @@ nested calls survive a crash too.
 
 import asyncio
 import math
-from collections.abc import AsyncGenerator, Callable, Collection, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple
@@ -31,21 +31,22 @@ from epochfence.calls.call_log import (
     CallState,
     OpenedState,
     has_no_effect,
-    is_settled,
     require_known,
     to_call_ref,
 )
 from epochfence.calls.cancellation import abort_call
 from epochfence.calls.identity import build_run_id
-from epochfence.calls.labels import get_user_labels
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import holding, plan
 from epochfence.calls.rollback.holding import HoldsLedger
+from epochfence.calls.rollback.nested_failures import build_parent_error, is_failure
 from epochfence.calls.rollback.plan import CallListing, LoadedCall, MissingCall, RollbackScope, ScopeKind, UndoStep
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, TakenBack, UndoResult, build_report
 from epochfence.calls.rollback.retention import mark_undo_opened, record_nested_outcome, run_in_batches
+from epochfence.calls.rollback.undo_progress import fetch_undo_lease, wait_for_pickup, wait_for_undo
+from epochfence.calls.rollback.undo_targets import SuccessfulCall, build_undo_call, is_id_reused, read_undo_target
 from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_limits_s, find_possibly_older_calls
 from epochfence.calls.run_state import Run
 from epochfence.calls.tools import PersonNeeded
@@ -55,12 +56,11 @@ from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Permit
 from epochfence.clients.planner import Terms
 from epochfence.clients.round_trip import CallConflictError, cancel_and_wait, new_id
-from epochfence.errors import LogError, UsageError
-from epochfence.protocol.conventions import ledgers, relations
+from epochfence.errors import UsageError
+from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.finishing import is_finishing
 from epochfence.protocol.conventions.ledgers import CallRef, CallRolledBack, to_label
-from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import CLAIMS_LABEL, CONVERSATION_LABEL, PARENT_LABEL, to_undo_id
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
@@ -70,12 +70,6 @@ _NOTIFICATION_TTL_S = 10.0
 """An older notification is repeated, because a conversation looks for the undo for only a minute after it."""
 _PICKUP_TIMEOUT_S = 10.0
 """If no undo starts within this time, assume that no running process has the tool."""
-
-
-class SuccessfulCall(NamedTuple):
-    state: Committed
-    call: ToolCall
-    may_have_nested_calls: bool = True
 
 
 class NestedRollbackResult(NamedTuple):
@@ -125,14 +119,14 @@ class RollbackExecutor:
     ) -> NestedRollbackResult:
         """Prevent `parent` from making more nested calls, and roll back the existing ones.
 
-        They are read from the parent's *ledger*, an append-only list in the log. A processor held at an older rules
-        version during an upgrade has no ledgers. Then `local_call_ids`, the calls seen by this process, are used.
+        They are read from the parent's *ledger*, an append-only list in the log. During an upgrade, the processor may
+        not support ledgers yet. Then `local_call_ids`, the calls seen by this process, are used.
         """
         lineage = to_label(parent.lineage)
         scope = RollbackScope(ScopeKind.NESTED_CALLS, lineage)
         loader = PlanLoader(self._call_log, scope, is_preview=False, local_call_ids=local_call_ids)
         step_results = await self.execute_plan(loader, parent._replace(lineage=lineage), retry_refused=retry_refused)
-        return NestedRollbackResult(not loader.inputs.nested_calls[lineage], _build_parent_error(lineage, step_results))
+        return NestedRollbackResult(not loader.inputs.nested_calls[lineage], build_parent_error(lineage, step_results))
 
     async def execute_plan(
         self, loader: PlanLoader, parent: RollbackParent | None = None, *, retry_refused: bool = True
@@ -146,23 +140,28 @@ class RollbackExecutor:
         await retry(partial(loader.retention.renew, loader.inputs))
         renewal_task = asyncio.create_task(loader.retention.renew_periodically(loader.inputs))
         execution = _PlanExecution(loader, retry_refused=retry_refused, parent=parent)
-        step_results = []
         try:
             if parent is None:
                 await retry(partial(self._wait_for_running_parents, steps, loader.scope.requester_ids))
             else:
                 execution.wait_limits_s = await retry(partial(self._read_wait_limits_s, parent, steps))
-            for index, step in enumerate(steps):
-                if index % _NOTIFY_BATCH_SIZE == 0:
-                    await retry(partial(self._notify_batch, steps[index : index + _NOTIFY_BATCH_SIZE], execution))
-                result = await retry(partial(self._execute_step, step, execution))
-                if result is None:
-                    continue
-                step_results.append((step, result))
-                if _is_failure(result):
-                    execution.blocked_parents.add(step.parent_lineage)
+            return await self._execute_steps(steps, execution)
         finally:
             await cancel_and_wait([renewal_task])
+
+    async def _execute_steps(
+        self, steps: Sequence[UndoStep], execution: _PlanExecution
+    ) -> list[tuple[UndoStep, UndoResult]]:
+        step_results = []
+        for index, step in enumerate(steps):
+            if index % _NOTIFY_BATCH_SIZE == 0:
+                await retry(partial(self._notify_batch, steps[index : index + _NOTIFY_BATCH_SIZE], execution))
+            result = await retry(partial(self._execute_step, step, execution))
+            if result is None:
+                continue
+            step_results.append((step, result))
+            if is_failure(result):
+                execution.blocked_parents.add(step.parent_lineage)
         return step_results
 
     async def _wait_for_running_parents(self, steps: Sequence[UndoStep], requester_ids: Collection[str]) -> None:
@@ -250,7 +249,7 @@ class RollbackExecutor:
         return await loader.read_call(CallListing(loaded.call.call_id))
 
     async def _undo_and_wait(self, step: UndoStep, execution: _PlanExecution) -> Blocker | None:
-        """The first case that applies decides how long to wait:
+        """Start the undo, and return its blocker, if any. The first case that applies decides how long to wait:
 
         `execution.wait` is False    not at all
         the wait could deadlock      up to its limit, after which the undo continues in the background
@@ -276,14 +275,16 @@ class RollbackExecutor:
                 return None
             if could_deadlock:
                 until_s = asyncio.get_running_loop().time() + limit_s
-                return await self._wait_for_undo(self._call_log.watch_states(undo_state.call_id, until_s), loaded.call)
-            if not self._has_tool(loaded.call.tool) and not await self._wait_for_pickup(undo_state, loaded, execution):
-                await self._escalate(undo_state.call_id, loaded.call.tool)
+                states = self._call_log.watch_states(undo_state.call_id, until_s)
+                return await wait_for_undo(self._call_log, states, loaded.call)
+            tool = loaded.call.tool
+            if not self._has_tool(tool) and not await self._wait_for_other_process(undo_state, tool, execution):
+                await self._escalate(undo_state.call_id, tool)
                 return Blocker(NotUndoneReason.NO_PROCESS_HAS_TOOL)
             if isinstance(loaded.state, Committed) and isinstance(undo_state, Compensating):
                 # `history` already follows the undo call, which saves a query.
-                return await self._wait_for_undo(self._call_log.watch_changes(history), loaded.call)
-        return await self._wait_for_undo(self._call_log.watch_states(undo_state.call_id), loaded.call)
+                return await wait_for_undo(self._call_log, self._call_log.watch_changes(history), loaded.call)
+        return await wait_for_undo(self._call_log, self._call_log.watch_states(undo_state.call_id), loaded.call)
 
     async def _ensure_compensation(self, step: UndoStep, execution: _PlanExecution, history: CallHistory) -> CallState:
         """Return the state of the call that has the compensation: the aborted call itself, or a success's undo call."""
@@ -304,7 +305,7 @@ class RollbackExecutor:
         needs_notification = asyncio.get_running_loop().time() >= execution.notified_until_s.pop(call.call_id, 0)
         if needs_notification:
             await self._notify_conversations(call, execution)
-        undo = _build_undo_call(call, success, step.order)
+        undo = build_undo_call(call, success, step.order)
         is_leaf = self._is_proven_leaf(step.loaded, execution.loader)
         self._targets_by_undo_id[undo.call_id] = SuccessfulCall(success, call, may_have_nested_calls=not is_leaf)
         state = await self.open_without_runner(undo, history)
@@ -349,37 +350,16 @@ class RollbackExecutor:
         event = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, cause, self._call_log.source, now_ms)
         return require_known(await history.submit(event, self._call_log.answer_timeout_ms))
 
-    async def _wait_for_undo(self, states: AsyncGenerator[CallState | None, None], call: ToolCall) -> Blocker | None:
-        """Follow a compensation's `states`. Return its blocker, or None once it succeeds or `states` times out.
-
-        Escalation to an operator does not end the wait by itself, since an undo that merely fails may yet succeed.
-        """
-        async with aclosing(states):
-            async for state in states:
-                if state is None:
-                    return Blocker(NotUndoneReason.EXPIRED)
-                if isinstance(state, Cancelled) or has_no_effect(state):
-                    return None
-                if isinstance(state, Kept):
-                    return Blocker(NotUndoneReason.KEPT_BY_OPERATOR)
-                has_late_effect = getattr(state, "unsettled", False)
-                if isinstance(state, Escalated) or has_late_effect:
-                    if (refusal := await self._call_log.fetch_undo_refusal(state)) is not None:
-                        return Blocker(NotUndoneReason.REFUSED, refusal)
-                    if has_no_undo(call):
-                        return Blocker(NotUndoneReason.NO_UNDO)
-        return None
-
     # ---- single and shared calls -------------------------------------------------------------------------------------
 
     async def acquire_hold(self, success: Committed, conversation: str | None, parent: Run | None) -> bool:
         """Record that `parent` reuses the result of a call. Return False if a rollback has made that result unusable.
 
-        Requests with the same business key share one *keyed* call: two trips may need the same `buy_visa`. Each parent
+        Requests with the same `key=` value share one *keyed* call: two trips may need the same `buy_visa`. Each parent
         *holds* the call, as in reference counting, and the call is undone when the last hold is released.
         """
         holds = await holding.record_reuse(self._call_log, success, conversation, parent)
-        if holds.is_undo_forced and await self._call_log.fetch_with_undo(success) == (success, None):
+        if holds.is_undo_forced and await self._call_log.is_still_in_effect(success):
             # Someone overrode the holds to undo this call, but it has no undo call: that process may have died.
             await self.undo(success.call_id, wait=False)
         return not holds.is_withheld
@@ -425,7 +405,7 @@ class RollbackExecutor:
     async def wait_until_undone(self, aborted: Compensating | Escalated) -> TakenBack:
         """Wait for an aborted transaction's undo. Report like `undo`, plus the keyed calls that it only reused."""
         call = await self._call_log.fetch_tool_call(aborted.call_id, aborted.incarnation)
-        blocker = await self._wait_for_undo(self._call_log.watch_states(call.call_id), call)
+        blocker = await wait_for_undo(self._call_log, self._call_log.watch_states(call.call_id), call)
         nested = self._preview_nested_calls(LoadedCall(aborted, call))
         transaction = RollbackParent(to_call_ref(aborted), nested.scope.group, is_resumed=False)
         # These undos may need a resource that the enclosing tool has locked, so waiting for them could deadlock.
@@ -466,32 +446,13 @@ class RollbackExecutor:
         await record_nested_outcome(self._call_log, parent, tool, state)
 
     async def find_undo_target(self, undo: CallRef) -> SuccessfulCall | None:
-        """Return the successful call that an undo call rolls back, or None if it is no longer in the log.
-
-        Also return None if a new call has reused its id. Both have the same idempotency key, so the undo could remove
-        the new call's effect.
-        """
-        success = self._targets_by_undo_id.get(undo.call_id) or await self._read_undo_target(undo)
-        if success is None or self._call_log.is_within_retention(success.call.occurred_at_ms):
-            return success
-        current = await self._call_log.fetch_state(success.call.call_id)
-        if current is None or isinstance(current, Cancelled) or current.incarnation == success.state.incarnation:
-            return success
-        return None
-
-    async def _read_undo_target(self, undo: CallRef) -> SuccessfulCall | None:
-        with suppress(LogError):
-            labels = (await self._call_log.fetch_tool_call(*undo)).labels
-            call_id = relations.get_undo_target(undo.call_id, labels) or undo.call_id
-            seq = relations.parse_success_seq(labels)
-            if seq is None:  # the label that locates the successful decision is optional
-                state = await self._call_log.fetch_state(call_id)
-            else:
-                state = await self._call_log.fetch_state_at(call_id, seq)
-            order = relations.parse_undo_order(labels)
-            if isinstance(state, Committed) and (order is None or order.incarnation == state.incarnation):
-                return SuccessfulCall(state, await self._call_log.fetch_tool_call(call_id, state.incarnation))
-        return None
+        """Return the successful call that an undo call rolls back, or None if it can no longer be undone."""
+        target = self._targets_by_undo_id.get(undo.call_id) or await read_undo_target(self._call_log, undo)
+        if target is None:
+            return None
+        if await is_id_reused(self._call_log, target):
+            return None  # the new call has the same idempotency key, so the undo could remove its effect
+        return target
 
     # ---- notifying conversations -------------------------------------------------------------------------------------
 
@@ -531,7 +492,7 @@ class RollbackExecutor:
         """
         if isinstance(undo, Kept) or not execution.retry_refused or not self._has_tool(loaded.call.tool):
             return False
-        lease = await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_newest_entry()
+        lease = await fetch_undo_lease(self._call_log, undo)
         if lease is None:
             return not has_no_undo(loaded.call)
         if lease.refusal_reason is None or loaded.lineage in execution.blocked_parents:
@@ -548,20 +509,12 @@ class RollbackExecutor:
             async for _ in Operator(self._call_log.connection, self._call_log.source).compensate_again(undo.call_id):
                 pass
 
-    async def _wait_for_pickup(self, undo_state: CallState, loaded: LoadedCall, execution: _PlanExecution) -> bool:
+    async def _wait_for_other_process(self, undo_state: CallState, tool: str, execution: _PlanExecution) -> bool:
         """Return whether another process starts this compensation in time. A plan times out only once per tool."""
-        if isinstance(undo_state, Cancelled) or is_settled(undo_state):  # settled: no work is left
+        timeout_s = 0 if tool in execution.unavailable_tools else _PICKUP_TIMEOUT_S
+        if await wait_for_pickup(self._call_log, undo_state, timeout_s):
             return True
-        until_s = asyncio.get_running_loop().time()
-        if loaded.call.tool not in execution.unavailable_tools:
-            until_s += _PICKUP_TIMEOUT_S
-        async with aclosing(self._call_log.watch_states(undo_state.call_id, until_s)) as states:
-            async for state in states:
-                if is_settled(state):
-                    return True
-        if await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo_state))).fetch_newest_entry() is not None:
-            return True
-        execution.unavailable_tools.add(loaded.call.tool)
+        execution.unavailable_tools.add(tool)
         return False
 
     async def _escalate(self, call_id: str, tool: str) -> None:
@@ -584,35 +537,3 @@ def _to_blocked_result(step: UndoStep) -> UndoResult:
 
 def _locks_resources(call: ToolCall) -> bool:
     return CLAIMS_LABEL in call.labels
-
-
-def _build_undo_call(call: ToolCall, success: Committed, order: relations.Order) -> ToolCall:
-    labels = get_user_labels(call.labels)
-    if CONVERSATION_LABEL in call.labels:
-        labels[CONVERSATION_LABEL] = call.labels[CONVERSATION_LABEL]
-    labels[relations.UNDOES_LABEL] = call.call_id
-    labels[relations.ORDER_LABEL] = to_label(str(order))
-    if success.seq:
-        labels[relations.SUCCESS_LABEL] = str(success.seq)
-    key = call.idempotency_key or str(to_call_ref(success))
-    return replace(call, call_id=to_undo_id(call.call_id), idempotency_key=key, labels=labels)
-
-
-def _is_failure(result: UndoResult) -> bool:
-    """Whether a call should have been undone but was not. Still being in use is not a failure."""
-    return result.blocker is not None and result.blocker.reason is not NotUndoneReason.HELD
-
-
-def _build_parent_error(lineage: str, results: Sequence[tuple[UndoStep, UndoResult]]) -> PersonNeeded | None:
-    """Return the error that escalates the parent `lineage` if one of its direct nested calls was not undone."""
-    failures = [(step, result) for step, result in results if _is_failure(result) and step.parent_lineage is not None]
-    direct_failures = [result for step, result in failures if step.parent_lineage == lineage]
-    if not direct_failures:
-        return None
-    suffix = f", and {len(direct_failures) - 1} more" if len(direct_failures) > 1 else ""
-    error = PersonNeeded(f"its inner call {direct_failures[0].to_report_entry()}{suffix}")
-    parents = {step.parent_lineage for step, _ in failures}
-    root_causes = [result for step, result in failures if step.loaded is None or step.loaded.lineage not in parents]
-    if all(result.blocker == Blocker(NotUndoneReason.NO_UNDO) for result in root_causes):
-        error.remark = ReasonCode.NESTED_NO_UNDO
-    return error

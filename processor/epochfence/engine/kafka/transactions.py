@@ -10,8 +10,11 @@ The producer is replaced often, for two reasons:
   version 1 of the transaction protocol, which librdkafka uses, the first copy then commits half of the next
   transaction. So `_replace_producer` gets a new epoch after each abort, and whenever a request may be in flight.
 - To change the transaction timeout. It is normally short, because a dead process's open transaction blocks all readers,
-  and `TransactionPacer` sizes batches to fit. A batch that is still too large, or too slow under a broker quota, gets a
-  producer with a long timeout until it has committed (`_use_long_timeout`).
+  and `TransactionPacer` sizes batches to fit. `_use_long_timeout` makes two exceptions:
+
+      cause                                 noticed in                    lasts until
+      more than _OVERSIZED_RECORDS records  `produce`                     a transaction that large commits
+      too slow under a broker quota         `_begin`, `_abort_and_raise`  the next commit
 """
 
 import re
@@ -120,7 +123,7 @@ class Transactions:
 
         # The transaction timeout and broker quotas. The worker adds a throttle listener and sets `should_stop`.
         self._has_long_timeout = False
-        self._is_long_for_quota = False
+        self._is_long_for_quota = False  # which of the two causes applies
         self._normal_timeout_ms, self._long_timeout_ms = transaction_timeout_ms, _MAX_TIMEOUT_MS
         self.pacer = TransactionPacer(transaction_timeout_ms / 1000)
         self.throttle_listeners: list[Callable[[float], None]] = [self.pacer.on_throttle]
@@ -132,7 +135,7 @@ class Transactions:
         self._config = {name: value for name, value in config.items() if name != "connections.max.idle.ms"}
         self._max_idle_s = (int(config.get("connections.max.idle.ms", 0)) or MAX_IDLE_MS) / 1000
         self._call_timeout_s = get_call_timeout_s(transaction_timeout_ms)
-        self._may_resend_after_s = _get_request_timeout_s(config, transaction_timeout_ms) / 2
+        self._may_resend_after_s = _get_resend_timeout_s(config, transaction_timeout_ms) / 2
         """If a transaction takes longer, librdkafka may have resent one of its requests."""
         self._create_producer()
         self._deadline: float | None = None
@@ -187,7 +190,7 @@ class Transactions:
         except KafkaException as error:
             raise self._to_fatal_error("take over the transactional id", error.args[0]) from None
         self._ended_at = time.monotonic()
-        self._request_replacement_if_slow(started_at)
+        self._schedule_replacement_if_slow(started_at)
 
     def _warm_up_connection(self) -> None:
         """Send two metadata requests, so that librdkafka has a persistent broker connection.
@@ -234,7 +237,7 @@ class Transactions:
                 raise self._to_fatal_error("use the transactional id", error.args[0]) from None
             raise
 
-    def _request_replacement_if_slow(self, started_at: float) -> None:
+    def _schedule_replacement_if_slow(self, started_at: float) -> None:
         elapsed_s = time.monotonic() - started_at
         if elapsed_s > self._may_resend_after_s and not self._has_long_timeout:
             watch = self._connection_watch
@@ -261,9 +264,9 @@ class Transactions:
     def produce(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes = b"") -> None:
         """Write a record, with any `snapshot` as a Kafka header. Raises the errors of `commit`.
 
-        Records are buffered so that the offsets go first. The broker rejects a transaction's first request while it
-        writes the previous one's markers, and librdkafka retries offsets after retry.backoff.ms, but records only after
-        20 ms. Once the buffer is full, the current offsets are sent, and records are streamed.
+        Records are buffered so that the offsets go first, which is faster. The broker rejects a transaction's first
+        request while it is still finishing the previous one. librdkafka then retries offsets after retry.backoff.ms,
+        but records only after 20 ms. Once the buffer is full, the current offsets are sent, and records are streamed.
         """
         size = len(key) + len(value or b"") + len(snapshot)
         self.record_count += 1
@@ -366,7 +369,7 @@ class Transactions:
                 self._producer.commit_transaction(self._get_timeout_s())
         except KafkaException as error:
             self._handle_failure("commit", error)
-        self._request_replacement_if_slow(self._started_at)
+        self._schedule_replacement_if_slow(self._started_at)
         # After `_abort_oversized`, smaller transactions may commit before the oversized one is retried.
         if self._has_long_timeout and (self._is_long_for_quota or self.record_count > _OVERSIZED_RECORDS):
             self._has_long_timeout = self._is_long_for_quota = False
@@ -423,7 +426,8 @@ class Transactions:
             self._reset_transaction()  # another process may have the id, so abort nothing
             raise self._to_fatal_error(step, error)
         # If no record exceeds batch.size, the topic's size limit was just lowered, and a retry may succeed.
-        if error.code() in _TOO_LARGE_CODES and self._largest_record[0] > int(self._config.get("batch.size", 0)):
+        largest_size = self._largest_record[0]
+        if error.code() in _TOO_LARGE_CODES and largest_size > int(self._config.get("batch.size", 0)):
             raise RecordTooLargeError(*self._largest_record)
         # No retry fixes a missing ACL or a rejected compression type.
         is_fatal = error.code() in _ACL_BY_ERROR or get_compression_hint(error)
@@ -500,7 +504,7 @@ def _notify_throttle(listeners: list[Callable[[float], None]], event: ThrottleEv
             listener(event.throttle_time)
 
 
-def _get_request_timeout_s(config: dict[str, Any], transaction_timeout_ms: int) -> float:
+def _get_resend_timeout_s(config: dict[str, Any], transaction_timeout_ms: int) -> float:
     """Return how long librdkafka waits for a response before it retries."""
     return float(config.get("socket.timeout.ms", transaction_timeout_ms)) / 1000
 

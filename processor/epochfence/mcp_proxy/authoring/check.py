@@ -161,7 +161,8 @@ def _add_resources(assessments: list[ToolAssessment]) -> list[ToolAssessment]:
     }
     all_undo_resources = [name for resources in undo_resources.values() for name in resources]
     tables = [assessment.existing_table for assessment in assessments if assessment.existing_table is not None]
-    # `resource` is a list, or a table by kind (`{ file = ... }`). The two never lock each other out, so keep to one.
+    # `resource` is written as a list, or as a table by kind (`{ file = ... }`). A lock in one form does not block a
+    # lock in the other, so follow the form that the config already uses.
     uses_kinds = not any(table.resource and isinstance(table.resource, list) for table in tables)
 
     def add_resource(assessment: ToolAssessment) -> ToolAssessment:
@@ -185,23 +186,33 @@ def _assess_tool(
     path: Path, config_text: str, config: Config, tool: ListedTool, tools: Mapping[str, ListedTool]
 ) -> ToolAssessment:
     table = config.tools.get(tool.name)
-    has_undo_settings = table is not None and (table.has_undo or table.before)  # `before` reads the old value
-    needs_undo = tool.has_effect and tool.name in tools and not has_undo_settings
-    guess = guess_undo(tool, tools) if needs_undo else None
+    guess = guess_undo(tool, tools) if tool.name in tools and _needs_undo(tool, table) else None
+    # The TOML keys that configure the guessed undo, once `mcp probe` has proven it.
     proven_keys = None if guess is None else proofs.load_proven_keys(path, config.server, tool.name, guess)
     if table is None:
         comment = [] if proven_keys else drafts.format_guess_comment(path, tool, guess)
-        return ToolAssessment(tool, None, guess, warnings=[], new_keys=proven_keys or {}, comment_lines=comment)
+        return ToolAssessment(
+            tool, existing_table=None, guess=guess, warnings=[], new_keys=proven_keys or {}, comment_lines=comment
+        )
     if proven_keys is None and not drafts.has_generated_comment(config_text, tool.name):
         guess = None  # users opt out of unproven guesses by deleting the generated comment
     comment = [] if proven_keys or guess is None else _format_comment_if_new(path, config_text, tool, guess)
-    warnings = [
+    warnings = _find_warnings(tool, table, tools)
+    new_keys = {key: value for key, value in (proven_keys or {}).items() if key not in table.model_fields_set}
+    return ToolAssessment(tool, table, guess, warnings, new_keys, comment)
+
+
+def _needs_undo(tool: ListedTool, table: ToolConfig | None) -> bool:
+    has_undo_settings = table is not None and (table.has_undo or table.before)  # `before` reads the old value
+    return tool.has_effect and not has_undo_settings
+
+
+def _find_warnings(tool: ListedTool, table: ToolConfig, tools: Mapping[str, ListedTool]) -> list[str]:
+    return [
         *config_mistakes.find_server_mismatches(tool.name, table, tools),
         *config_mistakes.find_static_mistakes(table),
         *config_mistakes.find_risks(tool, table),
     ]
-    new_keys = {key: value for key, value in (proven_keys or {}).items() if key not in table.model_fields_set}
-    return ToolAssessment(tool, table, guess, warnings, new_keys, comment)
 
 
 def _format_comment_if_new(path: Path, config_text: str, tool: ListedTool, guess: UndoGuess) -> list[str]:

@@ -29,15 +29,13 @@ _CANCEL_RACE_WINDOW_S = 5.0
 
 def may_be_same_client(session: Session, delivery: Delivery) -> bool:
     """Whether an identical call from this session could be a retry. A wrong "no" would repeat the effect."""
-    account = session.account
-    was_rejected_once = account.environment in delivery.refused_for  # if the model insists, it wants a new call
-    if delivery.age_s > DELIVERY_RETENTION_S or was_rejected_once:
+    if delivery.age_s > DELIVERY_RETENTION_S:
+        return False
+    if _was_retry_rejected(session, delivery):  # the model insists, so it wants a new call
         return False
     if delivery.has_client:  # the original client is still connected
         return delivery.client() is session
-    is_same_account = account.owns(delivery.environment)
-    may_differ_only_in_token = delivery.lasting in (account.stable_name, None)  # None: imported from 0.4.0
-    return is_same_account or may_differ_only_in_token
+    return _is_same_account(session, delivery) or _may_have_rotated_token(session, delivery)
 
 
 def is_recipient(session: Session, delivery: Delivery) -> bool:
@@ -45,12 +43,26 @@ def is_recipient(session: Session, delivery: Delivery) -> bool:
     if delivery.client() is session:
         return True
     may_have_reconnected = not delivery.has_client and session.started_at_s > delivery.requested_at_s
-    return may_have_reconnected and session.account.owns(delivery.environment)
+    return may_have_reconnected and _is_same_account(session, delivery)
+
+
+def _is_same_account(session: Session, delivery: Delivery) -> bool:
+    """Compare by `environment`, a digest of all of a client's credentials and settings."""
+    return session.account.owns(delivery.environment)
+
+
+def _may_have_rotated_token(session: Session, delivery: Delivery) -> bool:
+    """Compare by a digest that leaves out the secrets. Version 0.4.0 stored none, so its calls always match."""
+    return delivery.lasting in (session.account.stable_name, None)
+
+
+def _was_retry_rejected(session: Session, delivery: Delivery) -> bool:
+    return session.account.environment in delivery.refused_for
 
 
 @dataclass
 class _UnreadNotice:
-    """`callers` are the sessions that may serve the same model message: some clients open one for each call."""
+    """A sent notice. It counts as read once all `callers` are idle: some clients open a session for each call."""
 
     status: EffectStatus
     session: Session
@@ -102,16 +114,16 @@ class RecipientTracker:
             asyncio.get_running_loop().call_later(TURN_WINDOW_S, self._mark_received_when_idle, delivery, notice)
         else:
             self._mark_received(delivery, session)
-        self._open_race_window(delivery, session, request_id)
+        self._remember_response(delivery, session, request_id)
 
-    def _open_race_window(self, delivery: Delivery, session: Session, request_id: object) -> None:
+    def _remember_response(self, delivery: Delivery, session: Session, request_id: object) -> None:
         key = session, normalize_id(request_id)
         if key not in self._recently_sent:
             sent = self._recently_sent[key] = []
-            asyncio.get_running_loop().call_later(_CANCEL_RACE_WINDOW_S, self._close_race_window, key, sent)
+            asyncio.get_running_loop().call_later(_CANCEL_RACE_WINDOW_S, self._expire_response, key, sent)
         self._recently_sent[key].append(delivery)
 
-    def _close_race_window(self, key: tuple[Session, str], sent: list[Delivery]) -> None:
+    def _expire_response(self, key: tuple[Session, str], sent: list[Delivery]) -> None:
         if self._recently_sent.get(key) is sent:  # a later response may have reused the id
             del self._recently_sent[key]
 

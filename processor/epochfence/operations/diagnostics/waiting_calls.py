@@ -7,6 +7,7 @@
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from enum import Enum, auto
 from typing import NamedTuple
 
 from epochfence.audit.archive import Archive, open_source_log
@@ -30,6 +31,14 @@ _SCAN_TIMEOUT_S = 10.0
 """Applies separately to each scan of the table or the decisions."""
 
 
+class _EffectKind(Enum):
+    """Why a call's effect may still exist."""
+
+    NOT_UNDONE = auto()  # its undo has not succeeded yet
+    LATE = auto()  # the tool responded after the outcome was final, and that was left to an operator
+    LEGACY_LATE = auto()  # the same, but an old processor has dropped the arguments that an undo needs
+
+
 class _CallSummary(NamedTuple):
     partition: int
     call_id: str
@@ -38,10 +47,7 @@ class _CallSummary(NamedTuple):
     live_since_ms: int  # when its current epoch started
     is_being_undone: bool
     is_undo_overdue: bool
-    # Each of these is a special case of the one before.
-    may_have_effect: bool
-    has_late_effect: bool  # the tool responded after the outcome was final, and that was left to an operator
-    has_legacy_effect: bool  # version 1 of the processor's rules has dropped the arguments that an undo needs
+    effect: _EffectKind | None
 
 
 def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
@@ -58,7 +64,7 @@ def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterat
     except LogError as error:
         message = f"a record in it cannot be read ({error.__cause__ or error}), so not all calls were checked"
         yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, message)
-    yield from _diagnose_outstanding_effects(settings, address, [call for call in calls if call.may_have_effect], topic)
+    yield from _diagnose_outstanding_effects(settings, address, [call for call in calls if call.effect], topic)
     overdue = [call for call in calls if call.is_undo_overdue]
     if overdue:
         yield _diagnose_overdue_undos(overdue, topic, now_ms)
@@ -75,7 +81,7 @@ def _read_problem_calls(log: Archive, partition: int, now_ms: int) -> Iterable[_
     for log_record, record in read_unfinished_calls(log, partition):
         calls_by_key.pop(log_record.key, None)  # a later record supersedes an earlier one
         call = None if record is None else _summarize_call(partition, record, now_ms)
-        if call is not None and (call.is_undo_overdue or call.may_have_effect):
+        if call is not None and (call.is_undo_overdue or call.effect):
             calls_by_key[log_record.key] = call
     return calls_by_key.values()
 
@@ -83,7 +89,6 @@ def _read_problem_calls(log: Archive, partition: int, now_ms: int) -> Iterable[_
 def _summarize_call(partition: int, record: CallRecord, now_ms: int) -> _CallSummary:
     awaits_undo = waits_for_compensator(record)
     is_old = now_ms - record.live_since_ms > UNDO_OVERDUE_S * 1000
-    has_legacy_effect = record.has_flagged_effect
     return _CallSummary(
         partition,
         record.call_id,
@@ -91,18 +96,24 @@ def _summarize_call(partition: int, record: CallRecord, now_ms: int) -> _CallSum
         record.opened_at_ms,
         record.live_since_ms,
         is_undo_overdue=awaits_undo and is_old,  # an escalated call waits for an operator instead
-        may_have_effect=record.may_stand or has_legacy_effect,
-        has_late_effect=record.has_reported_effect or has_legacy_effect,
-        has_legacy_effect=has_legacy_effect,
+        effect=_classify_effect(record),
         is_being_undone=awaits_undo and not is_old,
     )
+
+
+def _classify_effect(record: CallRecord) -> _EffectKind | None:
+    if record.has_flagged_effect:
+        return _EffectKind.LEGACY_LATE
+    if record.has_reported_effect:
+        return _EffectKind.LATE
+    return _EffectKind.NOT_UNDONE if record.may_stand else None
 
 
 def _diagnose_outstanding_effects(
     settings: Settings, address: str, calls: list[_CallSummary], topic: str
 ) -> Iterator[Diagnosis]:
     """Report effects that may still exist. This is critical unless all of them are being undone."""
-    late_calls = [call for call in calls if call.has_late_effect]
+    late_calls = [call for call in calls if call.effect in (_EffectKind.LATE, _EffectKind.LEGACY_LATE)]
     report = _build_audit_report(settings, address, late_calls) if late_calls else None
     if report is not None:
         calls = _legacy_drop_undone(calls, report)
@@ -113,13 +124,17 @@ def _diagnose_outstanding_effects(
         message = f"{format_outstanding_effects(count_by_tool)}; all are being compensated now"
         yield Diagnosis(Severity.NOTE, DiagnosisKind.MAY_STAND, topic, message)
         return
-    legacy_by_tool = Counter[str | None](call.tool for call in calls if call.has_legacy_effect)
+    legacy_by_tool = Counter[str | None](call.tool for call in calls if call.effect is _EffectKind.LEGACY_LATE)
     tools_without_undo = _read_tools_without_undo(settings, address, calls)
     message = format_alert(count_by_tool, legacy_by_tool, tools_without_undo, format_log_options(settings, address))
     yield Diagnosis(Severity.CRITICAL, DiagnosisKind.MAY_STAND, topic, message)
-    if report is None:
-        return
-    for tool_calls in report.not_final:  # tools that succeeded after an undo that was declared final
+    if report is not None:
+        yield from _diagnose_non_final_undos(report)
+
+
+def _diagnose_non_final_undos(report: Report) -> Iterator[Diagnosis]:
+    """Warn about tools that succeeded after an undo that was declared final."""
+    for tool_calls in report.not_final:
         message = format_non_final_undo_warning(*tool_calls)
         yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {tool_calls.tool}", message)
 
@@ -154,6 +169,10 @@ def _diagnose_overdue_undos(overdue: list[_CallSummary], topic: str, now_ms: int
 
 
 def _legacy_drop_undone(calls: list[_CallSummary], report: Report) -> list[_CallSummary]:
-    """Version 1 did not store whether a late effect came before its undo, which removed it. Only an audit shows it."""
+    """Drop the LEGACY_LATE calls whose undo came after the effect. Their records lack that order; the audit has it."""
     outstanding = {(entry.call.partition, entry.call.call_id) for entry in report.may_stand}
-    return [call for call in calls if not call.has_legacy_effect or (call.partition, call.call_id) in outstanding]
+    return [
+        call
+        for call in calls
+        if call.effect is not _EffectKind.LEGACY_LATE or (call.partition, call.call_id) in outstanding
+    ]

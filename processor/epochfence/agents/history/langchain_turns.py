@@ -1,0 +1,91 @@
+"""Identify the current *turn* of a LangGraph conversation: the latest user message and the model's work on it.
+
+Each tool call is logged with its turn. That lets a rollback select the calls of later turns, and lets a user message
+that is sent again after a crash be recognized as a retry.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import cache
+from itertools import islice
+from typing import Any
+
+from epochfence.agents.history import rules
+from epochfence.agents.history.langchain_messages import (
+    REPLAY_KEY,
+    WrappedMessage,
+    get_messages,
+    to_messages,
+)
+from epochfence.agents.history.langgraph_runs import find_exclusive_run
+from epochfence.agents.history.rules import ContentReader, Message, MessageKind
+from epochfence.agents.history.text_turns import build_text_turn
+from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
+from epochfence.errors import extra
+
+with extra("langchain"):
+    from langchain_core.messages import BaseMessage
+    from langchain_core.runnables import RunnableConfig
+
+
+_KIND_BY_TYPE = {
+    "human": MessageKind.USER,
+    "HumanMessageChunk": MessageKind.USER,
+    "ai": MessageKind.MODEL,
+    "AIMessageChunk": MessageKind.MODEL,
+}
+
+
+def find_turn(state: Any, config: RunnableConfig) -> Turn | None:
+    """Identify the current turn: the latest user message and everything up to the model's final reply."""
+    try:
+        messages = to_messages(get_messages(state))
+    except (AttributeError, ValueError):  # a ToolNode also takes bare tool calls
+        messages = []
+    return find_turn_in_messages(messages, config)
+
+
+def find_turn_in_messages(messages: list[BaseMessage], config: RunnableConfig) -> Turn | None:
+    # The latest user message is the first item, or the second if the model has replied to it.
+    newest = list(islice(_iter_dialogue_reversed(messages), 2))
+    user_message = next((message.item for message in newest if message.kind is MessageKind.USER), None)
+    # "lc_source" marks a middleware's summary. It has the user role, but its id does not identify a turn.
+    message_id = None if user_message is None or "lc_source" in user_message.additional_kwargs else user_message.id
+    exclusive_run = find_exclusive_run(config)  # set if the application lets a newer run supersede this one
+    ids = TurnIds.of_run(config.get("configurable"), message_id, exclusive_run)
+    turn = find_current_turn(newest[::-1], _CONTENT_READER, ids)
+    if turn is None:
+        return None
+    # A resent user message gets a new id, so retries are recognized by digests of the dialogue's text. These must cover
+    # the whole dialogue, whereas `turn` was built from two messages at most.
+    get_digests = cache(lambda: build_text_turn([*_iter_dialogue_reversed(messages)][::-1], _CONTENT_READER))
+    return replace(turn, texts=get_digests)
+
+
+def _iter_dialogue_reversed(messages: Sequence[BaseMessage]) -> Iterator[WrappedMessage]:
+    """Yield each user message and the model's last reply to it, newest first."""
+    has_reply = False
+    for message in reversed(messages):
+        kind = _KIND_BY_TYPE.get(message.type)
+        is_earlier_reply = kind is MessageKind.MODEL and has_reply
+        if kind is not None and not is_earlier_reply and not _is_added_by_epochfence(message, kind):
+            has_reply = kind is MessageKind.MODEL
+            yield Message(kind, message)
+
+
+def _is_added_by_epochfence(message: BaseMessage, kind: MessageKind) -> bool:
+    if kind is MessageKind.MODEL and REPLAY_KEY in message.response_metadata:
+        return True
+    return isinstance(message.content, str) and rules.classify_text(kind, message.content) is not kind
+
+
+def get_text(message: BaseMessage) -> str:
+    return message.content if isinstance(message.content, str) else message.text
+
+
+def _get_attachments(message: BaseMessage) -> list[Any]:
+    blocks = message.content if isinstance(message.content, list) else []
+    return [block for block in blocks if isinstance(block, dict) and block.get("type") != "text"]
+
+
+_CONTENT_READER = ContentReader[Any](get_text, _get_attachments, lambda message: message.id)

@@ -1,0 +1,86 @@
+"""Write lost tool calls back into the message list of a `ToolLoop`, in its provider's format.
+
+After a crash, the log may have a booking that the messages lack. `restoring` compares the two, and returns the
+additions (`Restored`), with a `MissedCall` for each lost call. This module turns them into messages.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from epochfence.agents import restoring
+from epochfence.agents.adapter import MissedCall
+from epochfence.agents.history import ordering, rules
+from epochfence.agents.history.provider_messages import (
+    CONTENT_READER,
+    MessageFormat,
+    build_text_item,
+    get_content,
+    get_text,
+)
+from epochfence.agents.history.rules import AskedCall, Message
+from epochfence.agents.restoring import History, Restored
+
+
+class LoopMessageWriter:
+    """Edits `messages` in place. `render` turns a tool's name and result into message content."""
+
+    def __init__(
+        self, messages: list[Any], message_format: MessageFormat, render: Callable[[str, Any], str | list[Any]]
+    ) -> None:
+        self._messages = messages
+        self._format = message_format
+        self._render = render
+
+    def insert(self, history: History, additions: Restored) -> None:
+        """Append what is missing, then let `arrange_messages` move it to where providers accept it."""
+        message_format = self._format
+        added = []
+        # 1. Results for calls that have none. Newest first: if an id repeats, a result goes to its latest open call.
+        for unanswered, missed in reversed(additions.for_each(history.unanswered)):
+            text = rules.get_placeholder_result() if missed is None else self._render_restored_result(missed, additions)
+            added.append(message_format.build_result(unanswered.tool_call_id, text))
+        # 2. A filler assistant message, which some providers require between a tool result and a user message.
+        bridge = build_text_item("assistant", rules.BRIDGE)
+        if message_format.needs_bridge and ordering.needs_bridge([*history.messages, *message_format.wrap_all(added)]):
+            added.append(bridge)
+        # 3. Notices, such as "book(seat=12) was undone".
+        if additions.note:
+            added.append(build_text_item("user", additions.note))
+        # 4. Calls that the messages have lost entirely.
+        for missed in additions.calls:
+            added.append(message_format.build_call(AskedCall(missed.tool_call_id, missed.name, missed.arguments)))
+            text = self._render_restored_result(missed, additions)
+            added.append(message_format.build_result(missed.tool_call_id, text))
+        messages = [*history.messages, *message_format.wrap_all(added)]
+        arranged = ordering.arrange_messages(messages, message_format.wrap(bridge), build_text_item)
+        if added or arranged != messages:
+            self._messages[:] = message_format.unwrap_all(arranged)
+
+    def has_result(self, messages: list[Message[Any]], call: MissedCall) -> bool:
+        """Return whether the messages already contain the result that restoring `call` would add."""
+
+        def normalize(content: Any) -> Any:
+            if isinstance(content, str):
+                return rules.without_notes(content).strip()
+            blocks = [block for block in content or () if rules.NOTICE_HEADER not in str(block)]
+            item = {"content": blocks}
+            return blocks if CONTENT_READER.attachments(item) else get_text(item).strip()
+
+        results = list_results(messages, call.tool_call_id)
+        if not call.is_direct or not results:  # direct: made by the model, not inside another tool
+            return False
+        restored = normalize(self._render_restored_result(call, Restored()))
+        return all(normalize(result) == restored for result in results)
+
+    def _render_restored_result(self, missed: MissedCall, additions: Restored) -> str | list[Any]:
+        if missed.error is not None:
+            return str(missed.error)
+        try:
+            return self._render(missed.name, missed.answer)
+        except Exception as error:  # noqa: BLE001 - `render` is application code
+            restoring.warn_hook_failed(missed, error)
+            return additions.left_out(missed)  # describes the call without its result
+
+
+def list_results(messages: list[Message[Any]], tool_call_id: str) -> list[Any]:
+    return [get_content(message.item) for message in messages if message.answers == tool_call_id]

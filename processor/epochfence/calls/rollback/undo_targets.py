@@ -1,0 +1,67 @@
+"""Link an undo call to its *target*, the successful call that it rolls back.
+
+A success (`Committed`) is final, so its undo is logged as a separate call, which any process may have to run.
+`build_undo_call` names the target in that call's labels, and `read_undo_target` follows them back.
+
+Call ids can be reused after they expire. So the labels also have the target's *incarnation*: the log offset of the
+event that opened it.
+"""
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import NamedTuple
+
+from epochfence.calls.call_log import (
+    CallLog,
+    to_call_ref,
+)
+from epochfence.calls.labels import get_user_labels
+from epochfence.clients.outcomes import Cancelled, Committed
+from epochfence.errors import LogError
+from epochfence.protocol.conventions import relations
+from epochfence.protocol.conventions.ledgers import CallRef, to_label
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, to_undo_id
+from epochfence.protocol.events import ToolCall
+
+
+class SuccessfulCall(NamedTuple):
+    state: Committed
+    call: ToolCall
+    may_have_nested_calls: bool = True
+
+
+def build_undo_call(call: ToolCall, success: Committed, order: relations.Order) -> ToolCall:
+    labels = get_user_labels(call.labels)
+    if CONVERSATION_LABEL in call.labels:
+        labels[CONVERSATION_LABEL] = call.labels[CONVERSATION_LABEL]
+    labels[relations.UNDOES_LABEL] = call.call_id
+    labels[relations.ORDER_LABEL] = to_label(str(order))
+    if success.seq:
+        labels[relations.SUCCESS_LABEL] = str(success.seq)
+    key = call.idempotency_key or str(to_call_ref(success))
+    return replace(call, call_id=to_undo_id(call.call_id), idempotency_key=key, labels=labels)
+
+
+async def read_undo_target(call_log: CallLog, undo: CallRef) -> SuccessfulCall | None:
+    with suppress(LogError):
+        labels = (await call_log.fetch_tool_call(*undo)).labels
+        call_id = relations.get_undo_target(undo.call_id, labels) or undo.call_id
+        seq = relations.parse_success_seq(labels)
+        if seq is None:  # the label that locates the successful decision is optional
+            state = await call_log.fetch_state(call_id)
+        else:
+            state = await call_log.fetch_state_at(call_id, seq)
+        order = relations.parse_undo_order(labels)
+        if isinstance(state, Committed) and (order is None or order.incarnation == state.incarnation):
+            return SuccessfulCall(state, await call_log.fetch_tool_call(call_id, state.incarnation))
+    return None
+
+
+async def is_id_reused(call_log: CallLog, target: SuccessfulCall) -> bool:
+    """Whether the target has expired, and a new call has taken its id."""
+    if call_log.is_within_retention(target.call.occurred_at_ms):
+        return False
+    current = await call_log.fetch_state(target.call.call_id)
+    if current is None or isinstance(current, Cancelled):
+        return False
+    return current.incarnation != target.state.incarnation
