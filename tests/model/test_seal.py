@@ -18,6 +18,7 @@ from epochfence.cli.main import app
 from epochfence.errors import UsageError
 from epochfence.protocol.seal import Seal as ProductSeal
 from epochfence.protocol.seal import SealHead as ProductHead
+from epochfence.simulation.seal_checks import ReaderChecks
 from epochfence.simulation.seal_model import (
     ALL_RULES,
     INITIAL_CHECKPOINT,
@@ -25,7 +26,6 @@ from epochfence.simulation.seal_model import (
     ModelCluster,
     ModelDecision,
     ModelSlot,
-    ReaderChecks,
     RefusedError,
     SealRules,
     WrongError,

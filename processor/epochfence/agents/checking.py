@@ -13,8 +13,8 @@ from datetime import datetime
 from os import PathLike
 from typing import Any, NamedTuple
 
-from epochfence.agents.fence import collect_tools
 from epochfence.agents.identity.call_identity import list_key_call_ids
+from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.stored_arguments import MODEL_ARGUMENTS_KEY, StoredArguments

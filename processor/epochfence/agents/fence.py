@@ -9,11 +9,11 @@ call in a log, and undoes the calls whose results did not arrive in time.
 3. The tool's `@fenced` wrapper calls `call_function` or `call_plain_function`, which logs and runs the call.
 4. Before the next model request, `missed` finds what happened without the model's knowledge, such as a `rollback`.
 
+Step 2 passes the ids to step 3 in a context variable. Its value, the *site*, describes what encloses the running code.
 The work is done by the call runtime (`Calls`) on one event loop. `RuntimeBridge` hands it over from any other thread.
 """
 
 import asyncio
-import inspect
 import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -48,9 +48,8 @@ from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
 from epochfence.agents.scope.model_calls import find_undelivered_calls, get_result_or_raise
 from epochfence.agents.scope.transactions import TransactionBlock
 from epochfence.agents.sync_wrappers import call_wrapper
+from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import OPEN_FENCES, UNSET, FencedTool, find_fenced_tool
-from epochfence.agents.values.answers import is_convertible
-from epochfence.agents.values.serialization import resolve_annotation
 from epochfence.calls import Calls, TakenBack
 from epochfence.calls.bounded_close import UNWIND_TIMEOUT_S, close_within
 from epochfence.calls.labels import belongs_to_agent
@@ -59,7 +58,6 @@ from epochfence.calls.runtime import WAIT_TIMEOUT_MS
 from epochfence.calls.turn_order import TurnId
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.blocking import event_loop
-from epochfence.clients.bodies import require_serializable_return
 from epochfence.clients.connections.interface import Connection, OwnerLoop
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
@@ -190,9 +188,7 @@ class Fence(LegacyRunMixin):
             await stack.enter_async_context(fence._monitor.running(has_journal=journal is not None))
             if any(tool.key is not None for tool in tools_by_name.values()):
                 await runtime.say_how_long_keys_last()  # warns if the log expires deduplication keys too soon
-            for fences in (OPEN_FENCES, *(tool.fences for tool in tools_by_name.values())):
-                fences.append(fence)
-                registrations.callback(fences.remove, fence)
+            _register_with_tools(fence, registrations)
             try:
                 yield fence
                 # Only after a clean exit: an application that failed may have lost the results that it was given.
@@ -323,7 +319,7 @@ class Fence(LegacyRunMixin):
 
         A bookmark is a position in the conversation, as returned by `missed`. `after_turn` supports a chat UI's Edit
         and Regenerate. Pass the id of the last turn to keep, or None to keep none; an unknown id raises UsageError.
-        This also supersedes the conversation's exclusive run, which can then start no more tools.
+        If an agent is running in the conversation with `exclusive=True`, it can then start no more tools.
 
         Waits like `undo`, and any replica can complete the rollback. A tool that requests a rollback is not undone
         itself. Raises UnknownConversationError.
@@ -442,18 +438,19 @@ class Fence(LegacyRunMixin):
             raise self._bridge.run_blocking(describe_effects, call.name) from not_done.__cause__
 
     async def _enter_exclusive_run(self, site: call_sites.CallSite) -> None:
-        """Register the top-level agent's run as the only one of its conversation. Raise if a newer run has taken over.
+        """Enforce `exclusive=True`, under which only the newest agent run in a conversation may start tools.
 
-        A run normally registers at its first model request, but one resumed after an approval calls a tool first.
+        A run normally registers as the newest at its first model request. One that resumes after a user's approval
+        calls a tool first, so it registers here.
         """
-        call = site.model_calls[0].call
-        assert call.exclusive_run is not None
-        call.exclusive_run.raise_if_superseded()
-        if call.exclusive_run.conversation is not None:  # already registered
+        root_call = site.model_calls[0].call
+        assert root_call.exclusive_run is not None
+        root_call.exclusive_run.raise_if_superseded()
+        if root_call.exclusive_run.conversation is not None:  # already registered
             return
         conversation = site.conversation()
-        turn = None if call.turn is None else call.turn()
-        if conversation is None or turn is None or turn.run is not call.exclusive_run:
+        turn = None if root_call.turn is None else root_call.turn()
+        if conversation is None or turn is None or turn.run is not root_call.exclusive_run:
             raise UsageError("an exclusive run needs the id of its conversation, and a turn with the same run")
         await TurnLog(self._bridge.runtime.log, self._agent_prefix, conversation, turn, bookmark=None).begin_run()
 
@@ -491,8 +488,10 @@ class Fence(LegacyRunMixin):
     def has(self, tool: FencedTool) -> bool:
         """Return whether the tool is registered. A redefined tool, e.g. in a notebook, replaces its old version."""
         registered = self.tools.get(tool.name)
-        if registered is None or registered is tool or not registered.is_defined_again_by(tool):
-            return registered is tool
+        if registered is tool:
+            return True
+        if registered is None or not registered.is_defined_again_by(tool):
+            return False
         tool.require_undo()
         self._replace_tool(tool)
         return True
@@ -565,6 +564,13 @@ async def _open_connection(connection: ConnectionArgument, stack: AsyncExitStack
     return await stack.enter_async_context(context)
 
 
+def _register_with_tools(fence: Fence, registrations: ExitStack) -> None:
+    """Let the `@fenced` wrappers find the fence until `registrations` closes."""
+    for fences in (OPEN_FENCES, *(tool.fences for tool in fence.tools.values())):
+        fences.append(fence)
+        registrations.callback(fences.remove, fence)
+
+
 async def _hold_open(
     fence_context: AbstractAsyncContextManager[Fence], fence_future: "Future[Fence]", stop_event: asyncio.Event
 ) -> None:
@@ -597,29 +603,3 @@ def _close_threaded_fence(exit_stack: ExitStack, close_timeout: float | None) ->
         closing.result()
     else:
         log.warning("close_timeout is over, and the fence's event loop does not stop: its work is left to others")
-
-
-def collect_tools(tools: Iterable[object]) -> tuple[dict[str, FencedTool], dict[str, object]]:
-    """Validate the tools. Return them by name, and the `self` of each method passed bound to exactly one instance."""
-    by_name: dict[str, FencedTool] = {}
-    by_name_or_alias: dict[str, FencedTool] = {}
-    instances: dict[str, list[object]] = {}
-    for candidate in tools:
-        tool = find_fenced_tool(candidate)
-        if tool is None:
-            label = getattr(candidate, "__name__", candidate)
-            raise UsageError(f"{label!r:.60} is not fenced: put @fenced(undo=…) above it")
-        if by_name.setdefault(tool.name, tool) is not tool:
-            raise UsageError(f"two tools are called {tool.name}: give one another name with @fenced(name=…)")
-        for name in (tool.name, *tool.was):
-            other = by_name_or_alias.setdefault(name, tool)
-            if other is not tool:
-                raise UsageError(f"{other.name} and {tool.name} both claim the calls of {name}: remove it from was=")
-        tool.require_undo()
-        if inspect.ismethod(candidate):
-            instances.setdefault(tool.name, []).append(candidate.__self__)
-    for name, tool in by_name.items():
-        is_generator = inspect.isgeneratorfunction(tool.function) or inspect.isasyncgenfunction(tool.function)
-        if is_generator or not is_convertible(resolve_annotation(tool.function, "return")):
-            require_serializable_return(tool.function, f"the function of {name}")
-    return by_name, {name: objects[0] for name, objects in instances.items() if len(objects) == 1}

@@ -82,13 +82,13 @@ class UnfinishedCall(CallProgress):
     undo_decision: CommittedDecision | None = None
     """The decision that dispatched the current undo."""
     reopened_by: CommittedDecision | None = None
-    """The decision on a late result that reopened the call after it was closed or escalated."""
+    """The decision on a late result that reopened the call after it had ended or was handed to an operator."""
     is_undo_refused: bool = False
     """Set by this process's undo when it finds that a retry cannot help."""
     next_check_ms: int = 0
     """Set by recovery from the call's latest sign of life. The call is not overdue before this time."""
     lease: UndoLeaseEntry = field(default_factory=UndoLeaseEntry)
-    """Who may run the undo. Used only while an upgrade holds the processor at rules that cannot store it in the log."""
+    """Who may run the undo. Used only if the log is not fully upgraded, and cannot yet store this."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     """Set on each decision about the call, to wake an undo that is waiting."""
 
@@ -121,7 +121,15 @@ class UnfinishedCall(CallProgress):
 
 
 class OpenCalls:
-    """Tracks the unfinished calls of `tools`, which is keyed by each tool's name in the log."""
+    """Tracks the unfinished calls of `tools`, which is keyed by each tool's name in the log.
+
+    A call has three lifetimes. For a local call that times out, they can look like this:
+
+                                                    opened    timeout    undone    tool returns
+        `followed`: a local task attends to it      |---------|
+        `calls`: it has not ended in the log        |--------------------|
+        `runs`: its tool was started here           |------------------------------|
+    """
 
     def __init__(self, tools: Mapping[str, Tool]) -> None:
         self.tools = tools
@@ -180,25 +188,34 @@ class OpenCalls:
         tool = self.tools.get(dispatch.tool)
         if tool is None:
             return None
-        is_tool_dispatch = dispatch.action is Action.CALL
         if call is None or call.token.incarnation != token.incarnation:
             position = committed.partition, committed.offset
             call = UnfinishedCall(call_id, tool, token, position, dispatch.timeout_ms, dispatch.runner)
             self.calls[call_id] = call
         call.token = token
-        if is_tool_dispatch:
-            call.opening = to_decision_metadata(committed)
-            self._record_duplicate(call, dispatch.arguments, committed.timestamp_ms)
+        if dispatch.action is Action.CALL:
+            self._on_tool_dispatched(call, tool, committed, dispatch.arguments)
         else:
-            call.undo_decision = committed
-            if is_new_undo_request(committed.decision):  # e.g. by an operator, as opposed to an automatic retry
-                call.is_undo_refused = False
+            self._on_undo_dispatched(call, tool, committed, dispatch.arguments)
+        return call
+
+    def _on_tool_dispatched(
+        self, call: UnfinishedCall, tool: Tool, committed: CommittedDecision, arguments: bytes | None
+    ) -> None:
+        call.opening = to_decision_metadata(committed)
+        self._record_duplicate(call, arguments, committed.timestamp_ms)
         # Duplicates wait only for a call that may get undone. Another replica can crash unnoticed at any time, but
         # a call running here need not be indexed until it is aborted.
-        is_running_here = is_tool_dispatch and call_id in self.followed
-        if not is_running_here:
-            self.add_target(call_id, compute_target(tool, dispatch.arguments))
-        return call
+        if call.call_id not in self.followed:
+            self.add_target(call.call_id, compute_target(tool, arguments))
+
+    def _on_undo_dispatched(
+        self, call: UnfinishedCall, tool: Tool, committed: CommittedDecision, arguments: bytes | None
+    ) -> None:
+        call.undo_decision = committed
+        if is_new_undo_request(committed.decision):  # e.g. by an operator, as opposed to an automatic retry
+            call.is_undo_refused = False
+        self.add_target(call.call_id, compute_target(tool, arguments))
 
     def _reopen(self, committed: CommittedDecision) -> UnfinishedCall | None:
         """Track a dropped call again, because a late result arrived and no epoch was left to dispatch its undo.
@@ -228,7 +245,7 @@ class OpenCalls:
         self.evict_if_finished(call.call_id)
 
     def evict_if_finished(self, call_id: str) -> None:
-        """A dropped call keeps blocking duplicates while its tool runs here, as its result can cause another undo."""
+        """Stop blocking duplicates, unless the call or its local tool is unfinished and may thus cause an undo."""
         if call_id not in self.calls and not self.is_tool_running(call_id):
             self.runs.pop(call_id, None)
             self.drop_target(call_id)
@@ -268,7 +285,7 @@ class OpenCalls:
     # ---- duplicate calls ---------------------------------------------------------------------------------------------
 
     def find_by_target(self, target: Target | None) -> list[str]:
-        """Return the ids of calls on `target` that are aborted or open in another process. Some may have closed."""
+        """Return the ids of calls on `target` that are aborted or open in another process. Some may have ended."""
         return [] if target is None else sorted(self._call_ids_by_target.get(target, ()))
 
     def add_target(self, call_id: str, target: Target | None) -> None:

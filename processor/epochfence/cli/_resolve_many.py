@@ -1,7 +1,10 @@
 """Bulk mode of `epochfence resolve`, which selects escalated calls by filter.
 
-It works in two steps. A dry run lists the matching calls and prints a command with `--reviewed TOKEN --apply`. The
-token restricts that command to the calls that the operator saw, so any escalated or changed since are skipped.
+A call is *escalated* when it needs an operator, for example because its undo keeps failing. To *resolve* it is to retry
+the undo, or to record that its effect is removed (`--done`) or stays (`--keep`). The command is run twice:
+
+1. A dry run lists the matching calls and prints a command with `--reviewed TOKEN --apply`.
+2. That command resolves only the calls that the operator saw. It skips any that were escalated or changed since.
 """
 
 import asyncio
@@ -63,18 +66,12 @@ async def resolve_many(
     settings: Settings, request: ResolveRequest, call_filter: CallFilter, review_token: str | None, *, apply: bool
 ) -> None:
     """Resolve the escalated calls that match the filter and review token. Without `apply`, only list them."""
-    log_args = request.bootstrap_servers, request.prefix
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {get_user_name()}")
-        window = call_filter.time_range
-        unresolved = await operator.standing(tool=call_filter.tool, since_ms=window.since_ms, until_ms=window.until_ms)
-        if call_filter.tool is not None and not unresolved:
-            require_tool(call_filter.tool, (), *log_args)  # raises if the log has no such tool
-        selection = select_calls(open_live_log(*log_args), unresolved, call_filter, review_token)
-        records = [call.record for call in selection.calls]
-        tools_without_undo = set[str]()
-        if request.resolution is ResolveAction.UNDO_AGAIN:
-            tools_without_undo = _find_tools_without_undo(selection.calls)
+        selection = await _fetch_selection(operator, request, call_filter, review_token)
+        needs_undo = request.resolution is ResolveAction.UNDO_AGAIN
+        tools_without_undo = _find_tools_without_undo(selection.calls) if needs_undo else set[str]()
+        # Lines of --ids that name no call at all are errors. Those that name an unselected call are only mentioned.
         unknown_ids = await find_unknown_names(connection, selection.unmatched_ids)
         selection = selection._replace(unmatched_ids=sorted(set(selection.unmatched_ids) - set(unknown_ids)))
         dry_run_command = _format_dry_run_command(request, call_filter, review_token or selection.token)
@@ -83,6 +80,7 @@ async def resolve_many(
             _print_dry_run(selection, request, tools_without_undo, f"{dry_run_command} --apply", empty_message)
             _warn_of_unknown_ids(unknown_ids)
         else:
+            records = [call.record for call in selection.calls]
             if call_filter.tool is not None:
                 require_one_tool(call_filter.tool, records)
             for line in _explain_omissions(selection):
@@ -93,6 +91,18 @@ async def resolve_many(
             _report_totals(resolved, request.resolution.final_state, tools_without_undo, calls_without_undo)
     if unknown_ids:
         raise typer.Exit(1)
+
+
+async def _fetch_selection(
+    operator: Operator, request: ResolveRequest, call_filter: CallFilter, review_token: str | None
+) -> CallSelection:
+    log_args = request.bootstrap_servers, request.prefix
+    window = call_filter.time_range
+    candidates = await operator.standing(tool=call_filter.tool, since_ms=window.since_ms, until_ms=window.until_ms)
+    if call_filter.tool is not None and not candidates:
+        known_tools = ()
+        require_tool(call_filter.tool, known_tools, *log_args)  # raises if the log has no such tool
+    return select_calls(open_live_log(*log_args), candidates, call_filter, review_token)
 
 
 async def _apply_resolution(
@@ -191,7 +201,7 @@ def _explain_omissions(selection: CallSelection) -> Iterator[str]:
 
 
 def _is_resolvable(call: EscalatedCall) -> bool:
-    """The others were only *flagged*, under rules version 1, and must be undone by hand."""
+    """Return False for a call that an old processor merely flagged for attention. It must be undone by hand."""
     return call.record.may_stand
 
 

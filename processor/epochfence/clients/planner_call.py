@@ -10,7 +10,8 @@ start*, and only that event's sender runs the tool (see `protocol.conventions.st
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
+from enum import Enum, auto
 from typing import Any
 
 from epochfence.clients.call_state import ABANDONED_START_RIGHTS, CallHistory, DecisionMetadata, new_start_claim_id
@@ -46,7 +47,11 @@ from epochfence.system.threads import NESTING_DEPTH
 
 log = Logger()
 
-_FOREIGN_EVENT_ID = "another's"  # matches none of this process's events
+
+class _StartRight(Enum):
+    ACQUIRED = auto()
+    DENIED = auto()
+    UNCLAIMED = auto()  # the first state query that claims it will get it
 
 
 def build_timeout_event(permit: Permit, source: str, now_ms: int) -> Timeout:
@@ -248,14 +253,17 @@ class CallDriver:
         try:
             state = await self._history.submit(call, self._decision_timeout_ms)
             while isinstance(state, Permit):
-                # An idempotent tool may run twice, so every requester counts as the holder.
-                holder_id = call.event_id if idempotent else await self._find_start_right_holder(state)
+                decisions = [] if idempotent else await self._history.fetch_decision_metadata()
                 if isinstance(function, LoopBoundFunction) and function.is_loop_closed:
                     state = Unknown(call.call_id, "the event loop of the tool was closed before the tool began")
-                    return state  # `finally` reads `state`
-                if holder_id is not None:
-                    has_start_right = holder_id in own_event_ids or ABANDONED_START_RIGHTS.claim(holder_id)
-                    return await self._start_unless_fenced(state) if has_start_right else state
+                    break
+                if idempotent:  # it may run twice, so it needs no right
+                    return await self._start_unless_fenced(state)
+                right = self._acquire_start_right(state, decisions, own_event_ids)
+                if right is _StartRight.ACQUIRED:
+                    return await self._start_unless_fenced(state)
+                if right is _StartRight.DENIED:
+                    break
                 # No event holds the right yet. Claim it, then check which claim was first.
                 query = build_state_query(call.call_id, self._source, self._connection.now_ms(), new_start_claim_id())
                 own_event_ids.add(query.event_id)
@@ -267,15 +275,21 @@ class CallDriver:
                 # could then run the tool, so let the next caller in this process claim the right of these events.
                 ABANDONED_START_RIGHTS.add(own_event_ids)
 
-    async def _find_start_right_holder(self, permit: Permit) -> str | None:
-        """Return the event_id that holds the right to start, or None if it is unclaimed."""
-        decisions = await self._history.fetch_decision_metadata()
+    def _acquire_start_right(
+        self, permit: Permit, decisions: Sequence[DecisionMetadata], own_event_ids: set[str]
+    ) -> _StartRight:
+        if permit.epoch != 1:
+            return _StartRight.DENIED  # the call was fenced, and the right covers only its first attempt
         first_dispatch = decisions[0].dispatch if decisions else None
-        was_fenced = permit.epoch != 1
-        is_dispatched_here = first_dispatch is not None and first_dispatch.runner == self._source
-        if was_fenced or not is_dispatched_here:
-            return _FOREIGN_EVENT_ID
-        return find_winning_event_id(decisions)
+        if first_dispatch is None or first_dispatch.runner != self._source:
+            return _StartRight.DENIED  # the log does not name this planner as the one to run the tool
+        holder_id = find_winning_event_id(decisions)
+        if holder_id is None:
+            return _StartRight.UNCLAIMED
+        if holder_id in own_event_ids:
+            return _StartRight.ACQUIRED
+        # The holder may be an earlier caller in this process that left without starting the tool.
+        return _StartRight.ACQUIRED if ABANDONED_START_RIGHTS.claim(holder_id) else _StartRight.DENIED
 
     async def _start_unless_fenced(self, permit: Permit) -> PermitOrOutcome:
         """Start the tool, unless an already received decision has invalidated the permit."""
@@ -319,14 +333,7 @@ class CallDriver:
         decision_timeout_s = self._decision_timeout_ms / 1000
         try:
             while True:
-                ending = await self._wait_for_epoch_end(permit, deadline_s)
-                if ending is None and get_deadline_s is not None and get_deadline_s() > deadline_s:
-                    deadline_s = get_deadline_s()
-                    continue
-                if ending is None:
-                    await self._request_fence(permit)
-                    now_s = asyncio.get_running_loop().time()
-                    ending = await self._wait_for_epoch_end(permit, now_s + decision_timeout_s)
+                ending = await self._wait_or_fence(permit, deadline_s, get_deadline_s)
                 if ending is None:
                     return Unknown(permit.call_id, f"no decision within {decision_timeout_s:.0f} s after the deadline")
                 state = await self._history.resolve_state(ending)
@@ -337,6 +344,19 @@ class CallDriver:
                 self._replay_if_initiator(ending.decision, permit)
         except ClusterError as error:
             return Unknown(permit.call_id, str(error))
+
+    async def _wait_or_fence(
+        self, permit: Permit, deadline_s: float, get_deadline_s: Callable[[], float] | None
+    ) -> CommittedDecision | None:
+        """Return the decision that ends the epoch, forcing one at the deadline. None if the processor stays silent."""
+        while (ending := await self._wait_for_epoch_end(permit, deadline_s)) is None:
+            if get_deadline_s is not None and get_deadline_s() > deadline_s:
+                deadline_s = get_deadline_s()
+                continue
+            await self._request_fence(permit)
+            now_s = asyncio.get_running_loop().time()
+            return await self._wait_for_epoch_end(permit, now_s + self._decision_timeout_ms / 1000)
+        return ending
 
     async def _wait_for_epoch_end(self, permit: Permit, deadline_s: float) -> CommittedDecision | None:
         """Return the decision that invalidates the permit, or None at the deadline."""

@@ -14,7 +14,7 @@ seal_scenarios.py drives the model as follows, and injects faults between the re
 1. A `ModelSlot` (one processor) starts, and `restore` loads its state from the `ModelCluster` (the brokers).
 2. `prepare_writes` decides some inputs, and `plan_requests` turns the records into the requests of a transaction.
 3. `send_request` sends them one by one. A failure leads to `abort`, or to a new `ModelSlot`.
-4. After each request, `ReaderChecks.poll` verifies what consumers see, using the production `Seal`.
+4. After each request, seal_checks.py verifies what consumers see, using the production `Seal`.
 """
 
 from __future__ import annotations
@@ -267,6 +267,22 @@ class CommittedState(NamedTuple):
     dirty_calls: frozenset[int]
 
 
+def _decide_inputs(state: CommittedState, count: int, attempt: int) -> tuple[list[ModelDecision], CommittedState]:
+    """Return the next `count` decisions, of which the last carries a checkpoint, and the state after them."""
+    checkpoint = previous = state.checkpoint
+    decisions = [ModelDecision(previous.seq + step + 1, previous.next_input + step, attempt) for step in range(count)]
+    calls = dict(state.calls)
+    chain = previous.chain
+    for decision in decisions:
+        apply_decision(calls, decision)
+        chain = hash((chain, decision))
+    if decisions:
+        checkpoint = ModelCheckpoint(previous.seq + count, previous.next_input + count, chain, previous.chain)
+        decisions[-1] = decisions[-1]._replace(checkpoint=checkpoint)
+    dirty_calls = state.dirty_calls | {decision.input % CALL_COUNT for decision in decisions}
+    return decisions, CommittedState(checkpoint, calls, dirty_calls)
+
+
 class ModelSlot:
     """One processor process, whose `name` is its transactional id. `states` is its in-memory state.
 
@@ -299,15 +315,19 @@ class ModelSlot:
                 self._check_for_loss(last_checkpoint, *offsets[-1][partition_id])
             table = self.cluster.read_after_timeouts("table" + partition_id)
             calls = self._rebuild_calls(log, compact(table))
-            expected: dict[Any, Any] = dict(calls)
-            expected["checkpoint"] = last_checkpoint
-            # Repair the table, modelled as a separate atomic transaction.
-            if compact(table) != expected:
-                tombstones = dict.fromkeys(compact(table))
-                rows = tombstones | expected
-                repairs = [ModelLogEntry(None, row, "commit") for row in rows.items()]
-                self.cluster.logs["table" + partition_id] += repairs
-            self.states[partition_id] = CommittedState(last_checkpoint, calls, frozenset())
+            self.states[partition_id] = CommittedState(last_checkpoint, calls, dirty_calls=frozenset())
+            self._repair_table(partition_id, compact(table))
+
+    def _repair_table(self, partition_id: str, actual: dict[Any, Any]) -> None:
+        """Make the table match the restored state. This is modelled as a separate atomic transaction."""
+        state = self.states[partition_id]
+        expected: dict[Any, Any] = dict(state.calls)
+        expected["checkpoint"] = state.checkpoint
+        if actual != expected:
+            tombstones = dict.fromkeys(actual)
+            rows = tombstones | expected
+            repairs = [ModelLogEntry(producer=None, value=row, state="commit") for row in rows.items()]
+            self.cluster.logs["table" + partition_id] += repairs
 
     def _check_for_loss(self, last: ModelCheckpoint, next_input: int, previous_seq: int) -> None:
         """Refuse to start if the group's offsets prove that the log once had a checkpoint after `last`.
@@ -340,28 +360,15 @@ class ModelSlot:
         writes: dict[str, list[Any]] = {}
         self.pending_states = {}
         for partition_id, count in zip(PARTITIONS, input_counts, strict=True):
-            last, calls, dirty_calls = self.states[partition_id]
-            calls = dict(calls)
-            chain = last.chain
-            changed = set(dirty_calls)
-            decisions = []
-            for step in range(count):
-                decision = ModelDecision(last.seq + step + 1, last.next_input + step, ModelSlot.attempts)
-                apply_decision(calls, decision)
-                chain = hash((chain, decision))
-                changed.add(decision.input % CALL_COUNT)
-                decisions.append(decision)
+            decisions, state = _decide_inputs(self.states[partition_id], count, ModelSlot.attempts)
             if decisions:
-                checkpoint = ModelCheckpoint(last.seq + count, last.next_input + count, chain, last.chain)
-                decisions[-1] = decisions[-1]._replace(checkpoint=checkpoint)
                 writes["decisions" + partition_id] = decisions
-                last = checkpoint
-            if partition_id in table_partitions and changed:  # the other partitions defer their table write
+            if partition_id in table_partitions and state.dirty_calls:  # the other partitions defer their table write
                 tombstone = [("checkpoint", None)] if self.rules.tombstone_checkpoint else []
-                rows = [(call, calls[call]) for call in sorted(changed)]
-                writes["table" + partition_id] = [*tombstone, *rows, ("checkpoint", last)]
-                changed = set()
-            self.pending_states[partition_id] = CommittedState(last, calls, frozenset(changed))
+                rows = [(call, state.calls[call]) for call in sorted(state.dirty_calls)]
+                writes["table" + partition_id] = [*tombstone, *rows, ("checkpoint", state.checkpoint)]
+                state = state._replace(dirty_calls=frozenset())
+            self.pending_states[partition_id] = state
         return writes
 
     def plan_requests(
@@ -397,10 +404,11 @@ class ModelSlot:
         elif request_type == "end":
             self.cluster.end_transaction(self.name, self.epoch, payload)
             self.states = self.pending_states
-        elif payload[0] == OFFSETS and self.generation != self.cluster.generation:
-            raise AbortableError  # the group has given the partitions to another slot
         else:
-            self.cluster.produce(self.name, self.epoch, *payload)
+            log_name, value = payload
+            if log_name == OFFSETS and self.generation != self.cluster.generation:
+                raise AbortableError  # the group has given the partitions to another slot
+            self.cluster.produce(self.name, self.epoch, log_name, value)
 
     def abort(self) -> None:
         """Abort the transaction. A delayed commit may have left the log ahead of the in-memory state."""
@@ -409,79 +417,3 @@ class ModelSlot:
             self.epoch = self.cluster.init_producer(self.name)
         if self.rules.restore_after_abort:
             self.restore()
-
-
-# ---- safety properties -----------------------------------------------------------------------------------------------
-
-
-class ReaderChecks:
-    """Checks the log from a consumer's point of view, and raises WrongError on a violation."""
-
-    def __init__(self, cluster: ModelCluster, rules: SealRules) -> None:
-        self.cluster = cluster
-        self.rules = rules
-        self.seen_marker_count = -1
-        self.delivered: dict[str, list[ModelDecision]] = {partition_id: [] for partition_id in PARTITIONS}
-        self.resume_positions: dict[str, set[tuple[int, int]]] = {partition_id: set() for partition_id in PARTITIONS}
-        """(records read, decisions delivered) at each point where a reader could have stopped."""
-
-    def poll(self) -> None:
-        if self.seen_marker_count == self.cluster.marker_count:
-            return
-        self.seen_marker_count = self.cluster.marker_count
-        for partition_id, previous in self.delivered.items():
-            log = self.cluster.read_committed("decisions" + partition_id)
-            sealed_log = filter_sealed(self.rules, log, INITIAL_CHECKPOINT)
-            self.delivered[partition_id] = sealed_log
-            if sealed_log[: len(previous)] != previous:
-                raise WrongError("a decision that was acted on counts no more")
-            if [decision.input for decision in sealed_log] != list(range(1, len(sealed_log) + 1)):
-                raise WrongError("an input is decided twice or never")
-            self._check_resume(log, sealed_log, self.resume_positions[partition_id])
-            self._check_lookups(log, sealed_log)
-
-    def _check_resume(
-        self, log: list[ModelDecision], sealed_log: list[ModelDecision], positions: set[tuple[int, int]]
-    ) -> None:
-        for read_count, delivered_count in positions:
-            if filter_sealed(self.rules, log[read_count:]) != sealed_log[delivered_count:]:
-                raise WrongError("a reader that goes on from its position misses or repeats something")
-        reader = self.rules.reader_factory(INITIAL_CHECKPOINT)
-        delivered_count = 0
-        for read_count, decision in enumerate(log, 1):
-            newly_sealed = reader(decision)
-            delivered_count += len(newly_sealed)
-            if newly_sealed or not self.rules.position_at_checkpoint:
-                positions.add((read_count, delivered_count))
-
-    def _check_lookups(self, log: list[ModelDecision], sealed_log: list[ModelDecision]) -> None:
-        """Check a lookup from every position, since a binary search may land on any copy of a seq."""
-        for start, candidate in enumerate(log):
-            expected = sealed_log[candidate.seq - 1] if candidate.seq <= len(sealed_log) else None
-            if self._find_decision(log[start:], candidate.seq) != expected:
-                raise WrongError("a look-up finds a decision that does not count")
-
-    def _find_decision(self, log: list[ModelDecision], seq: int) -> ModelDecision | None:
-        newest = log[0]
-        if not self.rules.lookup_reads_to_checkpoint:
-            return newest
-        for decision in log:
-            if decision.seq == seq:
-                newest = decision
-            if decision.checkpoint is not None and decision.seq >= seq:
-                return newest
-        return None
-
-    def check_slot_state(self, slot: ModelSlot) -> None:
-        """Check that the slot's in-memory state matches the sealed log, unless a transaction is open."""
-        self.poll()
-        if any(entry.state == "open" for log in self.cluster.logs.values() for entry in log):
-            return
-        for partition_id, sealed_log in self.delivered.items():
-            calls: dict[int, int] = {}
-            for decision in sealed_log:
-                apply_decision(calls, decision)
-            last = sealed_log[-1].checkpoint if sealed_log else INITIAL_CHECKPOINT
-            state = slot.states[partition_id]
-            if state.checkpoint != last or state.calls != calls:
-                raise WrongError("a slot goes on from something else than the sealed log")

@@ -17,13 +17,13 @@ from itertools import product
 from random import Random
 from typing import Any, NamedTuple
 
+from epochfence.simulation.seal_checks import ReaderChecks
 from epochfence.simulation.seal_model import (
     ALL_RULES,
     AbortableError,
     ModelCluster,
     ModelSlot,
     ProducerFencedError,
-    ReaderChecks,
     RefusedError,
     SealRules,
     WrongError,

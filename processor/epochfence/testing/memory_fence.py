@@ -14,8 +14,9 @@ from enum import StrEnum
 from typing import Any, cast
 from unittest.mock import patch
 
-from epochfence.agents.fence import Fence, collect_tools
+from epochfence.agents.fence import Fence
 from epochfence.agents.scope.call_sites import this_call
+from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool, Undo
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.function_runner import call_function

@@ -8,8 +8,8 @@ Before each model request, a framework adapter runs `MissedCallsReader.read_for_
 
 1. Read the ledger entries after the bookmark.
 2. `_fetch_stopped_ids` and `_fetch_denied_ids` find results that the application overrode, such as with "Stopped".
-3. `_fetch_unseen` loads the calls for which `_HistoryMatcher` finds no real result, and those whose state has changed.
-4. `_assign_turns` separates calls made for the latest user message (the current *turn*) from earlier ones, so that an
+3. `_fetch_unseen` loads the calls for which `HistoryMatcher` finds no real result, and those whose state has changed.
+4. `assign_turns` separates calls made for the latest user message (the current *turn*) from earlier ones, so that an
    old booking is not presented as the response to a new request.
 5. `_report` formats all this for the model, with the new bookmark.
 
@@ -19,11 +19,11 @@ Sub-agents, and applications without an adapter (`read_for_application`), need o
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from enum import Enum, auto
 from functools import cache
 from typing import Any
 
 from epochfence.agents.history.call_descriptions import to_missed_call
+from epochfence.agents.history.history_matcher import HistoryMatcher
 from epochfence.agents.history.missed_calls import Audience, CallPath, IsKnown, Missed, MissedCall, assume_known
 from epochfence.agents.history.overridden_results import (
     ResultGetter,
@@ -32,8 +32,8 @@ from epochfence.agents.history.overridden_results import (
     select_requests_to_check,
 )
 from epochfence.agents.history.pending_updates import build_updates, draft_updates
-from epochfence.agents.history.restored_ids import list_restored_ids
 from epochfence.agents.history.step_outcomes import StepOutcomes
+from epochfence.agents.history.turn_assignment import assign_turns, reveal_undos
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.call_sites import CallSite
@@ -41,7 +41,7 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import Calls
 from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.conversation_updates import read_pending_records
-from epochfence.calls.conversations import Seen, Unseen, attach_parent_undo, count_seen_entries, fetch_calls
+from epochfence.calls.conversations import Unseen, attach_parent_undo, count_seen_entries, fetch_calls
 from epochfence.calls.exclusive_runs import ExclusiveRun, drop_superseded_requests
 from epochfence.calls.rollback import find_first_requests
 from epochfence.clients.ledgers import LedgerHead
@@ -50,60 +50,6 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.request_metadata import RequestView
 
 _Entries = Sequence[LedgerRecord[ledgers.ConversationEntry]]
-
-
-class _Match(Enum):
-    MISSING = auto()
-    ORIGINAL = auto()
-    RESTORED = auto()  # an earlier report added the real result to the history, under a generated id
-
-
-class _HistoryMatcher:
-    """Pairs ledger entries, oldest first, with the tool results in one agent's history.
-
-    An entry's `path` lists the model's tool calls that led to it. If the main agent calls `plan_trip`, whose sub-agent
-    calls `book`, the path is [plan_trip, book]. `parent_path` selects the agent: [] or [plan_trip].
-
-    Models may reuse a tool_call_id, so each of those calls also has a unique `site_id`. For the same reason, an
-    adapter's `is_known(tool_call_id, tool)` uses up the result that it finds, so ask it only once per `site_id`.
-    """
-
-    def __init__(
-        self,
-        is_known: IsKnown,
-        parent_path: CallPath,
-        current_attempt_site_ids: Container[str] = (),
-        overridden_ids: Container[str] = (),
-    ) -> None:
-        self._is_known = is_known
-        self._parent_path = parent_path
-        self._current_attempt_site_ids = current_attempt_site_ids
-        """Calls by the sub-agents of a tool that is still running. No crash can have lost them."""
-        self._overridden_ids = overridden_ids
-        self._match_by_call: dict[str, _Match] = {}
-
-    def check_missing(self, entry: ledgers.CallRequested | RequestView) -> bool:
-        """Use up the entry's result in the history, if any. Return True if the history lacks its real result."""
-        path = entry.path
-        depth = len(self._parent_path)
-        is_from_this_agent = len(path) > depth and path[:depth] == self._parent_path
-        if not is_from_this_agent:
-            return False
-        if entry.tool_depth > depth:
-            return False  # it was made inside another fenced tool, whose own result covers it
-        site_id, tool_call_id, name = path[depth]
-        model_call = site_id or entry.call_id
-        if model_call not in self._match_by_call:
-            self._match_by_call[model_call] = self._consume_result(entry.call_id, site_id, tool_call_id, name)
-        match = self._match_by_call[model_call]
-        return match is _Match.MISSING or (match is _Match.ORIGINAL and entry.call_id in self._overridden_ids)
-
-    def _consume_result(self, call_id: str, site_id: str, tool_call_id: str, name: str) -> _Match:
-        if any(self._is_known(restored_id, name) for restored_id in list_restored_ids(call_id)):
-            return _Match.RESTORED
-        if self._is_known(tool_call_id, name) or site_id in self._current_attempt_site_ids:
-            return _Match.ORIGINAL
-        return _Match.MISSING
 
 
 @dataclass(frozen=True)
@@ -124,7 +70,7 @@ class MissedCallsReader:
         """
         if self.site is not None and self.site.model_calls:
             return await self._read_for_sub_agent(self.site, bookmark, is_known)
-        matcher = _HistoryMatcher(is_known, parent_path=[])
+        matcher = HistoryMatcher(is_known, parent_path=[])
         has_result = None if is_known is assume_known else cache(is_known)  # None: the application gave no check
         bookmarked_ids = []
 
@@ -139,7 +85,7 @@ class MissedCallsReader:
 
         unseen = await self._fetch_unseen(conversation, bookmark, is_missing)
         # A call in a step can count as lost although the application did pass its result to the model.
-        _reveal_undos(unseen, lambda logged: logged.request.is_step_call)
+        reveal_undos(unseen, lambda logged: logged.request.is_step_call)
         missed = await self._report(conversation, unseen)
         steps.mark_bookmarked(conversation, bookmarked_ids)
         return missed
@@ -162,23 +108,23 @@ class MissedCallsReader:
 
         - `has_open_calls`: the history has tool calls without results.
         - `answered_ids`: the tool_call_ids with results. `get_results` returns their contents.
-        - `stopped`: the site_ids of calls whose caller was cancelled.
+        - `stopped`: the model's tool calls whose caller was cancelled, by site_id (unique, unlike a tool_call_id).
         - `is_first_request`: this agent run has not called the model yet.
         - `bypassed`: the tool_call_ids whose new result may have been written without running the tool.
         """
         if self.site is not None and self.site.model_calls:
             return await self._read_for_sub_agent(self.site, bookmark, is_known)
         if turn is None:
-            matcher = _HistoryMatcher(is_known, parent_path=[])
+            matcher = HistoryMatcher(is_known, parent_path=[])
             unseen = await self._fetch_unseen(conversation, bookmark, matcher.check_missing)
             return await self._report(conversation, unseen)
 
         # 1. Read from the history's bookmark, or else from one recovered from the log, to the ledger's end (`head`).
         turn_log = TurnLog(self.runtime.log, self.agent, conversation, turn, bookmark)
-        head, since = await turn_log.begin_reading(has_open_calls=has_open_calls)
-        if head is None:  # no ledgers: the processor is held at an older rules version during an upgrade
-            return Missed(since)
-        entries = await read_pending_records(self.runtime.log, self.agent, conversation, head, since, turn.run)
+        head, read_from = await turn_log.begin_reading(has_open_calls=has_open_calls)
+        if head is None:  # the log does not support ledgers yet, as during an upgrade from an old release
+            return Missed(read_from)
+        entries = await read_pending_records(self.runtime.log, self.agent, conversation, head, read_from, turn.run)
 
         # 2. Find overridden results.
         stopped_ids: set[str] = set()
@@ -191,24 +137,23 @@ class MissedCallsReader:
         overridden_ids = stopped_ids | denied_ids
 
         # 3. Compare the ledger with the history.
-        matcher = _HistoryMatcher(is_known, parent_path=[], overridden_ids=overridden_ids)
-        is_bookmark_recovered = since != bookmark
+        matcher = HistoryMatcher(is_known, parent_path=[], overridden_ids=overridden_ids)
+        is_bookmark_recovered = read_from != bookmark
         if is_bookmark_recovered and any(_get_root_tool_call_id(record.entry) in answered_ids for record in entries):
-            await self._consume_older_results(since, conversation, head, matcher)
-        unseen = await self._fetch_unseen(conversation, since, matcher.check_missing, head, turn.run)
-        _reveal_undos(unseen, lambda lost: lost.call.call_id in overridden_ids or turn_log.is_undone_since_stored(lost))
+            await self._consume_older_results(read_from, conversation, head, matcher)
+        unseen = await self._fetch_unseen(conversation, read_from, matcher.check_missing, head, turn.run)
+        reveal_undos(unseen, lambda lost: lost.call.call_id in overridden_ids or turn_log.is_undone_since_stored(lost))
 
         # 4. Assign the calls to turns.
         denied_this_turn = () if turn.is_unanswered else denied_ids
-        earlier = await _assign_turns(
-            unseen, turn_log, head, since, denied_this_turn, has_bookmark=bookmark is not None
+        earlier = await assign_turns(
+            unseen, turn_log, head, read_from, denied_this_turn, has_bookmark=bookmark is not None
         )
 
-        # 5. Report. If the application declares turn ids, a retried turn has the same id as its earlier attempts, so
-        # their successful calls can be included.
+        # 5. Report.
         missed = await self._report(conversation, unseen)
         missed = _mark_earlier_and_overridden(missed, {logged.call.call_id for logged in earlier}, overridden_ids)
-        if is_first_request and turn.is_declared and turn.is_unanswered and not turn.has_restored_calls:
+        if is_first_request and _may_be_fresh_retry(turn):
             attempted_ids = await turn_log.fetch_earlier_attempt_ids(head)
             return replace(missed, of_earlier_tries=await self._fetch_successes(conversation, attempted_ids))
         return missed
@@ -253,7 +198,7 @@ class MissedCallsReader:
         conversation = site.conversation()
         if conversation is None:
             return Missed(bookmark)
-        matcher = _HistoryMatcher(is_known, site.path, site.model_calls[-1].sub_agent_sites)
+        matcher = HistoryMatcher(is_known, site.path, site.model_calls[-1].sub_agent_sites)
         run = site.exclusive_run
         head = None
         if run is not None and run.has_begun_in(self.runtime.log) and run.conversation == conversation:
@@ -285,7 +230,7 @@ class MissedCallsReader:
         )
 
     async def _consume_older_results(
-        self, bookmark: str | None, conversation: str, head: LedgerHead, matcher: _HistoryMatcher
+        self, bookmark: str | None, conversation: str, head: LedgerHead, matcher: HistoryMatcher
     ) -> None:
         """Let the calls before a recovered bookmark use up their results.
 
@@ -333,38 +278,9 @@ class MissedCallsReader:
         return paths
 
 
-async def _assign_turns(
-    unseen: Unseen,
-    turn_log: TurnLog,
-    head: LedgerHead,
-    since: str | None,
-    denied_this_turn: Container[str],
-    *,
-    has_bookmark: bool,
-) -> list[Seen]:
-    """Return the calls of earlier turns, judging by turn ids if the application supplies them, and else by text."""
-    to_report = [*unseen.lost, *unseen.ends]
-    with_turn_id = filter(turn_log.can_compare_ids, to_report)
-    earlier = [logged for logged in with_turn_id if not turn_log.is_in_current_turn(logged)]
-    if all(map(turn_log.can_compare_ids, [*to_report, *unseen.lost_and_undone])):
-        return earlier
-
-    # Each finished turn leaves a *receipt* in the log, with digests of its messages and its last bookmark. If this turn
-    # repeats one that finished but was never saved, that bookmark would hide calls which the history lacks.
-    receipts = turn_log.receipts
-    await receipts.revoke_lost_turn(since)
-    last_turn_end = await receipts.count_finished_entries(head)
-    if not has_bookmark:  # a summary or an edited reply may still mention calls from finished turns
-        _reveal_undos(unseen, lambda logged: logged.number <= last_turn_end)
-    for logged in to_report:
-        if turn_log.can_compare_ids(logged) or logged.call.call_id in denied_this_turn:
-            continue
-        has_older_bookmark = has_bookmark and logged in unseen.lost
-        if receipts.is_from_earlier_turn(logged, last_turn_end, has_older_bookmark=has_older_bookmark):
-            earlier.append(logged)
-    # Record the remaining lost calls as part of this turn, so that rolling it back includes them.
-    await turn_log.adopt([logged.call.call_id for logged in unseen.lost if logged not in earlier])
-    return earlier
+def _may_be_fresh_retry(turn: Turn) -> bool:
+    """Whether the turn may have earlier attempts that its history does not show, and an id by which to find them."""
+    return turn.is_declared and turn.is_unanswered and not turn.has_restored_calls
 
 
 def _get_root_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
@@ -372,12 +288,6 @@ def _get_root_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
         return None
     path = RequestView(entry.metadata).path
     return str(path[0].tool_call_id) if path else None
-
-
-def _reveal_undos(unseen: Unseen, may_know: Callable[[Seen], bool]) -> None:
-    """Report a lost call's undo only if the model `may_know` of its success, for example from a saved reply."""
-    unseen.taken_back += filter(may_know, unseen.lost_and_undone)
-    unseen.lost_and_undone = [logged for logged in unseen.lost_and_undone if not may_know(logged)]
 
 
 def _mark_earlier_and_overridden(missed: Missed, earlier: Container[str], overridden: Container[str]) -> Missed:

@@ -31,7 +31,7 @@ from epochfence.calls.conversations import Seen
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, TurnMark
+from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, TurnMark
 
 log = Logger()
 
@@ -40,7 +40,7 @@ class TurnLog:
     """Reads and writes turn boundaries for one model request. Use it only on the fence's event loop.
 
     `bookmark` is the one that the chat history carries, if any. A `LedgerHead` has the ledger's current length. Methods
-    return None in its place while an upgrade holds the processor at a rules version that has no ledgers.
+    return None in its place if the log does not support ledgers yet, as during an upgrade from an old release.
     """
 
     def __init__(self, call_log: CallLog, agent: str, conversation: str, turn: Turn, bookmark: str | None) -> None:
@@ -52,7 +52,7 @@ class TurnLog:
         self._ledger = call_log.ledger(ledgers.conversation(conversation))
         self._start_mark = None if turn.ids is None else turn.ids.mark(conversation, agent)
         """An undeclared turn goes by the framework's message id. None if that is missing too: no marks are written."""
-        self._rolled_back_after_turn: dict[str, set[str]] = {}  # call_ids, filled by `_trace_stored_turns`
+        self._rolled_back_after_turn: dict[str, set[str]] = {}  # see `_StoredTurnSearch`
         self.receipts = TextReceipts(call_log, agent, conversation, turn.texts)
 
     async def begin_reading(self, *, has_open_calls: bool) -> tuple[LedgerHead | None, str | None]:
@@ -66,7 +66,8 @@ class TurnLog:
             head = await self.begin()
             if head is None or head.count == 1:  # the only entry is this turn's start
                 return head, None
-            return head, await self._trace_stored_turns(head) or await self.receipts.find_bookmark()
+            bookmark_by_id = await self._search_stored_turns(head)
+            return head, bookmark_by_id or await self.receipts.find_bookmark()
         if has_open_calls:
             # Their results must be filled in, and a bookmark found by text could lie beyond those calls.
             return await self.begin(), None
@@ -95,39 +96,19 @@ class TurnLog:
         assert self._start_mark is not None
         return await self._turn.run.begin(self._call_log, self._conversation, self._start_mark)
 
-    async def _trace_stored_turns(self, head: LedgerHead) -> str | None:
-        """Return the bookmark of the last stored turn that finished, and record the rollbacks seen on the way to it.
-
-        Each mark has its turn's `after` as `previous_turn`, so the stored turns form a chain. Follow it backwards.
-        """
+    async def _search_stored_turns(self, head: LedgerHead) -> str | None:
+        """Return the bookmark of the last stored turn that finished, if any."""
         assert self._start_mark is not None
-        current_turn = self._start_mark.turn
-        sought_turn = self._start_mark.previous_turn
-        has_seen_other_chain = False
-        rolled_back_ids = set()
+        search = _StoredTurnSearch(self._start_mark, self._rolled_back_after_turn)
         entries: Any = self._ledger.iter_newest_first(head)
         async with aclosing(entries):
             async for record in entries:
-                entry = record.entry
-                if sought_turn is None:
+                if search.sought_turn is None:  # the chain has no older turn
                     return None
-                if isinstance(entry, CallRolledBack):
-                    rolled_back_ids.add(entry.call_id)
-                if not isinstance(entry, TurnMark) or entry.agent != self._agent:
-                    continue
-                if entry.turn == sought_turn:
-                    self._rolled_back_after_turn[entry.turn] = set(rolled_back_ids)
-                    # An interrupted turn has no bookmark. On a retry, the current turn's own bookmark would hide the
-                    # calls of the earlier attempt.
-                    if entry.bookmark is not None and entry.turn != current_turn:
-                        return entry.bookmark
-                    sought_turn = entry.previous_turn
-                elif entry.is_declared and entry.turn != current_turn and entry.previous_turn != sought_turn:
-                    has_seen_other_chain = True
-        # `after` may rightly name a turn that is older than the ledger. But then no turn has been stored since, so all
-        # declared turns in the ledger would have that same `after`.
-        has_found_stored_turn = bool(self._rolled_back_after_turn)
-        if has_seen_other_chain and not has_found_stored_turn:
+                search.visit(record.entry)
+                if search.bookmark is not None:
+                    return search.bookmark
+        if search.is_after_option_wrong():
             log.warning(
                 "`after` names no turn of this conversation, so the model is told all calls that its history lacks",
                 what_to_do="pass the id that the newest stored turn had as `turn`",
@@ -184,3 +165,47 @@ class TurnLog:
         if exclusive_run is not None and exclusive_run.has_begun_in(self._call_log):
             return await exclusive_run.append_if_current(mark)
         return await self._ledger.append(mark)
+
+
+class _StoredTurnSearch:
+    """Follows the chain of stored turns backwards. Each mark links to the turn in its `after` option (`previous_turn`).
+
+    For each turn on the way, it adds the call_ids that were rolled back since then to `rolled_back_after_turn`.
+    """
+
+    def __init__(self, current: TurnMark, rolled_back_after_turn: dict[str, set[str]]) -> None:
+        self.sought_turn = current.previous_turn
+        self.bookmark: str | None = None
+        self._current = current
+        self._rolled_back_after_turn = rolled_back_after_turn
+        self._rolled_back_ids: set[str] = set()
+        self._has_seen_different_after = False
+
+    def visit(self, entry: ConversationEntry) -> None:
+        """Handle the next older entry of the ledger."""
+        if isinstance(entry, CallRolledBack):
+            self._rolled_back_ids.add(entry.call_id)
+        if not isinstance(entry, TurnMark) or entry.agent != self._current.agent:
+            return
+        if entry.turn == self.sought_turn:
+            self._visit_stored_turn(entry)
+        elif entry.is_declared and entry.turn != self._current.turn and entry.previous_turn != self.sought_turn:
+            self._has_seen_different_after = True
+
+    def _visit_stored_turn(self, mark: TurnMark) -> None:
+        self._rolled_back_after_turn[mark.turn] = set(self._rolled_back_ids)
+        was_interrupted = mark.bookmark is None
+        is_being_retried = mark.turn == self._current.turn  # its bookmark would hide the earlier attempt's calls
+        if was_interrupted or is_being_retried:
+            self.sought_turn = mark.previous_turn
+        else:
+            self.bookmark = mark.bookmark
+
+    def is_after_option_wrong(self) -> bool:
+        """Once all entries are visited, return whether `after` names a turn that cannot be the last stored one.
+
+        It may rightly name a turn that is older than the ledger. But then no turn has been stored since, so all
+        declared turns in the ledger would have that same `after`.
+        """
+        has_found_stored_turn = bool(self._rolled_back_after_turn)
+        return self._has_seen_different_after and not has_found_stored_turn

@@ -58,11 +58,16 @@ def _is_in_modules(frame: FrameType | None, modules: tuple[str, ...]) -> bool:
 def find_block_frame(caller: FrameType, name: str, *, covers_reader: bool | None = None) -> FrameType:
     """Return the frame that opened a block, looking through context managers and dependency injectors.
 
-    Raises MisplacedError if a web framework opened it in a copy of the request's context, which is discarded before the
-    handler runs.
+    With `covers_reader=False`, the application has excluded the generator's consumer, even if that is an injector.
     """
     wrapper_modules = _CONTEXT_MANAGERS if covers_reader is False else _CONTEXT_MANAGERS + _INJECTORS
     frame = _skip_wrapper_frames(caller, wrapper_modules)
+    _require_request_context(frame, name)
+    return frame
+
+
+def _require_request_context(frame: FrameType, name: str) -> None:
+    """Raise if a web framework opened the block in a copy of the request's context, which the handler never sees."""
     if _is_in_modules(frame, ("anyio.",)):
         raise MisplacedError(
             f"{name} would not cover the request's calls, because a plain dependency runs in a thread with a context "
@@ -73,7 +78,6 @@ def find_block_frame(caller: FrameType, name: str, *, covers_reader: bool | None
             f"{name} would not cover the request's calls, because Litestar resolves independent dependencies in "
             "separate tasks. Let this dependency take the handler's other dependencies as parameters"
         )
-    return frame
 
 
 def _skip_wrapper_frames(caller: FrameType, modules: tuple[str, ...]) -> FrameType:
@@ -102,7 +106,12 @@ class Block:
         self._tasks_at_foreign_exit: WeakSet[asyncio.Task[object]] | None = None
 
     def end(self, *, is_same_context: bool) -> None:
-        """Mark the block as exited. Tasks that it started may still be running."""
+        """Mark the block as exited. Tasks that it started may still be running.
+
+        An exit normally resets the context variable. A *foreign* exit cannot, because it runs in another context, as
+        when Python closes an abandoned async generator. The consumer's later tasks then inherit the stale block, so
+        record which tasks exist now.
+        """
         self._has_ended = True
         self.generator = None
         if is_same_context:
@@ -111,10 +120,16 @@ class Block:
         self._tasks_at_foreign_exit = WeakSet(asyncio.all_tasks() if isinstance(runner, asyncio.Task) else ())
 
     def is_caller_outside(self) -> bool:
-        """Return whether the running code is outside the block, even though its context still holds the block."""
+        """Return whether the running code is outside the block, even though its context still holds the block.
+
+        While the block is open, only its generator's consumer can be outside. After it has ended, everything is outside
+        except the tasks that were spawned in it.
+        """
         if self._has_ended:
             return not self._is_caller_spawned_inside()
-        return self.generator is not None and not self._covers_consumer and self._is_caller_the_consumer()
+        if self.generator is None or self._covers_consumer:
+            return False
+        return self._is_caller_the_consumer()
 
     def _is_caller_the_consumer(self) -> bool:
         # The opening task runs both the generator and its consumer. Only the stack tells them apart.
@@ -124,17 +139,14 @@ class Block:
         return self.is_suspended_at_yield() and self._is_awaited_by_opener()
 
     def _is_caller_spawned_inside(self) -> bool:
-        """A normal exit resets the variable, so any other task that still sees the block was spawned inside it.
-
-        A *foreign* exit runs in another context, as when Python closes an abandoned async generator. It cannot reset
-        the variable, so the consumer's later tasks inherit the block too.
-        """
         runner = _get_task_or_thread()
         if runner is self._opener:
             return False
         if self._tasks_at_foreign_exit is None:
-            return True
-        return runner in self._tasks_at_foreign_exit and not self._is_awaited_by_opener()
+            return True  # a normal exit has reset the variable, so the caller copied it while the block was open
+        if runner not in self._tasks_at_foreign_exit:
+            return False  # it was not among the running tasks at the exit
+        return not self._is_awaited_by_opener()  # the opener has left the block, and so has whatever it awaits
 
     def is_opener_done(self) -> bool:
         return isinstance(self._opener, asyncio.Task) and self._opener.done()

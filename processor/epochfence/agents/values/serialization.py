@@ -7,6 +7,8 @@ JSON *form*. If the function's annotation cannot restore the value from that, it
     form   {"price": "1.50"}
     shape  {"dict": {"price": "Decimal"}}
 
+`pack_value` and `unpack_value` convert between these, and ignore annotations. `ValueCodec` adds Pydantic's validation.
+
 A deploy may change the annotation in the meantime. So `ValueCodec.deserialize_checked` serializes the restored value
 again, and requires the same JSON and the same type tag (a digest of its types, see `type_tags`).
 """
@@ -46,7 +48,7 @@ Shape = Any
 - A string: a scalar type's name, "json" (use as is), "typed" (e.g. a model) or "lost" (not logged).
 - `{container type: {key or index: shape}}`.
 - A list, `[shape, exact form, exact shape]`. The *exact* pair records each class and its raw fields, so that objects
-  can be rebuilt without validation.
+  can be rebuilt without validation. Its shape for an `Order` is `{"class <name of Order>": {"price": "Decimal"}}`.
 """
 
 _PLAIN_SHAPE, _EXACT_FORM, _EXACT_SHAPE = range(3)
@@ -59,7 +61,7 @@ _VALIDATION_OPTIONS: tuple[dict[str, Any], ...] = ({"by_name": True}, {})
 """The JSON uses field names, not aliases. The empty fallback is for Pydantic before 2.11, which lacks `by_name`."""
 _CLASS_PREFIX = "class "
 _OMITTED = "lost"
-_PLAIN_JSON_TAG = _NO_TAG = ""
+_EMPTY_TAG = ""
 _NO_CLASSES: Mapping[str, Any] = {}
 _INVALID: Any = object()
 _NO_FALLBACK: Any = object()
@@ -114,7 +116,8 @@ def pack_value(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
     if _COLLECTIONS.get(cls.__name__) is cls:
         items = sorted(value, key=lambda item: as_bytes([pack_value(item)[0]])) if cls in (set, frozenset) else value
         form, shapes = _pack_fields({str(index): item for index, item in enumerate(items)}, exact=exact)
-        return list(form.values()), {cls.__name__: shapes} if shapes or cls is not list else None
+        is_plain_json = cls is list and not shapes
+        return list(form.values()), (None if is_plain_json else {cls.__name__: shapes})
     if exact and (packed_instance := _pack_instance(value)) is not None:
         return packed_instance
     try:
@@ -319,7 +322,7 @@ class ValueCodec:
         With `exact=False`, settle for the second.
         """
         if type(value) is self.annotation and type(value) in _PRIMITIVES:
-            return StoredValue(value, shape=None, kind=_PLAIN_JSON_TAG)
+            return StoredValue(value, shape=None, kind=_EMPTY_TAG)
         try:
             form, shape = pack_value(value)
         except RecursionError:
@@ -328,10 +331,11 @@ class ValueCodec:
         if not _has_marker(shape, BYTES):
             validated = self._validate(form, fallback_json=form)
             if _is_strictly_equal(validated, value):
-                return StoredValue(form, None, _PLAIN_JSON_TAG if shape is None else compute_type_tag(validated))
+                is_plain_json = shape is None
+                return StoredValue(form, shape=None, kind=_EMPTY_TAG if is_plain_json else compute_type_tag(validated))
         # 2. The shape alone, as for a Decimal in a plain `dict`.
         if not exact or not needs_annotation(shape):
-            return StoredValue(form, shape or _JSON, _NO_TAG)
+            return StoredValue(form, shape or _JSON, _EMPTY_TAG)
         # 3. The shape and then the annotation, as for a model that holds bytes.
         rebuilt = self.deserialize(form, shape)
         if not _is_strictly_equal(rebuilt, value):
@@ -362,32 +366,23 @@ class ValueCodec:
         form, shape, type_tag = stored
         if shape is None and form is None:
             return None
-        value = self._deserialize_same_json(form, shape)
-        if type_tag is None or (type_tag == _NO_TAG and shape is not None):  # without a shape, it is _PLAIN_JSON_TAG
-            return value
-        if not matches_type_tag(value, type_tag or _PLAIN_JSON_TAG, self._annotated_classes):
-            raise ValueChangedError("today's code gives it another type, or another member of an enum")
+        if shape is None:  # encoding 1 of `serialize`
+            value = self._validate(form, fallback_json=form)
+            _require_same_json(value, form)
+        elif not _is_exact(shape) and needs_annotation(shape) and _has_marker(shape, BYTES):  # encoding 3 with bytes
+            value = self._validate(unpack_value(form, shape), _NO_FALLBACK)
+            _require_same_json(value, form)
+        else:
+            value = self.deserialize(form, shape)
+        self._require_same_types(value, shape, type_tag)
         return value
 
-    def _deserialize_same_json(self, form: Any, shape: Shape) -> Any:
-        """Restore a value. In the first two cases, it must serialize back to `form`."""
-        if shape is None:
-            value = self._validate(form, fallback_json=form)
-        elif not _is_exact(shape) and needs_annotation(shape) and _has_marker(shape, BYTES):
-            value = self._validate(unpack_value(form, shape), _NO_FALLBACK)  # the JSON has base64 instead of bytes
-        else:
-            return self.deserialize(form, shape)  # the shape says what the value is
-        if value is _INVALID:
-            raise ValueChangedError("today's annotation does not accept it")
-        try:
-            current_form, _ = pack_value(value)
-        except NoBodyError:
-            raise ValueChangedError(f"today's code {Difference.TYPE_CHANGED.value}") from None
-        diffs = set(iter_differences(form, current_form, value)) - {Difference.ADDED_NONE}  # a new None is harmless
-        for difference in Difference:
-            if difference in diffs:
-                raise ValueChangedError(f"today's code {difference.value}")
-        return value
+    def _require_same_types(self, value: Any, shape: Shape, type_tag: str | None) -> None:
+        # An empty tag normally stands for plain JSON. Next to a shape, it means that there is no tag to check.
+        if type_tag is None or (type_tag == _EMPTY_TAG and shape is not None):
+            return
+        if not matches_type_tag(value, type_tag or _EMPTY_TAG, self._annotated_classes):
+            raise ValueChangedError("today's code gives it another type, or another member of an enum")
 
     def normalize(self, form: Any) -> Any:
         """Round-trip JSON through the current annotation, if that accepts it."""
@@ -416,11 +411,25 @@ class ValueCodec:
         return _INVALID
 
 
+def _require_same_json(validated: Any, logged_form: Any) -> None:
+    """Raise ValueChangedError unless validation succeeded, and its result serializes back to the logged JSON."""
+    if validated is _INVALID:
+        raise ValueChangedError("today's annotation does not accept it")
+    try:
+        current_form, _ = pack_value(validated)
+    except NoBodyError:
+        raise ValueChangedError(f"today's code {Difference.TYPE_CHANGED.value}") from None
+    harmful = set(iter_differences(logged_form, current_form, validated)) - {Difference.ADDED_NONE}
+    for difference in Difference:
+        if difference in harmful:
+            raise ValueChangedError(f"today's code {difference.value}")
+
+
 def _compute_exact_tag(form: Any, shape: Shape) -> str:
     try:
         return compute_type_tag(unpack_value(form, shape))
     except ValueChangedError:
-        return _NO_TAG
+        return _EMPTY_TAG
 
 
 def decode_bytes(form: Any, shape: Shape) -> Any:

@@ -27,18 +27,15 @@ from epochfence.calls.call_log import (
     OpenedState,
     has_no_effect,
     is_settled,
-    to_call_ref,
 )
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, lease_end_ms
+from epochfence.calls.finishing.success_window import fetch_time_to_succeed_ms
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Failed, Permit
+from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, CallUnreported, ConversationEntry
 from epochfence.protocol.conventions.proxy_entries import DeliveryView, build_delivery_metadata, build_received_metadata
 from epochfence.system.tasks import RunningTasks
@@ -156,7 +153,10 @@ class DeliveryTracker:
         await self._read_up_to(head)
         self.record_account_call(delivery.environment, delivery.digest)
         delivery.entry_number = 0 if head is None else head.count  # no head: no ledgers
-        # Append old pending calls again, or a replica that starts later would not find them in its read window.
+        self._republish_old_pending()
+
+    def _republish_old_pending(self) -> None:
+        """Append old pending calls again, or a replica that starts later would not find them in its read window."""
         for pending in list(self.pending.values()):
             if pending.entry_number < self._read_position - _READ_WINDOW // 2:
                 self.mark_pending(pending)
@@ -199,20 +199,26 @@ class DeliveryTracker:
         await self._read_up_to(await self._ledger.fetch_head())
 
     async def _read_up_to(self, head: LedgerHead | None) -> None:
-        """Apply new entries, evict old pending calls, and read the outcomes of newly pending ones."""
+        """Catch up with `head`, which has the ledger's length. It is None if the log does not support ledgers."""
         async with self._read_lock:
             if head is not None:
-                for record in await self._read_new_records(head):
-                    # An entry written by another program may lack the expected fields.
-                    with suppress(KeyError):
-                        self._apply_record(record)
-                self._read_position = max(self._read_position, head.count)
-            for index, delivery in enumerate(reversed(list(self.pending.values()))):
-                if index >= _MAX_PENDING or delivery.age_s > DELIVERY_RETENTION_S:
-                    self.pending.pop(delivery.call_id, None)
-                elif delivery.arguments is None:  # its call has not been read yet
-                    await self.read_outcome(delivery)
-                    self.watch(delivery)
+                await self._apply_new_records(head)
+            await self._update_pending()
+
+    async def _apply_new_records(self, head: LedgerHead) -> None:
+        for record in await self._read_new_records(head):
+            with suppress(KeyError):  # an entry written by another program may lack the expected fields
+                self._apply_record(record)
+        self._read_position = max(self._read_position, head.count)
+
+    async def _update_pending(self) -> None:
+        """Evict old pending calls, and start watching new ones."""
+        for newer_count, delivery in enumerate(reversed(list(self.pending.values()))):
+            if newer_count >= _MAX_PENDING or delivery.age_s > DELIVERY_RETENTION_S:
+                self.pending.pop(delivery.call_id, None)
+            elif delivery.arguments is None:  # its call has not been read yet
+                await self.read_outcome(delivery)
+                self.watch(delivery)
 
     async def _read_new_records(self, head: LedgerHead) -> list[LedgerRecord[ConversationEntry]]:
         """Read the unread records within the read window and the retention period, oldest first."""
@@ -312,24 +318,18 @@ class DeliveryTracker:
         while delivery.age_s < DELIVERY_RETENTION_S - 1:
             overdue_in_s = await self._update_status(delivery, await self._call_log.fetch_state(delivery.call_id))
             expires_s = delivery.requested_at_s + DELIVERY_RETENTION_S
-            until_s = asyncio.get_running_loop().time() + overdue_in_s if overdue_in_s else expires_s
+            until_s = expires_s if overdue_in_s is None else asyncio.get_running_loop().time() + overdue_in_s
             async with aclosing(self._call_log.watch_states(delivery.call_id, until_s)) as states:
                 async for state in states:
                     await self._update_status(delivery, state)
                     if is_settled(state):  # neither the tool nor an undo has work left
                         return
 
-    async def _update_status(self, delivery: Delivery, state: CallState | None) -> float:
-        """Derive the status from the call's state. If it stays RUNNING, return the seconds until it is overdue, else 0.
-
-        A replica's death does not show in the state, so `_watch` must look again at that time.
-        """
+    async def _update_status(self, delivery: Delivery, state: CallState | None) -> float | None:
+        """Derive the status from the call's state. If it stays RUNNING, return the seconds until it is overdue."""
         if state is None or isinstance(state, Cancelled):  # no record, or cancelled before it opened
-            delivery.arguments = delivery.arguments or b""
-            # A pending call is known to have been opened, so its record must have expired.
-            if delivery.status is EffectStatus.RUNNING:
-                delivery.set_outcome(EffectStatus.UNKNOWN if delivery.call_id in self.pending else EffectStatus.FAILED)
-            return 0
+            self._handle_missing_call(delivery)
+            return None
         tool_call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
         delivery.arguments = tool_call.arguments
         _, undo = await self._call_log.fetch_with_undo(state)
@@ -342,22 +342,24 @@ class DeliveryTracker:
         elif has_no_effect(state):
             self.resolve(delivery, EffectStatus.FAILED, state.payload if isinstance(state, Failed) else None)
         elif delivery.status is EffectStatus.RUNNING:
-            remaining_ms = await self._fetch_time_to_succeed_ms(state, tool_call.occurred_at_ms, delivery.timeout_ms)
-            if remaining_ms > 0:
-                return remaining_ms / 1000
-            if delivery.status is EffectStatus.RUNNING:  # another task may have resolved it during the read
-                delivery.set_outcome(EffectStatus.UNKNOWN)
-        return 0
+            return await self._time_out_if_overdue(delivery, state, tool_call.occurred_at_ms)
+        return None
 
-    async def _fetch_time_to_succeed_ms(self, state: OpenedState, opened_at_ms: int, timeout_ms: int) -> int:
-        """A success can still come while a replica has a lease on the call, or a sent request can take effect."""
-        initial = initial_attempts(opened_at_ms, timeout_ms)
-        attempts, _ = await AttemptLedger(self._call_log, to_call_ref(state), initial).read()
-        result_due_ms = max(lease_end_ms(attempts), attempts.lands_until_ms + LEASE_MARGIN_MS)
-        remaining_ms = result_due_ms - self._call_log.now_ms()
-        is_open_or_timed_out = isinstance(state, Permit | Compensating)
-        is_result_wanted = attempts.outcome in (None, AttemptOutcome.KEPT)
-        return remaining_ms if is_open_or_timed_out and is_result_wanted else 0
+    def _handle_missing_call(self, delivery: Delivery) -> None:
+        """A pending call was certainly opened, so its record has expired. Any other counts as never started."""
+        delivery.arguments = delivery.arguments or b""
+        if delivery.status is EffectStatus.RUNNING:
+            has_expired = delivery.call_id in self.pending
+            delivery.set_outcome(EffectStatus.UNKNOWN if has_expired else EffectStatus.FAILED)
+
+    async def _time_out_if_overdue(self, delivery: Delivery, state: OpenedState, opened_at_ms: int) -> float | None:
+        """Return the seconds that the call has left. If it has none, its replica may have died: set UNKNOWN."""
+        remaining_ms = await fetch_time_to_succeed_ms(self._call_log, state, opened_at_ms, delivery.timeout_ms)
+        if remaining_ms > 0:
+            return remaining_ms / 1000
+        if delivery.status is EffectStatus.RUNNING:  # another task may have resolved it during the read
+            delivery.set_outcome(EffectStatus.UNKNOWN)
+        return None
 
     def resolve(self, delivery: Delivery, status: EffectStatus, payload: bytes | None) -> None:
         """Set the outcome. If this replica already reported a different one, the call becomes pending again."""

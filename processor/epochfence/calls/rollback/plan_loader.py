@@ -18,18 +18,15 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from epochfence.calls.call_log import CallLog, CallState, OpenedState, has_no_effect, require_known, to_call_ref
-from epochfence.calls.identity import build_run_id
+from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import holding, plan
+from epochfence.calls.rollback.call_reader import CallReader
 from epochfence.calls.rollback.holding import HoldsLedger, HoldsUpdate
 from epochfence.calls.rollback.plan import CallListing, LoadedCall, MissingCall, PendingIO, RollbackScope, UndoStep
 from epochfence.calls.rollback.retention import PlanRetention, run_in_batches
-from epochfence.clients.outcomes import Cancelled, Committed, Failed
-from epochfence.errors import LogError
 from epochfence.protocol.conventions import holds, ledgers
-from epochfence.protocol.conventions.ledgers import OPEN_CALL_KEEP_MS, UNDO_KEEP_MS
-from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
-from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL, LINEAGE_LABEL, PARENT_LABEL
+from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS
+from epochfence.protocol.conventions.relations import PARENT_LABEL
 from epochfence.protocol.events import ToolCall
 
 _MUST_BE_READ: Final = None
@@ -48,6 +45,7 @@ class PlanLoader:
         self.scope = scope
         self.inputs = plan.PlanInputs()
         self.retention = PlanRetention(call_log, scope)
+        self._reader = CallReader(call_log, self.retention, is_preview=is_preview)
 
     @property
     def _plan_id(self) -> str:
@@ -76,76 +74,27 @@ class PlanLoader:
 
     # ---- calls -------------------------------------------------------------------------------------------------------
 
+    async def read_call(self, listed: CallListing) -> LoadedCall | MissingCall:
+        """Read a call without adding it to the plan, or return why it will not be undone."""
+        return await self._reader.read_call(listed)
+
     async def _load_call(self, listed: CallListing) -> None:
         loaded = await self.read_call(listed)
         if isinstance(loaded, LoadedCall):
             await self._load_resuming_run(loaded)
-        elif self._plan_id:  # this plan may have undone it before a crash: see `_read_last_released`
-            self.inputs.last_released = _MUST_BE_READ
+        else:
+            self._request_last_released()
         self.inputs.calls[listed.call_id] = loaded
 
     async def _load_resuming_run(self, loaded: LoadedCall) -> None:
-        """If this call was suspended and resumed, or itself resumes another, record the run that took over.
+        """Record which call, if any, has taken over the nested calls of a tool that paused for user input.
 
-        A tool that asks for user input is suspended, and later continues as a new run with its own call_id. That run
-        inherits the ledger of nested calls, whose id is the `lineage`. The plan must know this, or it would undo those
-        calls with the suspended run although the new one relies on them.
+        The tool continues as a new call, which inherits the ledger of nested calls (its id is the `lineage`). The plan
+        would otherwise undo them along with the paused call, although the new one relies on them.
         """
-        run: LoadedCall | MissingCall = loaded
-        while isinstance(run, LoadedCall) and run.is_suspended and KEY_LABEL in run.call.labels:
-            run = await self._read_next_run(run)
-        if isinstance(run, LoadedCall) and not run.is_suspended and LINEAGE_LABEL in run.call.labels:
+        run = await self._reader.find_resuming_run(loaded)
+        if run is not None:
             self.inputs.resumed_by[run.lineage] = run
-
-    async def _read_next_run(self, suspended: LoadedCall) -> LoadedCall | MissingCall:
-        """Read the next run with the same key, which may belong to another conversation."""
-        first_id, run_number = suspended.call.labels[KEY_LABEL], int(suspended.call.labels[KEY_RUN_LABEL]) + 1
-        while _failed_before_start(await self._call_log.fetch_state(build_run_id(first_id, run_number))):
-            run_number += 1
-        return await self.read_call(CallListing(build_run_id(first_id, run_number)))
-
-    async def read_call(self, listed: CallListing) -> LoadedCall | MissingCall:
-        """Read a call, or return why it will not be undone."""
-        state = await self.retention.fetch_state(listed.call_id)
-        if state is None and self._call_log.is_within_retention(listed.at_ms):
-            # The call was listed too recently to have expired, so the event that opens it has not arrived yet. Cancel
-            # it, or it could start after the rollback. If it wins that race, `cancel` returns its state.
-            if self._is_preview:
-                return MissingCall.NO_EFFECT
-            state = require_known(await self._call_log.planner.cancel(listed.call_id))
-        if state is None:
-            return MissingCall.EXPIRED
-        if isinstance(state, MissingCall):
-            return state
-        # A suspended run has no effect of its own, but its nested calls may have.
-        if isinstance(state, Cancelled) or (has_no_effect(state) and not _is_suspended(state)):
-            return MissingCall.NO_EFFECT
-        return await self._read_if_safe_to_undo(state)
-
-    async def _read_if_safe_to_undo(self, state: OpenedState) -> LoadedCall | MissingCall:
-        try:
-            call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
-        except LogError:  # archiving or topic retention has deleted the event
-            return MissingCall.EXPIRED
-        loaded = LoadedCall(state, call)
-        if isinstance(state, Committed) and await self._may_have_expired_history(loaded):
-            return MissingCall.EXPIRED
-        return loaded
-
-    async def _may_have_expired_history(self, success: LoadedCall) -> bool:
-        """Return whether the log may have lost the record that a call was already undone, or is still shared.
-
-        Both records are kept at least as long as the call, so only a call read after its retention is at risk.
-        """
-        if self._call_log.is_within_retention(success.call.occurred_at_ms):
-            return False
-        if success.call.call_id in self.retention.pointers:
-            # An undo leaves a marker that lasts as long as any pointer, and `retention.fetch_state` has checked it.
-            return await self._may_have_expired_holds(success)
-        # A partition expires calls only when it processes an event, so the first read may have returned a call that
-        # was due to expire. `fetch_with_undo` reads it again if it finds no undo.
-        current_state, _ = await self._call_log.fetch_with_undo(success.state)
-        return current_state is None
 
     def _add_pointer(self, call_id: str, pointer: int) -> None:
         """Save the pointer of a call that is unread or appeared to have expired, and make the plan read it again."""
@@ -174,7 +123,7 @@ class PlanLoader:
         self.inputs.is_closed[ledger_id] = True
 
     # ---- shared calls ------------------------------------------------------------------------------------------------
-    # If two trips call `buy_visa` with the same business key, they share one call. Each has a *hold* on it, as in
+    # If two trips call `buy_visa` with the same deduplication key, they share one call. Each has a *hold* on it, as in
     # reference counting. Rolling back a trip releases its hold, and whoever releases the last one undoes the call.
 
     async def _release_holds(self, released: tuple[str, list[holds.Holder]]) -> None:
@@ -182,11 +131,16 @@ class PlanLoader:
         updates = [partial(holds.build_release, holder=holder, group=self._plan_id) for holder in holders]
         await self._update_holds(call_id, *updates)
 
-    async def _read_last_released(self) -> None:
-        """Load the calls whose last hold this plan has released, including before a crash.
+    def _request_last_released(self) -> None:
+        """Make the next round run `_read_last_released`, because a listed call turned out to be missing.
 
-        The plan must still undo them. But if the trip is already undone, nothing else leads the plan to its visa.
+        This plan may have released the visa, undone the trip and crashed. The trip then no longer leads it to the visa.
         """
+        if self._plan_id:
+            self.inputs.last_released = _MUST_BE_READ
+
+    async def _read_last_released(self) -> None:
+        """Load the calls whose last hold this plan has released, and which it must therefore undo."""
         ledger = self._call_log.ledger(holds.last_released_ledger(self._plan_id))
         listed = []
         for record in await ledger.read_records(await ledger.fetch_head()):
@@ -203,20 +157,8 @@ class PlanLoader:
             self._holds_ledgers[call_id] = HoldsLedger(self._call_log, loaded, is_preview=self._is_preview)
         self.inputs.holds[call_id] = await self._holds_ledgers[call_id].update(*updates)
 
-    async def _may_have_expired_holds(self, success: LoadedCall) -> bool:
-        """The holds are kept at least OPEN_CALL_KEEP_MS beyond the retention, but a pointer can outlast them."""
-        are_holds_kept = self._call_log.is_within_retention(success.call.occurred_at_ms + OPEN_CALL_KEEP_MS)
-        if not success.is_keyed or are_holds_kept:
-            return False
-        head = await self._call_log.ledger(holds.ledger(to_call_ref(success.state))).fetch_head()
-        if head is None:  # a log without ledgers (see below) never had holds
-            return False
-        # A missing ledger is ambiguous: either there never were any holds, or they have expired.
-        ledger_exists = head.incarnation is not None
-        return not ledger_exists
-
     # ---- logs without ledgers ----------------------------------------------------------------------------------------
-    # During an upgrade, the processor may be held at an older rules version. Ledger requests then return None.
+    # During an upgrade from an old release, the log may not support ledgers yet. Ledger requests then return None.
 
     def _legacy_list_nested_calls(self, ledger_id: str) -> dict[str, CallListing]:
         """Return the nested calls that this process has seen. It knows only those of the parent being undone."""
@@ -224,14 +166,6 @@ class PlanLoader:
             return {}
         numbered_ids = enumerate(self._legacy_nested_ids, 1)
         return {call_id: CallListing(call_id, entry_number=number) for number, call_id in numbered_ids}
-
-
-def _is_suspended(state: CallState) -> bool:
-    return isinstance(state, Failed) and parse_no_effect_reason(state.payload).kind is NoEffectKind.INPUT_REQUIRED
-
-
-def _failed_before_start(state: CallState | None) -> bool:
-    return isinstance(state, Failed) and parse_no_effect_reason(state.payload).kind is NoEffectKind.NOT_STARTED
 
 
 def _has_parent(parent_id: str, call: ToolCall) -> bool:

@@ -1,11 +1,14 @@
 """Commits the decisions of all of a worker's tasks (one per partition) in one Kafka transaction.
 
-The worker calls `on_decided` after deciding events, and `commit` once `is_due`. Each task ends its decisions with a
-checkpoint of its input offsets, from which a restart resumes. That allows two shortcuts:
+A task consumes events and produces one decision for each. The worker drives a transaction as follows:
 
-- Most commits do not flush a task's *table* (the changelog of its state). A restart replays what the table lacks.
-- The consumer group's offsets may lag, except in a commit that flushes a table. So the worker can `send_offsets_early`,
-  and add the events that arrive during that request to this transaction, instead of making them wait for the next.
+1. It calls `on_decided` after deciding events, and goes on until the commit `is_due`.
+2. It may call `send_offsets_early`, and then decide the events that arrived during that round trip. These join this
+   transaction instead of waiting for the next, so the consumer group's offsets can lag behind the decisions.
+3. `commit` ends each task's decisions with a *checkpoint* of its true input offsets. A restart resumes from there.
+
+Each task also has a *table*, the changelog of its state. Most commits do not flush it, because a restart can replay
+what it lacks. A commit that does flush one also brings the group's offsets up to date.
 """
 
 import time
@@ -31,7 +34,10 @@ from epochfence.system.clock import wall_clock_ms
 
 
 class Committer:
-    """`halted.halt` stops a faulty partition and raises TransactionAbortedError. The worker then rolls back."""
+    """Decides when to commit, and what.
+
+    If a partition cannot write, `halted.halt` stops it and raises TransactionAbortedError. The worker then rolls back.
+    """
 
     def __init__(
         self,
@@ -99,7 +105,7 @@ class Committer:
         """Send all offsets of the `busy` tasks, which have decisions, and one offset of each `idle` task.
 
         An idle task may yet add decisions. If its partition then moves, the new owner must wait for this transaction,
-        or it would decide the same events again. It waits only for pending offsets, and one is enough.
+        or it would decide the same events again. Kafka makes it wait only if the transaction holds one of its offsets.
         """
         offsets = self.build_offsets(busy) + [build_group_offsets(self._topics, task)[0] for task in idle]
         started_at = time.monotonic()
@@ -112,11 +118,7 @@ class Committer:
     def commit(self, *, all_tables: bool = False) -> None:
         """Commit all decisions, and the tables that are due. `all_tables` flushes all, even without new decisions."""
         tasks = self._select_writable_tasks()
-        if all_tables:
-            due_tables = set(tasks)
-        else:
-            backlogs = {partition: task.table_backlog for partition, task in tasks.items()}
-            due_tables = self.table_scheduler.select_due(backlogs, self._transactions.record_count, time.monotonic())
+        due_tables = set(tasks) if all_tables else self._select_due_tables(tasks)
         participants = [
             task
             for partition, task in tasks.items()
@@ -127,10 +129,16 @@ class Committer:
         self.schedule_table_flushes(tasks.values())
         self._first_decision_at_s = None
 
-    def _select_writable_tasks(self) -> dict[int, PartitionTask]:
-        """Halted tasks are included: unless they flush, retention may delete the inputs that a replay would need.
+    def _select_due_tables(self, tasks: dict[int, PartitionTask]) -> set[int]:
+        backlogs = {partition: task.table_backlog for partition, task in tasks.items()}
+        return self.table_scheduler.select_due(backlogs, self._transactions.record_count, time.monotonic())
 
-        A task is unverified after a commit that seemed to fail. If that did succeed, the task's state is outdated.
+    def _select_writable_tasks(self) -> dict[int, PartitionTask]:
+        """Return all tasks by partition, except those that are:
+
+        - `unverified`: their last commit seemed to fail. If it did succeed, their state in memory is outdated.
+        - `unflushable`: they were halted, and then failed to write their table too. Other halted tasks must still
+          flush, or retention could delete the inputs that a replay would need.
         """
         excluded = self._halted.unflushable | self._partitions.unverified
         return {partition: task for partition, task in self._partitions.tasks.items() if partition not in excluded}

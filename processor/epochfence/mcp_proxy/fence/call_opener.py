@@ -3,7 +3,7 @@
 If `write_file` times out, it may have to be undone, even after a restart. So all that the undo needs must be in the log
 before the server gets the request. `ProxyFence` calls `CallOpener.run`:
 
-1. `run` builds the *body* to log: the arguments with secrets masked, and who sent them.
+1. `_build_body` builds the *body* to log: the arguments with secrets masked, and who sent them.
 2. If the tool has a deduplication `key`, `_submit_keyed` derives the call's id from it and the client's account.
 3. `_submit` hands the request to the runtime, which waits for conflicting calls and logs it. If the tool has a `before`
    reader, the old state (here, the file's content) is logged too.
@@ -83,21 +83,28 @@ class CallOpener:
 
     async def run(self, call: ProxiedCall, tool: PausingTool, server: ServerConfig) -> Ended:
         """Run a call and return its result. Raises PerhapsRepeatedError and the runtime's errors."""
-        account = call.session.account
-        body = build_request_values(call.tool, call.secrets.arguments, call.meta)
-        body |= {"by": self._daemon_name, "request": next(self._request_names)}
-        body |= {"account": account.name, "environment": account.environment}
-        if call.tool.unlogged:  # it has secret arguments, which undo and lookup responses could echo
-            call.request_state.mask = call.secrets.mask
-        # Through the name in the logged body, an undo can look up whether the request was sent or answered.
-        self._undoer.request_states[body["request"]] = call.request_state
+        body = self._build_body(call)
+        self._register_with_undoer(call, request_name=body["request"])
         values = {"arguments": call.arguments, "meta": call.meta}
-        call.resources = compute_resource_names(server.name, account.name, call.tool, values)
+        call.resources = compute_resource_names(server.name, call.session.account.name, call.tool, values)
 
         key = _extract_key(call)
         if key is None:
             return await self._submit(call.identity, call, tool, body)
         return await self._submit_keyed(key, call, tool, body, server)
+
+    def _build_body(self, call: ProxiedCall) -> CallValues:
+        account = call.session.account
+        body = build_request_values(call.tool, call.secrets.arguments, call.meta)
+        body |= {"by": self._daemon_name, "request": next(self._request_names)}
+        body |= {"account": account.name, "environment": account.environment}
+        return body
+
+    def _register_with_undoer(self, call: ProxiedCall, request_name: str) -> None:
+        """Let an undo, which gets the name from the logged body, look up whether the request was sent or answered."""
+        if call.tool.unlogged:  # it has secret arguments, which undo and lookup responses could echo
+            call.request_state.mask = call.secrets.mask
+        self._undoer.request_states[request_name] = call.request_state
 
     async def _submit_keyed(
         self, key: object, call: ProxiedCall, tool: PausingTool, body: CallValues, server: ServerConfig
@@ -113,7 +120,8 @@ class CallOpener:
         except KeyConflictError as error:
             await self._handle_duplicate_key(call, identity, error.earlier)
             raise
-        if isinstance(call_result.outcome, Committed) and call_result.run is None:  # an earlier call's result
+        is_earlier_calls_result = call_result.run is None
+        if isinstance(call_result.outcome, Committed) and is_earlier_calls_result:
             await self._handle_duplicate_key(call, identity, call_result.outcome)
         return call_result
 
@@ -126,7 +134,7 @@ class CallOpener:
         return body
 
     async def _handle_duplicate_key(self, call: ProxiedCall, identity: AccountKey, earlier_state: CallState) -> None:
-        """Raise PerhapsRepeatedError rather than reveal an earlier call that may belong to another account."""
+        """Tie the request to the earlier call with its key. Raise PerhapsRepeatedError if the accounts may differ."""
         # Large bodies are spilled to files. The duplicate's should expire with the earlier call.
         await self._body_store.add_references(earlier_state.call_id, *call.bodies)
         await identity.require_same_environment(self._runtime.log, earlier_state)
@@ -145,21 +153,29 @@ class CallOpener:
         return not response.never_ran
 
     async def _submit(self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: CallValues) -> Ended:
-        # Calls with the same undo request (target) must not overlap: undoing one would remove the other's effect.
-        target = runtime_mapping.compute_undo_target(call.tool, body)
-        legacy_target = runtime_mapping.compute_undo_target(call.tool, body | {"account": None})  # as 0.2.0 logged it
-        request = Request(tool, await self._encode_body(call, body), partial(self._execute, call), identity)
-        request.resources = call.resources
-        request.alone_on = [digest for digest in (target, legacy_target) if digest is not None]
-        call.undo_digests = [] if target is None else [target]
-        if call.tool.before is not None:
-            request.before = partial(self._encode_with_old_state, call, {}, _OLD_STATE_EXPANSION_FACTOR)
+        request = await self._prepare_request(identity, call, tool, body)
         try:
             return await self._run_when_free(call, request)
         except LedgersUnavailableError:
             if call.tool.resource:  # the fallback cannot take the locks that the user configured
                 raise
         return await self._legacy_submit(call, request, tool, body)
+
+    async def _prepare_request(
+        self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: CallValues
+    ) -> Request:
+        undo_digest = runtime_mapping.compute_undo_target(call.tool, body)
+        legacy_digest = runtime_mapping.compute_undo_target(call.tool, body | {"account": None})  # as 0.2.0 logged it
+        request = Request(tool, await self._encode_body(call, body), partial(self._execute, call), identity)
+        request.resources = call.resources
+        # Calls with the same undo request must not overlap: undoing one would remove the other's effect.
+        request.alone_on = [digest for digest in (undo_digest, legacy_digest) if digest is not None]
+        call.undo_digests = [] if undo_digest is None else [undo_digest]
+        if call.tool.before is not None:
+            request.before = partial(
+                self._encode_with_old_state, call, body={}, expansion_factor=_OLD_STATE_EXPANSION_FACTOR
+            )
+        return request
 
     async def _run_when_free(self, call: ProxiedCall, request: Request) -> Ended:
         """Retry for as long as earlier calls block the request. `ProxyFence` enforces the timeout."""
@@ -191,7 +207,8 @@ class CallOpener:
 
     async def _handle_cancellation(self, running: RunningCall, tool_task: asyncio.Task[bytes]) -> bytes:
         """The client has cancelled, and the proxy has stopped waiting. The server may still respond."""
-        if not running.run.tool.finishes:  # `_legacy_submit` switched it to "undo"
+        is_switched_to_undo = not running.run.tool.finishes  # by `_legacy_submit`
+        if is_switched_to_undo:
             self._runtime.give_up(running.call_id)
             return await tool_task
         self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, running.run, tool_task))
@@ -209,7 +226,7 @@ class CallOpener:
                 self._on_tool_done(call)
 
     async def _legacy_submit(self, call: ProxiedCall, request: Request, tool: PausingTool, body: CallValues) -> Ended:
-        """Submit while an upgrade holds the processor at rules that cannot store locks or a separate old state."""
+        """Submit to a log that is not fully upgraded, and cannot yet store locks or a separate old state."""
         request.tool = replace(tool, in_doubt="undo")
         request.resources = call.resources = []
         request.before = None

@@ -31,6 +31,7 @@ from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.client_presence import PRESENCE_METHOD, STREAM_METHOD, TURN_WINDOW_S, ClientPresence
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, UpstreamServer, get_object, to_line
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest, OpenRequests, get_progress_token
+from epochfence.mcp_proxy.transport.server_requests import ServerInitiatedRequests
 from epochfence.mcp_proxy.transport.tool_hints import MAX_TOOL_PAGES, ListedTool, parse_tool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.tasks import RunningTasks
@@ -144,37 +145,6 @@ class TrackedTask(FencedTask, Protocol):
 PassThrough = SessionFence  # the name to use when the base class itself is instantiated
 
 
-class _ServerInitiatedRequests:
-    """The ids of pending server-to-client requests, such as prompts for user input.
-
-    Entries expire, because some servers abandon a request silently and some clients never respond.
-    """
-
-    def __init__(self) -> None:
-        self._timers: dict[str, asyncio.TimerHandle] = {}
-        self._is_closed = False
-
-    def __bool__(self) -> bool:
-        return bool(self._timers)
-
-    def add(self, request_id: object) -> None:
-        self.remove(request_id)
-        if not self._is_closed:
-            timer = asyncio.get_running_loop().call_later(USER_INPUT_TIMEOUT_S, self.remove, request_id)
-            self._timers[rpc.normalize_id(request_id)] = timer
-
-    def remove(self, request_id: object) -> None:
-        timer = self._timers.pop(rpc.normalize_id(request_id), None)
-        if timer is not None:
-            timer.cancel()
-
-    def close(self) -> None:
-        """Drop all entries and ignore new ones, since the client can no longer respond."""
-        self._is_closed = True
-        for request_id in list(self._timers):
-            self.remove(request_id)
-
-
 def with_task_state(notification: RpcMessage, state: RpcMessage) -> RpcMessage:
     meta = get_object(get_object(notification, "params"), "_meta")
     params = {name: value for name, value in state.items() if name != "resultType"}
@@ -201,7 +171,7 @@ class Session:
         """Requests awaiting the server's response. Of the pass-through requests, only `_TOOL_METHODS` are tracked."""
         self._handlers: dict[object, asyncio.Task[None]] = {}
         """The handler of each client request that was diverted to the fence, by request id."""
-        self._server_requests = _ServerInitiatedRequests()
+        self._server_requests = ServerInitiatedRequests(USER_INPUT_TIMEOUT_S)
         self._proxy_request_count = 0
         self._background = RunningTasks()
 
@@ -361,15 +331,14 @@ class Session:
         return not sent.is_passthrough and not sent.is_cancelled
 
     def _may_be_fenced_task(self, params: RpcMessage) -> bool:
-        """Return whether `params["taskId"]` may belong to a fenced call. Only sessionless clients have such tasks.
-
-        An id that is missing from `tasks` may still be fenced, because a restart of the daemon empties that dict.
-        """
         task_id = params.get("taskId")
         if task_id is None or str(task_id) in self._passthrough_task_ids:
             return False
+        if str(task_id) in self.tasks:
+            return True
+        # An unknown task may predate a restart of the daemon. But only the sessionless protocol has fenced tasks.
         is_sessionless_client = self.initialize_params is None or bool(self.sender_meta)
-        return is_sessionless_client or rpc.VERSION_KEY in get_object(params, "_meta") or str(task_id) in self.tasks
+        return is_sessionless_client or rpc.VERSION_KEY in get_object(params, "_meta")
 
     async def forward_to_server(self, message: object, line: bytes) -> None:
         self._track_forwarded_message(message)
@@ -564,25 +533,32 @@ class Session:
             self._background.spawn(self._server.send(to_line(error)))
 
     def _handle_notification(self, notification: RpcMessage, line: bytes) -> bytes | None:
-        """Return the line, or None to withhold it from the client."""
+        """Return the line, or None to withhold it from the client. The next two methods do the same."""
         method = notification["method"]
         params = get_object(notification, "params")
+        if method == "notifications/progress" and rpc.is_valid_id(token := params.get("progressToken")):
+            return self._handle_progress(notification, token, line)
+        if method == "notifications/tasks" and self._may_be_fenced_task(params):
+            return self._handle_task_update(notification, params, line)
         if method == "notifications/cancelled":
             self._server_requests.remove(params.get("requestId"))
-        elif method == "notifications/progress" and rpc.is_valid_id(token := params.get("progressToken")):
-            if token in self.on_progress:
-                self.on_progress[token](notification)
-            sent = self._sent_requests.find_related(notification)
-            # The client does not know the tokens that the proxy generated.
-            if str(token).startswith(rpc.PROXY_ID_PREFIX) or (sent is not None and sent.suppress_progress):
-                return None
-        elif method == "notifications/tasks" and self._may_be_fenced_task(params):
-            task = self.tasks.get(str(params["taskId"]))
-            if task is not None and task.intercept_notification(notification):
-                return None
-            if task is None and params.get("status") == "completed":
-                self._background.spawn(self._forward_untracked_task_completion(notification))
-                return None
+        return line
+
+    def _handle_progress(self, notification: RpcMessage, token: object, line: bytes) -> bytes | None:
+        if token in self.on_progress:
+            self.on_progress[token](notification)
+        sent = self._sent_requests.find_related(notification)
+        is_unknown_to_client = str(token).startswith(rpc.PROXY_ID_PREFIX)
+        has_client_stopped_waiting = sent is not None and sent.suppress_progress
+        return None if is_unknown_to_client or has_client_stopped_waiting else line
+
+    def _handle_task_update(self, notification: RpcMessage, params: RpcMessage, line: bytes) -> bytes | None:
+        task = self.tasks.get(str(params["taskId"]))
+        if task is not None:
+            return None if task.intercept_notification(notification) else line
+        if params.get("status") == "completed":
+            self._background.spawn(self._forward_untracked_task_completion(notification))
+            return None
         return line
 
     def set_task_routing(self, task_id: str, *, is_passthrough: bool) -> None:
@@ -677,7 +653,7 @@ class Session:
     async def handle_client_eof(self, timeout_s: float) -> None:
         """Finish outstanding work after the client stops sending, then close the server's input.
 
-        Many servers exit on EOF even while a tool is running. Undos need the results of abandoned calls, so the
+        Many servers exit on EOF even while a tool is running. Undos need the results of aborted calls, so the
         server's input stays open until they arrive, for up to `timeout_s`.
         """
         self._server_requests.close()
@@ -692,14 +668,17 @@ class Session:
         self.cancel_all()
         with suppress(TimeoutError):
             async with timeout(timeout_s):
-                while self.active_tasks or self._get_pending_responses():
-                    for task in list(self.active_tasks):
-                        await task.finished.wait()
-                    if responses := self._get_pending_responses():
-                        await asyncio.wait(responses)
-                    # A response may be a task handle. Let its receiver add it to `active_tasks` before rechecking.
-                    await asyncio.sleep(0)
+                await self._wait_for_late_results()
         self._server.close_input()
+
+    async def _wait_for_late_results(self) -> None:
+        while self.active_tasks or self._get_pending_responses():
+            for task in list(self.active_tasks):
+                await task.finished.wait()
+            if responses := self._get_pending_responses():
+                await asyncio.wait(responses)
+            # A response may be a task handle. Let its receiver add it to `active_tasks` before rechecking.
+            await asyncio.sleep(0)
 
     def _get_pending_responses(self) -> list["asyncio.Future[ServerResponse]"]:
         futures = [sent.response_future for sent in self._sent_requests if not sent.is_cancelled]

@@ -111,7 +111,7 @@ class CallRequested(RequestMetadata):
     metadata: Fields = field(default_factory=dict)
     """Extra fields from a framework adapter or the MCP proxy."""
     request_digest: str | None = None
-    """Identifies duplicate requests. Set for calls with `in_doubt="finish"` and no deduplication key."""
+    """Identifies duplicate requests. Set if the call has no deduplication key and is completed after a timeout."""
 
     @property
     def first_id(self) -> str:
@@ -164,7 +164,7 @@ class CallUnreported:
     parent_id: str | None = None
     metadata: Fields = field(default_factory=dict)
     expects_escalation: bool = False
-    """Whether the caller was told that the call was, or may be, escalated."""
+    """Whether the caller was told that the call was, or may be, escalated (handed to an operator)."""
     expects_undo: bool = False
     """Whether the caller was told that the call was not done. A successful undo then needs no report."""
 
@@ -246,8 +246,9 @@ def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
         step, first_run, digest = fields.get("step"), fields.get("first"), fields.get("target")
         return CallRequested(fields["call"], fields["tool"], agent, parent_id, step, first_run, metadata, digest)
     if "awaited" in fields:
-        expectations = fields.get("person", False), fields.get("not_done", False)
-        return CallUnreported(fields["awaited"], fields["tool"], agent, parent_id, metadata, *expectations)
+        expects_escalation, expects_undo = fields.get("person", False), fields.get("not_done", False)
+        call_id, tool = fields["awaited"], fields["tool"]
+        return CallUnreported(call_id, tool, agent, parent_id, metadata, expects_escalation, expects_undo)
     if "told" in fields:
         return CallReported(fields["told"], agent, fields.get("request"))
     if "taken_back" in fields:
@@ -338,7 +339,10 @@ def nested_calls(lineage: str) -> Ledger[NestedCallEntry]:
 
 @dataclass(frozen=True, slots=True)
 class ClaimPosition:
-    """Links the calls that claimed (locked) a resource. If A and then B wrote a file, undoing A first would erase B."""
+    """A call's place among those that claimed (locked) a resource.
+
+    Undos need this order: if A and then B wrote a file, undoing A first would erase B's write.
+    """
 
     previous: CallRef | None
     """The newest earlier claimant whose effect may still exist."""
@@ -424,7 +428,7 @@ class UndoLeaseEntry(MappedEntry):
     refusal_reason: Annotated[str | None, JsonKey("refused")] = None
     """Set if the undo failed in a way that a retry cannot fix."""
     refused_epoch: int | None = None
-    """The call's epoch at that failure. It does not bind a later epoch. None in entries from 0.3.0."""
+    """The call's epoch (dispatch number) at that failure. A later epoch may try again. None in entries from 0.3.0."""
     failed_attempt_seq: Annotated[int, JsonKey("failed_try")] = 0
     """If the attempt failed: the `seq` of the dispatch or earlier failure that triggered it."""
     failed_at_ms: Annotated[int, JsonKey("failed_ms")] = 0
@@ -472,12 +476,13 @@ def key_runs(first_id: str) -> Ledger[NewestRun]:
 
 @dataclass(frozen=True, slots=True)
 class KeyUse(MappedEntry):
-    """The oldest incarnation of a call_id that may have had an effect, or None if there is none.
+    """Records that a key may have had an effect, for longer than the log retains its call.
 
     If a payment expires from the log and its key is used again, undoing the new call could refund the old payment.
     """
 
     incarnation: int | None
+    """Identifies the oldest call with this call_id that may have had an effect (see `CallRef`), if any."""
     inherited_key: Annotated[str | None, JsonKey("key")] = None
     """The idempotency key of an earlier run that may have had the effect. This run reuses it."""
 
@@ -494,7 +499,8 @@ def key_use(call_id: str) -> Ledger[KeyUse]:
 class EqualCall(MappedEntry):
     """A call without resources that was made after an identical call was undone.
 
-    A late result of the older call triggers another undo, which could remove this effect. The entry makes it escalate.
+    Suppose `reserve(12)` times out, is undone, and is called again. The first call's late result triggers another undo,
+    which could release the new reservation. If that undo finds this entry, it escalates instead.
     """
 
     call_id: Annotated[str, JsonKey("call")]

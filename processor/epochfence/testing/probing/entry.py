@@ -12,8 +12,8 @@ from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, cast
 
-from epochfence.agents.fence import collect_tools
 from epochfence.agents.runtime_tools import build_runtime_tools
+from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import FencedTool
 from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import MisplacedError, UsageError, require_callable, require_type

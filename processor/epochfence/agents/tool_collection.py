@@ -1,0 +1,36 @@
+"""Validate the list of `@fenced` tools that an application passes to a fence, and index them by name."""
+
+import inspect
+from collections.abc import Iterable
+
+from epochfence.agents.tool_options import FencedTool, find_fenced_tool
+from epochfence.agents.values.answers import is_convertible
+from epochfence.agents.values.serialization import resolve_annotation
+from epochfence.clients.bodies import require_serializable_return
+from epochfence.errors import UsageError
+
+
+def collect_tools(tools: Iterable[object]) -> tuple[dict[str, FencedTool], dict[str, object]]:
+    """Validate the tools. Return them by name, and the `self` of each method passed bound to exactly one instance."""
+    by_name: dict[str, FencedTool] = {}
+    by_name_or_alias: dict[str, FencedTool] = {}
+    instances: dict[str, list[object]] = {}
+    for candidate in tools:
+        tool = find_fenced_tool(candidate)
+        if tool is None:
+            label = getattr(candidate, "__name__", candidate)
+            raise UsageError(f"{label!r:.60} is not fenced: put @fenced(undo=…) above it")
+        if by_name.setdefault(tool.name, tool) is not tool:
+            raise UsageError(f"two tools are called {tool.name}: give one another name with @fenced(name=…)")
+        for name in (tool.name, *tool.was):
+            other = by_name_or_alias.setdefault(name, tool)
+            if other is not tool:
+                raise UsageError(f"{other.name} and {tool.name} both claim the calls of {name}: remove it from was=")
+        tool.require_undo()
+        if inspect.ismethod(candidate):
+            instances.setdefault(tool.name, []).append(candidate.__self__)
+    for name, tool in by_name.items():
+        is_generator = inspect.isgeneratorfunction(tool.function) or inspect.isasyncgenfunction(tool.function)
+        if is_generator or not is_convertible(resolve_annotation(tool.function, "return")):
+            require_serializable_return(tool.function, f"the function of {name}")
+    return by_name, {name: objects[0] for name, objects in instances.items() if len(objects) == 1}
