@@ -69,6 +69,11 @@ def serialize_before(tool: FencedTool, value: Any) -> dict[str, Any]:
     return {"value": json_value, "shape": shape, "kind": type_tag}
 
 
+def _is_called_directly(tool: FencedTool, model_call: call_sites.ModelCall | None) -> bool:
+    """Whether the model asked for this very tool, say `book`, and not for a `plan_trip` that calls `book`."""
+    return model_call is not None and model_call.tool is not None and model_call.tool.name == tool.name
+
+
 class FencedCall:
     """One invocation of a fenced function. Must be created in the caller's context, which determines its identity.
 
@@ -92,13 +97,11 @@ class FencedCall:
         self.tool = tool
         self._runtime_tool = runtime_tool
 
-        # What encloses the call: a tool call of the model, another fenced tool, a transaction, or nothing. `book` is
-        # called directly if the model asked for `book`, and not if it asked for a `plan_trip` that calls `book`.
+        # The *site* is what encloses the call: a tool call of the model, another fenced tool, a step or a transaction.
         self._site = site = call_sites.get_current_site()
         self._running_model_call = site.model_calls[-1] if site is not None and site.is_model_call else None
         model_call = None if self._running_model_call is None else self._running_model_call.call
-        requested_tool = None if model_call is None else model_call.tool
-        self.is_direct = requested_tool is not None and requested_tool.name == tool.name
+        self.is_direct = _is_called_directly(tool, model_call)
         self._conversation = None if site is None else site.conversation()
 
         # What identifies the call, so that a retry is recognized.
@@ -196,7 +199,7 @@ class FencedCall:
         run_attempt = partial(self._run_attempt, run_tool)
         request = Request(self._runtime_tool, arguments.body, run_attempt, self._identity, self._conversation)
         request.needs_thread = needs_thread(run_tool) or (tool.before is not None and needs_thread(tool.before))
-        # The runtime first waits for aborted calls with the same target, whose undo could remove the new effect.
+        # The runtime first waits for aborted calls with these arguments, whose undo could remove the new effect.
         request.target = arguments.fingerprint.encode()
         request.resources = {format_key(name, "resource", arguments.hidden_texts) for name in resource_names}
         request.labels = {str(name): str(value) for name, value in labels.items()}
@@ -213,8 +216,8 @@ class FencedCall:
             tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
         # The note is stored with the call, so that the call can later be matched to the chat history.
         request.note = site.register_request(tool.name, is_direct=self.is_direct)
-        # An application can allow only a conversation's newest agent run to start tools. The runtime can check that
-        # only if the run was recorded in this fence's log.
+        # An *exclusive* agent run may start tools only while it is its conversation's newest. The runtime can check
+        # that only if the run was recorded in this fence's log.
         if (agent_run := site.exclusive_run) and agent_run.has_begun_in(self._bridge.runtime.log):
             request.exclusive_run = agent_run
             if agent_run.conversation == self._conversation:
@@ -227,7 +230,7 @@ class FencedCall:
         """Whether the call continues when the framework stops waiting.
 
         A tool with `in_doubt="finish"` prefers completing to being undone. That is only safe if the model can still get
-        the result: later in the conversation, or by repeating the call with the same business key.
+        the result: later in the conversation, or by repeating the call with the same `key=` value.
         """
         return self._runtime_tool.finishes and (self._conversation is not None or self._identity.is_key)
 
@@ -298,8 +301,7 @@ class FencedCall:
             self._waiter.unwatch_step()
 
     def _build_not_started_error(self, error: Exception, cause: BaseException) -> NotDone:
-        has_before_failed = cause is not error
-        if has_before_failed:
+        if isinstance(error, _BeforeFailedError) and error.__cause__:
             reason = self.results.record_option_failure("its before=", cause)
         elif isinstance(error, CallRefusedError | TooLargeError):
             subject = "the old state is" if isinstance(error, EntryTooLargeError) else "its arguments are"

@@ -13,11 +13,13 @@ lists in the log. If a write is rejected, the tool does not start.
    the old value. Then the tool starts.
 4. `prepare_retry`, before each further attempt.
 
+A *business key* is an id that the user derives from the arguments, so that repeated requests count as one call.
+
 A call that was undone can be requested again. Each such *run* has its own call_id, and `identity.first_id` is that of
 run 0. When the request moves on to another run, `reset_for_run` is called and the steps repeat.
 
 Entries are retained for at least `Tool.quiet_ms`, the time in which the tool's requests can still take effect. A ledger
-operation returns None if the processor is still held at a rules version without ledgers, during an upgrade.
+operation returns None during an upgrade, until the processor has ledgers enabled.
 """
 
 import asyncio
@@ -73,7 +75,7 @@ class Prerequisites:
         self.duplicate_id: str | None = None
         """The `first_id` of an earlier call whose result this request gets instead."""
         self.newest_run = 0
-        """The newest run number in the log, if the call has a deduplication key. No earlier run has an effect."""
+        """The newest run number in the log, if the call has a business key. No earlier run has an effect."""
         self.error: BaseException | None = None
         """The error that `complete` caught, to be raised to the caller."""
 
@@ -118,13 +120,13 @@ class Prerequisites:
         """
         self._registration_task = None
         if not self._has_started_registration:
-            self._registration_task = self._services.spawn(self._register(call_id))
+            self._registration_task = self._services.spawn(self._register_and_check(call_id))
         self._has_started_registration = True
 
     async def register_if_deferred(self, call_id: str) -> None:
         """Register the call now, if `start_registration` was skipped.
 
-        The caller skips it for a request that must fail if its deduplication key is in use with other arguments. Until
+        The caller skips it for a request that must fail if its business key is in use with other arguments. Until
         that is ruled out, registering could list somebody else's call in this conversation.
         """
         if not self._has_started_registration:
@@ -134,14 +136,14 @@ class Prerequisites:
     async def _ensure_registered(self, call_id: str) -> bool:
         """Return whether the tool may start."""
         if self._registration_task is None:
-            self._registration_task = self._services.spawn(self._register(call_id))
+            self._registration_task = self._services.spawn(self._register_and_check(call_id))
         try:
             return await self._registration_task
         except (OuterCallEndedError, SupersededError):
             return False
 
-    async def _register(self, call_id: str) -> bool:
-        """Return whether the tool may start, which it must not if the call has a newer run or is a duplicate."""
+    async def _register_and_check(self, call_id: str) -> bool:
+        """Register the call, and return whether the tool may start."""
         writes: list[Awaitable[Any]] = []
         if self._request.outer is not None:
             writes.append(self._register_with_parent(call_id, self._request.outer))
@@ -153,9 +155,11 @@ class Prerequisites:
             await writes[0]  # this saves a task
         elif writes:
             await asyncio.gather(*writes)
-        return self.newest_run <= self._run_number and self.duplicate_id is None
+        has_newer_run = self.newest_run > self._run_number
+        return not has_newer_run and self.duplicate_id is None
 
     async def _register_with_parent(self, call_id: str, parent: Run) -> None:
+        # A tool that asks for user input resumes as a new call. Both share a `lineage`, and so this ledger.
         nested_ledger = self._call_log.ledger(ledgers.nested_calls(str(parent.lineage)))
         keep_ms = max(run.tool.quiet_ms for run in parent.chain)  # the parent and its ancestors
         entry = NestedCallEntry(call_id, self._tool.name, parent.lineage.call_id)
@@ -184,11 +188,18 @@ class Prerequisites:
         if self._request.exclusive_run is not None:
             await self._request.exclusive_run.check(head)
 
+    @property
+    def _needs_duplicate_check(self) -> bool:
+        """Whether a model that repeats the call after a timeout could cause its effect twice.
+
+        That is so if the tool is completed instead of undone (`in_doubt="finish"`), and has no business key.
+        """
+        return self._tool.finishes and not self._identity.is_key
+
     def _build_request_entry(self, call_id: str) -> CallRequested:
-        """Only a call that is checked for duplicates gets a `request_digest`."""
         request, identity = self._request, self._identity
         digest = None
-        if self._tool.finishes and not identity.is_key:
+        if self._needs_duplicate_check:
             digest = target_digest(request.target or self._tool.target(request.arguments))
         return CallRequested(
             call_id,
@@ -204,9 +215,7 @@ class Prerequisites:
     async def _update_duplicate_id(self, entry: CallRequested, head: LedgerHead | None) -> None:
         """Set `duplicate_id` if this request should reuse the result of an earlier call in the conversation.
 
-        A tool with `in_doubt="finish"` (`Tool.finishes`) is completed after a timeout instead of undone. If the model
-        then asks again, and there is no deduplication key, the effect would happen twice. So the new call is
-        *redirected*: it fails with a NoEffect that names the earlier call, and the caller gets that call's result.
+        The new call is then *redirected*: it fails with a NoEffect that names the earlier call.
         """
         conversation = self._request.conversation
         if conversation is None or head is None:
@@ -247,7 +256,7 @@ class Prerequisites:
 
     async def _prepare_start(self, run: Run, free_resources: list[FreeResource]) -> StartEntry | None:
         """Return the locks (`claims`) and the old value once they are stored, or None if the tool must not start."""
-        may_start = await (self._registration_task or self._register(run.call_id))
+        may_start = await (self._registration_task or self._register_and_check(run.call_id))
         if not may_start:
             return None
         if asyncio.get_running_loop().time() - self._registration_sent_s > CALL_OPEN_TIMEOUT_S / 2:
@@ -275,7 +284,7 @@ class Prerequisites:
 
     @property
     def has_business_key(self) -> bool:
-        """Whether the user gave the call a deduplication key. Transactions have keys too, but call no backend."""
+        """Whether the user gave the call a business key. Transactions have keys too, but call no backend."""
         return self._identity.is_key and parse_call_kind(self._identity.first_id) != TRANSACTION
 
     async def _record_key_use(self, run: Run) -> None:

@@ -7,7 +7,7 @@ an exception in `async for batch in stream.take(...)` loses records:
 2. The generator detaches its buffer from the stream and re-enables automatic acknowledgements.
 3. The background task keeps reading, and acknowledges queued records that no agent has processed.
 
-So `faust.py` installs the stream class from `OpenBatches.extend`. Its `take()` gives the loop a `_GeneratorHandle`,
+So `faust_consumer.py` installs the class from `OpenBatches.extend`. Its `take()` gives the loop a `_GeneratorHandle`,
 which is harmless to drop. A `_GeneratorOwner` keeps the real generator until the restarted agent brings a new one.
 """
 

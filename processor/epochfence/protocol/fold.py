@@ -15,7 +15,10 @@ late effects:
 2. The row's action updates a copy of the record. Its `Dispatch`, if any, orders a client to run the tool or the undo.
 3. `_handle_orphan` decides whether to undo an *orphan*: a rejected Result that may have had an effect, as above.
 
-`fold` is pure, and returns a decision for every event instead of raising.
+A call is *committed* once it has its outcome, and *closed* once no clean-up is owed either. Only then can it expire.
+
+`fold` is pure, and returns a decision for every event instead of raising. An old log must replay to the same decisions,
+so every change of behavior depends on `rules_version`, which each decision records.
 """
 
 from collections.abc import Callable
@@ -153,7 +156,7 @@ def _commit(record: CallRecord, committed_by: CommittedBy, outcome: Outcome) -> 
 
 
 def _settle_orphans(record: CallRecord) -> None:
-    """An undo covers the newest orphan only if it started after `orphan_epoch`, during which that orphan arrived."""
+    """Record that no clean-up is owed, if the undo that succeeded had started after the newest orphan arrived."""
     if record.orphan_epoch is None or record.live_epoch > record.orphan_epoch:
         record.unsettled = False
 
@@ -299,7 +302,8 @@ def match_row(record: CallRecord | None, event: Event, max_body_bytes: int) -> T
         if type(event) is Timeout and event.epoch == 1 and event.incarnation is None:
             return R5_CANCEL_UNOPENED
         return R7_UNKNOWN_CALL if check_well_formed(event, max_body_bytes) is None else R6_ILL_FORMED_UNKNOWN
-    # The incarnation tells reuses of a call_id apart. Only a Timeout may omit it, and then means the current one.
+    # An expired call's id can be reused, so events also name the *incarnation*: the offset of the call's ToolCall. Only
+    # a Timeout may omit it, and then means the current one.
     if event.incarnation != record.incarnation and not (type(event) is Timeout and event.incarnation is None):
         return R8_WRONG_INCARNATION
     if check_well_formed(event, max_body_bytes) is not None:
@@ -338,7 +342,7 @@ def _match_result_row(record: CallRecord, event: Result) -> TransitionRow:
         return R20_DUPLICATE_RESULT if is_duplicate else R21_CONFLICTING_RESULT
     if event.outcome is Outcome.UNKNOWN:
         return R22_OUTCOME_UNKNOWN
-    # A FAILURE does not rule out an effect from an earlier epoch or from an orphan.
+    # A FAILURE does not rule out an effect from an earlier epoch, or from an orphan (which sets `suspected`).
     if event.outcome is Outcome.FAILURE and (event.epoch != 1 or record.suspected):
         return R22_OUTCOME_UNKNOWN
     return R23_COMMIT_RESULT

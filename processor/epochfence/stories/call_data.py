@@ -1,4 +1,4 @@
-"""What is known about one tool call, as shown in alerts and audit reports.
+"""What is known about one tool call and its *answer* (what the tool returned), for alerts and audit reports.
 
 The log has a series of decisions about each call. The subclass `CallView` reads them and fills in these fields. For a
 booking that times out:
@@ -6,16 +6,16 @@ booking that times out:
 | what happens            | `state`      | fields that are set                        |
 |-------------------------|--------------|--------------------------------------------|
 | the call opens          | RUNNING      | `tool`, `arguments`, `opened_at_ms`        |
-| it is aborted           | BEING_UNDONE | `given_up_at_ms`, `given_up_by`            |
-| its result arrives late | BEING_UNDONE | `answer`, `answered_at_ms`, `tool_outcome` |
+| it is given up          | BEING_UNDONE | `given_up_at_ms`, `given_up_by`            |
+| its answer arrives late | BEING_UNDONE | `answer`, `answered_at_ms`, `tool_outcome` |
 | its undo fails once     | BEING_UNDONE | `undo_failures`, `undo_error`              |
 | its undo succeeds       | UNDONE       | `closed_by`                                |
 
-An aborted call can also end as KEPT, with its effect left in place. Either an operator (`Closer.PERSON`) chooses that,
+A given-up call can also end as KEPT, with its effect left in place. Either a person (`Closer.PERSON`) chooses that,
 or the agent's runtime (`Closer.FENCE`) accepts a late success, which it does for tools with `in_doubt="finish"`.
 
 A slow booking can also go through after its undo has closed the call. If the processor requests no second undo, it
-only *reports* that effect, and an operator must act.
+only *reports* that effect, and a person must act.
 
 A call that has succeeded is rolled back by a second call, with its own `CallData`. `with_undo` merges the two.
 
@@ -50,7 +50,7 @@ class CallData:
     """From the ToolCall. Decisions do not repeat them."""
     arguments: bytes | None = None
     answer: bytes | None = None
-    """The payload of the tool's result, even if it arrived late."""
+    """The payload of the tool's answer, even if it arrived late."""
     idempotency_key: str = ""
     timeout_ms: int | None = None
     opened_at_ms: int | None = None
@@ -60,7 +60,7 @@ class CallData:
     given_up_by: str | None = None
     """`timeout`, `watchdog`, `cancelled`, `operator`, `error`, or `request` for a rollback."""
     tool_outcome: Outcome | None = None
-    """SUCCESS or FAILURE if the tool sent a result, on time or late. UNKNOWN if it raised."""
+    """SUCCESS or FAILURE if the tool sent an answer, on time or late. UNKNOWN if it raised."""
     answered_at_ms: int | None = None
     tool_error: str | None = None
     undo_failures: int = 0
@@ -71,11 +71,11 @@ class CallData:
     is_reported: bool = False
     """Whether there is a reported effect for which no undo has been requested yet."""
     is_only_flagged: bool = False
-    """Whether it must be undone by hand, because an old processor (rules version 1) handled the call."""
+    """Whether a reported effect must be undone by hand, because the call was decided under the first protocol rules."""
     resolved_by: str | None = None
-    """The unverified name that an operator gave with `resolve --done` or `--keep`."""
+    """The unverified name that a person gave with `resolve --done` or `--keep`."""
     note: str | None = None
-    """That operator's comment."""
+    """That person's comment."""
     undo_call_id: str | None = None
     """The call that rolls back this successful call."""
     holds_up_others: bool = False
@@ -95,9 +95,9 @@ class CallData:
     status: Status | None = None
     """The processor's own status of the call. `state` is the interpretation for users."""
     live_epoch: int = 0
-    """A counter that rises when an attempt is abandoned. Results from earlier epochs are rejected as late."""
+    """A counter that rises when an attempt is abandoned. Answers from earlier epochs are rejected as late."""
     unsettled: bool = False
-    """Whether the effect of such a late result still awaits its undo."""
+    """Whether the effect of such a late answer still awaits its undo."""
 
     @property
     def conversation(self) -> str | None:
@@ -119,7 +119,7 @@ class CallData:
         """When the call opened or, if that was not seen, when its state last changed."""
         return self.changed_at_ms if self.opened_at_ms is None else self.opened_at_ms
 
-    # ---- the tool and its result -------------------------------------------------------------------------------------
+    # ---- the tool and its answer -------------------------------------------------------------------------------------
 
     did_not_start: bool = False
     is_finishing: bool = False
@@ -129,9 +129,9 @@ class CallData:
     is_resent: bool = False
     """Whether the successful attempt was sent because a lookup had found no effect."""
     is_finished: bool = False
-    """Whether the runtime accepted that success as the call's result."""
+    """Whether the runtime accepted that success as the call's answer."""
     kept_answer_seq: int | None = None
-    """If the runtime kept the call, the `seq` of the decision whose `dispatch.evidence` holds the result."""
+    """If the runtime kept the call, the `seq` of the decision whose `dispatch.evidence` holds the answer."""
 
     @property
     def has_tool(self) -> bool:
@@ -145,22 +145,22 @@ class CallData:
 
     @property
     def is_unchecked(self) -> bool:
-        """Whether the tool's outcome is unknown and no operator has resolved the call."""
+        """Whether the tool's outcome is unknown and no person has resolved the call."""
         return not self.is_answered and self.closed_by is not Closer.PERSON
 
     @property
     def is_under_way(self) -> bool:
-        """Whether the caller has stopped waiting, but the runtime is still waiting for the result."""
+        """Whether the caller has stopped waiting, but the runtime is still waiting for the answer."""
         return self.state is State.RUNNING and self.status is not Status.INFLIGHT and self.is_finishing
 
     @property
     def is_success(self) -> bool:
-        """Whether the call has a result, and an effect that can be rolled back."""
+        """Whether the call has an answer, and an effect that can be rolled back."""
         return self.state is State.DONE or self.kept_by is Closer.FENCE
 
     @property
     def finished_by(self) -> FinishedBy | None:
-        """How `in_doubt="finish"` obtained the result. None if it has not, or if the tool returned in time."""
+        """How `in_doubt="finish"` obtained the answer. None if it has not, or if the tool returned in time."""
         if not self.is_finished:
             return None
         return self.answer_source or FinishedBy.LATE_ANSWER
@@ -168,15 +168,15 @@ class CallData:
     # ---- the undo ----------------------------------------------------------------------------------------------------
 
     given_up_why: str | None = None
-    """Why the call was first aborted, in text that is safe to show to a model."""
+    """Why the call was first given up, in text that is safe to show to a model."""
     undo_failure: UndoFailure | None = None
     """The kind of the undo's latest failure."""
     undo_failed_at_ms: int | None = field(default=None, metadata={"exclude": True})
     """When the undo last failed. `exclude` keeps it out of the file in which calls are saved for publishing."""
     closed_by: Closer | None = None
-    """Who closed the aborted call: its undo, an operator or the runtime. Reset when a new epoch starts."""
+    """Who closed the given-up call: its undo, a person or the runtime. Reset when a new epoch starts."""
     has_needed_a_person: bool = False
-    """Whether the call was escalated to an operator since it opened, or since a late effect reopened it."""
+    """Whether the call was escalated to a person since it opened, or since a late effect reopened it."""
 
     @property
     def kept_by(self) -> Closer | None:
@@ -205,7 +205,7 @@ class CallData:
     """Whether a success was reported after an undo had closed the call."""
     has_arguments: bool = False
     lost_arguments: bool = False
-    """Whether the processor dropped the arguments, which an undo needs, on closing the call. Rules version 1 does."""
+    """Whether the processor dropped the arguments, which an undo needs, on closing the call. Its first rules did."""
 
     # ---- unpickling, matching and merging ----------------------------------------------------------------------------
 

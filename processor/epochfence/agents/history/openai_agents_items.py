@@ -17,15 +17,15 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from epochfence.agents import restoring
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import ordering, rules
-from epochfence.agents.history.missed_calls import MissedCall
+from epochfence.agents.history.openai_agents_missing import FILLER, Item, build_missing_items
 from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
-from epochfence.agents.history.rules import AskedCall, MessageKind
+from epochfence.agents.history.rules import MessageKind
 from epochfence.agents.history.text_turns import TextTurn
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import History, Restore, Restored
@@ -37,19 +37,14 @@ from epochfence.protocol.conventions.ledgers import HistoryAddition
 from epochfence.system.bounded_dict import BoundedDict
 
 with extra("openai-agents"):
-    from agents import ItemHelpers, Session, ToolOutputGuardrailData
+    from agents import Session
     from agents.run import CallModelData
-    from agents.tool_context import ToolContext
-    from openai.types.responses import ResponseFunctionToolCall
 
-Item: TypeAlias = Any
 
 _ALL_ITEMS = 2**31 - 1
 _MAX_CACHED_REQUESTS = 1024
 _ADDITION_RETENTION_MS = 30 * 24 * 3600 * 1000
 _FORMAT = ResponsesFormat()
-# Some providers reject a user message right after a tool result.
-_FILLER = {"role": "assistant", "content": rules.BRIDGE}
 
 
 class _InputKind(Enum):
@@ -73,6 +68,14 @@ class _ModelRequest:
     turn: Turn | None = None
     sent_items: Sequence[Item] = ()
     """The turn's input items so far. Tracked only with `TurnIds`, and if the provider may be storing the history."""
+
+
+class _Unchecked(NamedTuple):
+    """The part of the conversation that has not been compared with the log yet."""
+
+    bookmark: str | None
+    stored_items: list[Item]  # may come from the session, which can hold more than the model sees
+    input_items: list[Item]
 
 
 _LAST_REQUESTS: "WeakKeyDictionary[Fence, BoundedDict[object, _ModelRequest]]" = WeakKeyDictionary()
@@ -129,16 +132,14 @@ class RequestRestorer:
         additions = await self._collect_additions(previous, kind)
         full_input = insert_additions(self._items, additions, self._prefix_digests)
 
-        if kind is _InputKind.EXTENDED:  # the previous request has checked the older items against the log
-            new_additions = [addition for addition in additions if addition not in previous.additions]
-            unchecked = insert_additions(new_items, new_additions, self._prefix_digests[previous.length :])
-            bookmark, recent = previous.bookmark, unchecked
+        if kind is _InputKind.EXTENDED:
+            unchecked = self._get_unchecked_tail(previous, new_items, additions)
         else:
-            unchecked = await self._load_full_history(full_input)
-            bookmark, recent = None, self._items
+            stored_items = await self._load_full_history(full_input)
+            unchecked = _Unchecked(bookmark=None, stored_items=stored_items, input_items=self._items)
         tools = {tool.name for tool in self._data.agent.tools}
-        history = build_history(self._conversation, bookmark, unchecked, full_input, tools)
-        history = self._mark_possible_denials(history, unchecked, recent, invoked)
+        history = build_history(self._conversation, unchecked.bookmark, unchecked.stored_items, full_input, tools)
+        history = self._mark_possible_denials(history, unchecked, invoked)
         history = replace(history, turn=self.turn, inserts_earlier_calls=True, begins_run=not is_same_turn)
         # Calls that a handoff removed on purpose come back only as a notice.
         restored = await restoring.restored(self._fence, history, "notes" if kind is _InputKind.HANDED_OFF else restore)
@@ -169,18 +170,24 @@ class RequestRestorer:
             additions += self._carry_over_notices(previous)
         return additions
 
-    def _mark_possible_denials(
-        self, history: History, unchecked: list[Item], recent: list[Item], invoked: Collection[str]
-    ) -> History:
+    def _get_unchecked_tail(
+        self, previous: _ModelRequest, new_items: list[Item], additions: list[HistoryAddition]
+    ) -> _Unchecked:
+        new_additions = [addition for addition in additions if addition not in previous.additions]
+        tail = insert_additions(new_items, new_additions, self._prefix_digests[previous.length :])
+        return _Unchecked(previous.bookmark, stored_items=tail, input_items=tail)
+
+    def _mark_possible_denials(self, history: History, unchecked: _Unchecked, invoked: Collection[str]) -> History:
         """Mark new results that no tool produced, as when a user denied approval.
 
         Another attempt at the turn may have been approved. The session then has the real result too, but the model
         sees only the denial. So for these calls, compare the log with the input instead of the session.
         """
-        maybe_denied_ids = ordering.find_unread_result_ids(_FORMAT.wrap_all(recent)).difference(invoked)
+        maybe_denied_ids = ordering.find_unread_result_ids(_FORMAT.wrap_all(unchecked.input_items)).difference(invoked)
 
         def get_results(tool_call_id: str) -> list[Any]:
-            return _get_results(self._items if tool_call_id in maybe_denied_ids else unchecked, tool_call_id)
+            items = self._items if tool_call_id in maybe_denied_ids else unchecked.stored_items
+            return _get_results(items, tool_call_id)
 
         return replace(history, answers_to=get_results, bypassed=maybe_denied_ids)
 
@@ -188,7 +195,7 @@ class RequestRestorer:
         # Without a session, the matching calls may be stored by the provider.
         if self._session is not None:
             items = _drop_unmatched_outputs(items)
-        arranged = ordering.arrange_messages(map(_FORMAT.wrap, items), _FORMAT.wrap(_FILLER), build_text_item)
+        arranged = ordering.arrange_messages(map(_FORMAT.wrap, items), _FORMAT.wrap(FILLER), build_text_item)
         return _FORMAT.unwrap_all(arranged)
 
     def _is_history_at_provider(self, previous: _ModelRequest) -> bool:
@@ -236,9 +243,7 @@ class RequestRestorer:
         return stored if len(stored) >= len(self._items) else full_input
 
     async def _store_missing_items(self, restored: Restored, full_input: list[Item]) -> list[Item]:
-        calls = [*restored.in_place, *restored.calls]  # `in_place`: the input has the call, but not its result
-        result_by_call_id = {call.call_id: await self._render_result(call, restored) for call in calls}
-        added = _build_missing_items(restored, full_input, result_by_call_id)
+        added = await build_missing_items(self._data, restored, full_input)
         if not added:
             return added
         if self._session is not None:
@@ -262,34 +267,6 @@ class RequestRestorer:
             item = {**item, "output": restored.left_out(calls[0])}  # describes the call without its result
             await self._store_addition([item])
         return item
-
-    async def _render_result(self, call: MissedCall, restored: Restored) -> Any:
-        if call.error is not None:
-            return str(call.error)
-        try:
-            return await self._apply_guardrails(call, restored)
-        except Exception as error:  # noqa: BLE001 - a guardrail may raise anything
-            restoring.warn_hook_failed(call, error)
-            return restored.left_out(call)
-
-    async def _apply_guardrails(self, call: MissedCall, restored: Restored) -> Any:
-        """Run the output guardrails. A tripwire only withholds the result, as raising would fail every later run."""
-        agent = self._data.agent
-        tool = next(tool for tool in agent.tools if tool.name == call.name)
-        context = ToolContext(
-            self._data.context,
-            tool_name=call.name,
-            tool_call_id=call.tool_call_id,
-            tool_arguments=json.dumps(call.arguments),
-            agent=agent,
-        )
-        for guardrail in getattr(tool, "tool_output_guardrails", None) or ():
-            verdict = await guardrail.run(ToolOutputGuardrailData(context=context, agent=agent, output=call.answer))
-            if verdict.behavior["type"] == "reject_content":
-                return f"{call.note}\n{verdict.behavior['message']}"
-            if verdict.behavior["type"] != "allow":
-                return restored.left_out(call)
-        return call.answer
 
     def _cache_request(self, bookmark: str | None, additions: list[HistoryAddition]) -> None:
         handoffs = self._data.agent.handoffs  # each is a Handoff or an Agent
@@ -349,32 +326,6 @@ def _hash_prefixes(items: Sequence[Item], sub_agent: str) -> list[str]:
         hasher.update(str(item.get("arguments", "")).encode(errors="replace"))
         digests.append(hasher.hexdigest()[:32])
     return digests
-
-
-def _build_missing_items(restored: Restored, full_input: list[Item], result_by_call_id: dict[str, Any]) -> list[Item]:
-    messages = [_FORMAT.wrap(item) for item in full_input]
-    in_place = {call.tool_call_id: result_by_call_id[call.call_id] for call in restored.in_place}
-    added = []
-    for tool_call in reversed(ordering.find_unanswered_calls(messages)):
-        result = in_place.pop(tool_call.tool_call_id, rules.get_placeholder_result())
-        added.append(_build_output(tool_call, result))
-    if ordering.needs_bridge([*messages, *map(_FORMAT.wrap, added)]):
-        added.append(dict(_FILLER))
-    if restored.note:
-        added.append({"role": "user", "content": restored.note})
-    for call in restored.calls:
-        tool_call = AskedCall(call.tool_call_id, call.name, call.arguments)
-        added.append(_build_call(tool_call).model_dump(exclude_unset=True))
-        added.append(_build_output(tool_call, result_by_call_id[call.call_id]))
-    return added
-
-
-def _build_call(tool_call: AskedCall) -> Any:
-    return ResponseFunctionToolCall(**_FORMAT.build_call(tool_call))
-
-
-def _build_output(tool_call: AskedCall, result: Any) -> Item:
-    return ItemHelpers.tool_call_output_item(_build_call(tool_call), result)
 
 
 # ---- items ----------------------------------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 An agent calls `charge(order=42)`, crashes, and calls it again. The card is charged once if both invocations get the
 same call_id. Before each one, `fenced_call` asks `resolve_identity`, which uses the first source that applies:
 
-1. `_identify_by_key`: the tool's business key, as in `@fenced(key="order")`.
+1. `_identify_by_key`: a *business key*, which the user derives from the arguments, as in `@fenced(key="order")`.
 2. `_identify_by_model_call`: the id of the model's tool call.
 3. `_identify_by_step`: the call's position in the enclosing *step*, a block such as `fence.step` that is retried whole.
 
@@ -14,7 +14,7 @@ So an identity also lists the ids that the call may have had before, and a `Call
 import sys
 import warnings
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from epochfence.agents.history.model_messages import KeyConflictWarning, RepeatedCallWarning
 from epochfence.agents.identity.changed_tools import CallMatcher
@@ -37,10 +37,19 @@ class NoKeyError(UsageError):
     """The tool's `key` function could not derive a key from the arguments."""
 
 
+class _KeyIds(NamedTuple):
+    current: str
+    former: list[str]
+    before_0_4_0: list[str]  # kept apart, because a newer call with such an id has a different key
+
+
 def resolve_identity(
     fence: FenceInterface, arguments: CallArguments, site: CallSite | None, model_call: ModelCall | None
 ) -> Identity:
-    """Raises UsageError. `site` is the enclosing block or tool. `model_call` is set only for a model's direct call."""
+    """Return the call's identity, or raise UsageError if it has none.
+
+    `site` is the enclosing block or tool. `model_call` is set only if the model asked for this very tool.
+    """
     tool = arguments.tool
     if tool.key is not None:
         return _identify_by_key(fence, arguments, tool.key, site, model_call)
@@ -135,7 +144,7 @@ def _identify_by_key(
     model_call: ModelCall | None,
 ) -> Key:
     former_names = [fence.in_log(name) for name in arguments.tool.was]
-    (call_id, *former_ids), ids_before_0_4_0 = _derive_key_ids(arguments, key_function, former_names, model_call)
+    ids = _derive_key_ids(arguments, key_function, former_names, model_call)
     step = ""
     if site is not None and model_call is None:
         with suppress(UsageError):
@@ -143,10 +152,10 @@ def _identify_by_key(
             numbered_ids.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
             step = numbered_ids.name
     return Key(
-        call_id,
-        earlier=former_ids,
+        ids.current,
+        earlier=ids.former,
         step=step,
-        legacy=ids_before_0_4_0,
+        legacy=ids.before_0_4_0,
         is_legacy=is_older_than_0_4_0,
         differences=CallMatcher(arguments, former_names, fence.lacks_tool).find_differing_parameters,
         refuses_conflicts=model_call is not None,  # a model never gets the outcome of a call with other arguments
@@ -164,14 +173,14 @@ def list_key_call_ids(
     arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], call: ModelCall | None
 ) -> list[str]:
     """Return a keyed call's call_id, followed by the ids it may have had before a deploy. Raises NoKeyError."""
-    ids, legacy_ids = _derive_key_ids(arguments, key_function, former_names, call)
-    return ids + legacy_ids
+    ids = _derive_key_ids(arguments, key_function, former_names, call)
+    return [ids.current, *ids.former, *ids.before_0_4_0]
 
 
 def _derive_key_ids(
     arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], model_call: ModelCall | None
-) -> tuple[list[str], list[str]]:
-    """Return (the current and former ids, ids from before 0.4.0). The latter may now belong to a different key."""
+) -> _KeyIds:
+    """An id is derived from the tool's name and the key's text, so combine every name with every past spelling."""
     secrets = arguments.hidden_texts
     keys = _compute_keys(arguments, key_function, model_call)
     key = keys[0]
@@ -185,7 +194,8 @@ def _derive_key_ids(
         ids += [call_ids.for_business_key(name, variant) for variant in texts]
         legacy_texts = list_legacy_key_texts(arguments, keys, name, text)
         legacy_ids += [call_ids.for_business_key(name, variant) for variant in legacy_texts if variant not in texts]
-    return list(dict.fromkeys(ids)), list(dict.fromkeys(legacy_ids))
+    current, *former = dict.fromkeys(ids)
+    return _KeyIds(current, former, before_0_4_0=list(dict.fromkeys(legacy_ids)))
 
 
 def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelCall | None) -> list[Any]:

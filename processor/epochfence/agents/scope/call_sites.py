@@ -199,11 +199,11 @@ class CallSite(NamedTuple):
     is_model_call: bool = False  # not inherited
 
     # Set by a fenced tool or a transaction, which is the parent of the calls inside it.
-    parent_run: Run | None = None
+    parent_run: Run | None = None  # the parent's execution. Not to be confused with an agent run
     parent_fence: FenceInterface | None = None
     running_tool: RunningCall | None = None
     tool_depth: int = 0  # how many of `model_calls` enclose `running_tool`
-    salt: str = ""
+    salt: str = ""  # mixed into nested calls' ids if the parent was undone and runs again
     transaction: Transaction | None = None  # None if the parent is a tool
 
     blocks: "tuple[OpenBlock, ...]" = ()
@@ -216,10 +216,9 @@ class CallSite(NamedTuple):
     @property
     def exclusive_run(self) -> ExclusiveRun | None:
         """The agent run that must still be its conversation's newest for a call to start here, if any."""
-        if not self.model_calls:
+        is_inside_started_tool = self.tool_depth > 0  # such a tool may finish, with all its nested calls
+        if not self.model_calls or is_inside_started_tool:
             return None
-        if self.tool_depth > 0:
-            return None  # inside a tool that the agent has already started, which may finish with its nested calls
         return self.model_calls[0].call.exclusive_run
 
     def register_request(self, tool: str, *, is_direct: bool) -> dict[str, Any]:
@@ -236,11 +235,12 @@ class CallSite(NamedTuple):
         return {}
 
     def apply_salt(self, identity: CallIdentity) -> CallIdentity:
-        """Change the id if the parent was undone and runs again. Its steps would otherwise find their undone calls."""
+        """Give a call in a rerun parent a new id. It would otherwise be taken for a retry of the undone call."""
         return replace(identity, step=f"{identity.step} {self.salt}") if self.salt else identity
 
     @property
     def path(self) -> list[ModelCallRef]:
+        """The enclosing model calls as they are logged, outermost first."""
         path = []
         for model_call in self.model_calls:
             hashed_call_id = ""
@@ -314,7 +314,9 @@ def get_current_site() -> CallSite | None:
     site = CURRENT_SITE.get()
     if _GENERATOR_BLOCKS:
         site = _find_generator_site(site)
-    for open_block in () if site is None else site.blocks:
+    if site is None:
+        return None
+    for open_block in site.blocks:
         if open_block.block.is_caller_outside():
             return open_block.parent_site
     return site
@@ -335,7 +337,9 @@ def _find_generator_site(site: CallSite | None) -> CallSite | None:
 def get_parent_site() -> CallSite | None:
     """Return the parent site for a new block, skipping a committed transaction that this task has outlived."""
     site = get_current_site()
-    for open_block in () if site is None else site.blocks:
+    if site is None:
+        return None
+    for open_block in site.blocks:
         if open_block.block.is_committed:
             return open_block.parent_site
     return site
@@ -490,8 +494,9 @@ def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
 def list_enclosing_call_ids(fence: FenceInterface) -> list[str]:
     """Return the call_ids of this fence's enclosing tool calls, excluding transactions."""
     site = get_current_site()
-    chain = [] if site is None or site.parent_run is None or site.parent_fence is not fence else site.parent_run.chain
-    return [run.call_id for run in chain if parse_call_kind(run.call_id) != TRANSACTION]
+    if site is None or site.parent_run is None or site.parent_fence is not fence:
+        return []
+    return [run.call_id for run in site.parent_run.chain if parse_call_kind(run.call_id) != TRANSACTION]
 
 
 def current_conversation() -> str | None:

@@ -134,7 +134,7 @@ class InputVerifier:
         self.deleted_count = 0
 
     def find(self, logged: LoggedDecision, decision: Decision) -> tuple[FoldInput | None, bool]:
-        """Return (input, is_input_lost). An input that was read earlier is None too, but is not lost."""
+        """Return the decision's input, and whether it is lost. One that was already consumed gives (None, False)."""
         ref = decision.input
         topic_index = self._matcher.find_topic_index(decision.input)
         expected_offset = 0 if topic_index is None else self._matcher.inputs.next_offsets[topic_index]
@@ -285,7 +285,7 @@ class RepairChecker:
 
 
 class _ChainChecker:
-    """Recomputes the hash chain. The caller adds each decision and its input to `running`."""
+    """Recomputes the hash chain. Per transaction, call `detect_erasure`, add its records to `running`, then `check`."""
 
     def __init__(self, log: Archive, reporter: FindingReporter) -> None:
         self._decoder = OutputDecoder(log.lookup)
@@ -372,7 +372,7 @@ class _ReplayChecker:
         self._table_base_seq = 0
         """The table's records up to this seq are not compared."""
         self._min_call_incarnation = self._min_ledger_incarnation = 0
-        """Older ones are unreplayable. An `incarnation` is the offset of the creating event in `tool-calls`."""
+        """An *incarnation* is the `tool-calls` offset that created a call or ledger. Lower ones are unreplayable."""
         self._has_replayed_since_drop = False
 
     def start_after(self, checkpoint: Checkpoint, next_offsets: list[int]) -> None:
@@ -702,13 +702,13 @@ class _PartitionVerifier:
     def run(self, at_rest: bool, progress: ProgressCallback) -> None:
         bounds = self._bounds
         total_offsets = bounds.high_watermark - bounds.earliest
-        start = self._log.partitions[self._partition].begins_after  # a checkpoint, if the source omits the log's start
+        starting_checkpoint = self._log.partitions[self._partition].begins_after  # set if the log's start is omitted
         # If old records were deleted without leaving such a checkpoint, the first remaining one has to be trusted.
-        may_start_mid_log = start is None and bounds.earliest > 0
+        needs_starting_checkpoint = starting_checkpoint is None and bounds.earliest > 0
         head = None
-        if start is not None:
-            self._start_after(start)
-            head = SealHead(start.seq, start.chain.decisions)
+        if starting_checkpoint is not None:
+            self._start_after(starting_checkpoint)
+            head = SealHead(starting_checkpoint.seq, starting_checkpoint.chain.decisions)
         count = 0
         has_void_tail = False
         missing_seq = None
@@ -726,12 +726,12 @@ class _PartitionVerifier:
                 self._report(FindingKind.NOT_A_DECISION, last.offset, None, last.error or "")
             elif not batch.is_sealed:
                 self._record_void_batch(batch.decisions)
-            elif may_start_mid_log and first.decision is not None and first.decision.seq > 1:
+            elif needs_starting_checkpoint and first.decision is not None and first.decision.seq > 1:
                 self._start_at_first_checkpoint(last, last.decision)
-                may_start_mid_log = False
+                needs_starting_checkpoint = False
             elif last.decision.checkpoint is not None:
                 self._check_transaction(batch.decisions, last.decision.checkpoint)
-                may_start_mid_log = False
+                needs_starting_checkpoint = False
         if missing_seq is not None:
             detail = f"seq {missing_seq} is missing, so that nothing after it counts"
             self._report(FindingKind.SEQ_GAP, None, None, detail, *describe_difference("seq", None, missing_seq))

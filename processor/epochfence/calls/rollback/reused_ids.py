@@ -12,7 +12,7 @@ from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.rollback.retention import run_in_batches
 from epochfence.clients.outcomes import Cancelled
 from epochfence.errors import LogError
-from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry
+from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, RollbackStarted
 
 RequestRecord = LedgerRecord[CallRequested]
 
@@ -76,3 +76,26 @@ async def _fetch_opened_ms(call_log: CallLog, call_id: str) -> int | None:
         return (await call_log.fetch_tool_call(call_id, state.incarnation)).occurred_at_ms
     except LogError:  # archiving or topic retention has deleted the event
         return None
+
+
+def find_rollbacks_with_reusable_outcomes(entries: Iterable[LedgerRecord[ConversationEntry]]) -> list[str]:
+    """Return the ids of the rollbacks after which none of the preceding calls was requested again.
+
+    A rollback saves, by call id, where each call's outcome is in the log, so that it can undo the call even after it
+    expires. Later rollbacks reuse these locations. But a repeated request may open a new call under an expired call's
+    id, and the saved location would then be that of the wrong call.
+    """
+    rollbacks: list[str] = []
+    ids_before_rollback = set[str]()
+    ids_since_rollback: list[str] = []
+    for record in entries:
+        match record.entry:
+            case RollbackStarted(call_id):
+                rollbacks.append(call_id)
+                ids_before_rollback.update(ids_since_rollback)
+                ids_since_rollback.clear()
+            case CallRequested(call_id) if call_id in ids_before_rollback:
+                rollbacks.clear()
+            case CallRequested(call_id):
+                ids_since_rollback.append(call_id)
+    return rollbacks

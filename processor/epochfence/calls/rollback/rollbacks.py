@@ -14,13 +14,15 @@ The call runtime drives `Rollbacks` in this order:
 4. `run` returns a report (`TakenBack`) of what was and was not undone.
 
 Finished calls expire from the log, usually before the ledger does. An entry may therefore name a call that no longer
-exists, or whose id a newer call has reused.
+exists, or whose id a newer call has reused. An *opening* is the entry that created a call, as opposed to a retry of it.
+
+An application can allow only a conversation's newest agent run to start calls. A rollback that *supersedes* takes that
+run's place, so that it cannot go on making calls for a message that the user has withdrawn.
 """
 
 import asyncio
 import json
 from collections.abc import Iterable
-from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import NamedTuple
@@ -32,12 +34,13 @@ from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.plan import CallListing, RollbackScope, ScopeKind, UndoStep, build_replaced_steps
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, TakenBack, UndoResult, build_report
-from epochfence.calls.rollback.reused_ids import read_opening_records
+from epochfence.calls.rollback.reused_ids import find_rollbacks_with_reusable_outcomes, read_opening_records
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.turn_order import TurnId, TurnOrder, hash_turn_id, validate_turn_id
 from epochfence.clients import call_ids
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.cluster_retries import retry
+from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Compensating
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import LogError, UsageError, require_type
@@ -153,29 +156,6 @@ def _split_selected_and_kept(
     return selected, kept_ids
 
 
-def _find_rollbacks_with_reusable_outcomes(entries: Iterable[LedgerRecord[ConversationEntry]]) -> list[str]:
-    """Return the ids of the rollbacks after which none of the preceding calls was requested again.
-
-    A rollback saves, by call id, where each call's outcome is in the log, so that it can undo the call even after it
-    expires. Later rollbacks reuse these locations. But a repeated request may open a new call under an expired call's
-    id, and the saved location would then be that of the wrong call.
-    """
-    rollbacks: list[str] = []
-    ids_before_rollback = set[str]()
-    ids_since_rollback: list[str] = []
-    for record in entries:
-        match record.entry:
-            case ledgers.RollbackStarted(call_id):
-                rollbacks.append(call_id)
-                ids_before_rollback.update(ids_since_rollback)
-                ids_since_rollback.clear()
-            case CallRequested(call_id) if call_id in ids_before_rollback:
-                rollbacks.clear()
-            case CallRequested(call_id):
-                ids_since_rollback.append(call_id)
-    return rollbacks
-
-
 class Rollbacks:
     """Runs one agent's rollbacks. `agent` is the prefix of the agent's tool names."""
 
@@ -250,10 +230,7 @@ class Rollbacks:
         return isinstance(entry, CallRequested | ledgers.CallWaiting) and entry.agent == self._agent
 
     async def load_scope(self, selection: RollbackRange, rollback_id: str = "") -> RollbackScope | None:
-        """Resolve a range to its calls. Return None if the conversation has expired.
-
-        A call may be requested several times, and only the entry that opened it decides whether it is in the range.
-        """
+        """Resolve a range to the calls whose openings it covers. Return None if the conversation has expired."""
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         head = await ledger.require_head("a rollback")
         if head.incarnation != selection.incarnation:
@@ -264,7 +241,7 @@ class Rollbacks:
         openings = await read_opening_records(self._call_log, entries_before_rollback, self._agent, head.now_ms)
         selected, kept_ids = _split_selected_and_kept(openings.current, selection)
         to_undo = [call._replace(may_have_undo_call=call.call_id in rolled_back_ids) for call in selected]
-        other_rollbacks = [other for other in _find_rollbacks_with_reusable_outcomes(entries) if other != rollback_id]
+        other_rollbacks = [other for other in find_rollbacks_with_reusable_outcomes(entries) if other != rollback_id]
         expired_with_reused_id = [
             to_listed_call(opening, selection.conversation)
             for opening in openings.replaced
@@ -275,23 +252,25 @@ class Rollbacks:
         )
 
     async def complete_since(self, selection: RollbackRange) -> datetime | None:
-        """Return the time of the first known entry if earlier ones in the range may have expired, otherwise None."""
+        """Return the time from which the range's calls are all known, or None if none can have been lost."""
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         head = await ledger.require_head("a rollback")
         append_times_ms = await ledger.read_append_times_ms(head, selection.after_entry)
         first_entry_ms = min(append_times_ms, default=head.now_ms)
         has_archived_entries = len(append_times_ms) < head.count - selection.after_entry
-        if has_archived_entries:
+        selects_all = not selection.after_entry
+        if has_archived_entries or (selects_all and await self._may_follow_expired_ledger(head, first_entry_ms)):
             return datetime.fromtimestamp(first_entry_ms / 1000, UTC)
-        if selection.after_entry:
-            return None  # the range starts inside this ledger, so older calls do not matter
-        # The whole conversation is selected, and it may have had an earlier ledger that expired without a trace. That
-        # is ruled out only if, at the first entry, the log itself was too young for anything to have expired.
-        with suppress(LogError):  # the beginning of the log is archived
+        return None
+
+    async def _may_follow_expired_ledger(self, head: LedgerHead, first_entry_ms: int) -> bool:
+        """A ledger expires without a trace, so an earlier one is ruled out only if the log was too young for that."""
+        try:
             oldest = await self._call_log.connection.decision(head.partition, 1)  # seq 1
-            if first_entry_ms - oldest.decision.input.timestamp_ms < (self._call_log.retention_ms or 0):
-                return None
-        return datetime.fromtimestamp(first_entry_ms / 1000, UTC)
+        except LogError:  # the beginning of the log is archived
+            return True
+        log_age_ms = first_entry_ms - oldest.decision.input.timestamp_ms
+        return log_age_ms >= (self._call_log.retention_ms or 0)
 
     # ---- storing the request -----------------------------------------------------------------------------------------
 
@@ -300,7 +279,7 @@ class Rollbacks:
     ) -> StoredRollback | None:
         """Find an open rollback of the same calls, so that a retry after a crash does not duplicate its work.
 
-        Only the agent's newest rollback is considered. See `open` for `supersedes`.
+        Only the agent's newest rollback is considered.
         """
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         async for record in ledger.iter_newest_first(await ledger.fetch_head()):
@@ -327,18 +306,20 @@ class Rollbacks:
         return StoredRollback(entry.call_id, existing_range) if is_same_range else None
 
     async def open(self, selection: RollbackRange, call_id: str, *, supersedes: bool = False) -> StoredRollback:
-        """Store a rollback in the log and trigger its compensation.
-
-        An application can allow only a conversation's newest agent run to start calls. With `supersedes`, the rollback
-        replaces that run, so that it cannot go on making calls for a message that the user has withdrawn.
-        """
+        """Store a rollback in the log and trigger its compensation."""
         # This entry is the cutoff: earlier calls are rolled back, and queued calls see it and do not start.
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
         keep_ms = ledgers.UNDO_KEEP_MS if self._call_log.expires_by_time else 0
         head = await ledger.append(ledgers.RollbackStarted(call_id, self._agent, supersedes), keep_ms=keep_ms)
-        if head is not None:  # None while an upgrade holds the processor at a rules version without ledgers
+        if head is not None:  # None during an upgrade, until the processor has ledgers enabled
             selection = replace(selection, until_entry=head.count)
-        call = ToolCall(  # `open_without_runner` sets the event id, the policies, the sender and the time
+        call = self._build_dummy_call(call_id, selection)
+        with CallHistory(self._call_log.connection, call_id) as history:
+            await self._executor.cancel(await self._executor.open_without_runner(call, history), history)
+        return StoredRollback(call_id, selection)
+
+    def _build_dummy_call(self, call_id: str, selection: RollbackRange) -> ToolCall:
+        return ToolCall(  # `open_without_runner` sets the event id, the policies, the sender and the time
             event_id="",
             call_id=call_id,
             tool=self._agent + ROLLBACK,
@@ -353,14 +334,11 @@ class Rollbacks:
             occurred_at_ms=0,
             labels={CONVERSATION_LABEL: to_label(selection.conversation)},
         )
-        with CallHistory(self._call_log.connection, call_id) as history:
-            await self._executor.cancel(await self._executor.open_without_runner(call, history), history)
-        return StoredRollback(call_id, selection)
 
     # ---- execution ---------------------------------------------------------------------------------------------------
 
     async def run_after_turn(self, conversation: str, turn: TurnId | None, requester_ids: Iterable[str]) -> TakenBack:
-        """Roll back the calls after a chat turn, superseding the current agent run (see `open`)."""
+        """Roll back the calls after a chat turn, superseding the current agent run."""
         selection = await self.select_after_turn(conversation, turn, requester_ids)
         if selection is not None:
             return await self.run(selection, supersedes=True)

@@ -18,6 +18,7 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from epochfence.clients.tool_errors import responses, table
+from epochfence.clients.tool_errors.http_rules import classify_response
 from epochfence.clients.tool_errors.responses import HttpResponse, extract_http_response
 from epochfence.clients.tool_errors.status_origin import may_come_from_backend
 from epochfence.clients.tool_errors.table import ErrorKind, get_mro_names, get_top_package
@@ -119,18 +120,23 @@ def indicates_lost_request(error: BaseException, *, is_deliberate: bool) -> bool
     """
     for current in _walk_chain(error, _get_context_or_cause):
         classification = classify(current)
-        is_excused = _is_refused_read(classification) and is_deliberate
-        if classification.kind is ErrorKind.LOST and not is_excused:
+        if _may_have_written(current, classification, ignore_refused_read=is_deliberate):
             return True
-        if classification.is_refusal:
-            only_wraps_refusal = classify_single(current) is ErrorKind.UNKNOWN
-            if not only_wraps_refusal:
-                # `classify` found no lost request before this refusal. Going on would mistake the TimeoutError inside
-                # a connect failure for one.
-                return False
-        elif not is_user_class(type(current)) and responses.hints_at_server_error(current):
-            return True  # a library's error with a code that looks like 408 or 5xx
+        is_refusal_itself = classification.is_refusal and classify_single(current) is not ErrorKind.UNKNOWN
+        if is_refusal_itself:
+            # `classify` found no lost request before this refusal. Going on would mistake the TimeoutError inside a
+            # connect failure for one.
+            return False
     return False
+
+
+def _may_have_written(error: BaseException, classification: Classification, *, ignore_refused_read: bool) -> bool:
+    is_ignored = _is_refused_read(classification) and ignore_refused_read
+    if classification.kind is ErrorKind.LOST and not is_ignored:
+        return True
+    if classification.is_refusal or is_user_class(type(error)):
+        return False
+    return responses.hints_at_server_error(error)  # it has a code that looks like 408 or 5xx
 
 
 def _is_refused_read(classification: Classification) -> bool:
@@ -187,7 +193,7 @@ def classify_single(error: BaseException) -> ErrorKind:
 def _classify_by_code(error: BaseException) -> ErrorKind | None:
     if (response := extract_http_response(error)) is not None:
         if _is_from_known_sdk(response):
-            return _classify_response(response)
+            return classify_response(response)
         return _classify_unknown_sdk_response(error, response)
     if get_top_package(type(error)) == "mcp":
         return table.BY_MCP_CODE.get(next(responses.iter_attributes(error, "error.code"), 0))
@@ -198,27 +204,9 @@ def _classify_by_code(error: BaseException) -> ErrorKind | None:
     return table.BY_SQLITE_CODE.get(getattr(error, "sqlite_errorcode", 0) & 0xFF)  # the low byte is the primary code
 
 
-def _classify_status(response: HttpResponse) -> ErrorKind:
-    kind = table.BY_SERVICE_CODE.get(response.service_code) or table.BY_HTTP_STATUS.get(response.status, ErrorKind.LOST)
-    if kind is ErrorKind.REFUSED and response.retry_after is not None:
-        # "Conflict, retry later" suggests that an earlier request with this idempotency key is still running.
-        is_key_in_use = response.status == HTTPStatus.CONFLICT
-        return ErrorKind.LOST if is_key_in_use else ErrorKind.TRANSIENT
-    return kind
-
-
-def _classify_response(response: HttpResponse) -> ErrorKind:
-    kind = _classify_status(response)
-    if response.may_follow_write or (response.hides_retries and kind is ErrorKind.TRANSIENT):
-        return ErrorKind.LOST  # the SDK sent, or may silently have sent, an earlier request that could have run
-    is_rate_limit = response.status == HTTPStatus.TOO_MANY_REQUESTS or response.retry_after is not None
-    # A rate-limited read may have been polling for the result of a write that did run.
-    return ErrorKind.LOST if is_rate_limit and response.is_read_request else kind
-
-
 def _classify_unknown_sdk_response(error: BaseException, response: HttpResponse) -> ErrorKind:
     """Accept only "invalid request" as a refusal. The SDK may have retried, and conflicted with its own first write."""
-    kind = _classify_response(response)
+    kind = classify_response(response)
     if ErrorKind.LOST in (kind, _classify_by_class(error)):
         return ErrorKind.LOST
     if kind is not ErrorKind.REFUSED or response.status not in table.INVALID_REQUEST_STATUSES:

@@ -1,8 +1,7 @@
 """Random access to decisions and tool calls in a long Kafka log.
 
 Clients refer to a decision by `seq`, its consecutive number in the partition, but Kafka can only seek to an offset.
-Offsets grow faster, because transaction markers use them too. So `fetch_decision` interpolates: if earlier searches saw
-seq 100 at offset 150 and seq 900 at offset 1350 (two *anchors*), then seq 500 is probably near offset 750.
+So `fetch_decision` has to search. It keeps the (seq, offset) pairs that it sees as *anchors*, for later guesses.
 
 A decision is valid only once *sealed*, that is, followed by the checkpoint that ends its transaction. An unsealed one
 can have the same `seq` as a later, valid one. `fetch_decision` may use it as an anchor, but never returns it.
@@ -10,13 +9,11 @@ can have the same `seq` as a later, valid one. `fetch_decision` may use it as an
 
 import threading
 import time
-from bisect import bisect_right, insort
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
 from functools import partial
-from itertools import chain, count, takewhile
-from operator import attrgetter
+from itertools import chain, takewhile
 from typing import NamedTuple
 
 from confluent_kafka.admin import AdminClient
@@ -33,6 +30,7 @@ from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, no_response_
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import lookup_config
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped, to_committed_record
+from epochfence.log.kafka.seq_search import SeqAnchor, SeqSearch, add_anchor
 from epochfence.log.sealed_range import filter_sealed
 from epochfence.log.snapshots import LocatedSnapshot, OpenWork, fetch_snapshot_work, find_newest_snapshot
 from epochfence.protocol.decisions import Checkpoint
@@ -47,20 +45,12 @@ _POLL_S = 0.1
 _SCAN_TIMEOUT_S = 5.0
 _SNAPSHOT_TIMEOUT_S = 20.0
 _TAIL_OFFSETS = 4_000
-_LINEAR_SCAN_LIMIT = 60
-"""Scanning this many decisions is cheaper than another seek."""
-_MAX_ANCHORS = 2_000
 _NEARBY_RECORDS = 1_000
 """The longest gap to scan between requested decisions, and the first step back when searching for a call's opening."""
 _PREFETCH_RECORDS = 500
 _PREFETCH_CACHE_SIZE = 2_000
 _MAX_CACHED_RECORD_BYTES = 4_096
 """Bounds the prefetch cache at 8 MB."""
-
-
-class _SeqAnchor(NamedTuple):
-    seq: int
-    offset: int
 
 
 class _InputProgress(NamedTuple):
@@ -87,7 +77,7 @@ class PointLookup:
         self._config = lookup_config(settings, bootstrap)
         self._admin = open_admin(settings, bootstrap) if admin is None else admin
         self._readers: dict[str, CommittedReader] = {}  # by topic
-        self._anchors: defaultdict[int, list[_SeqAnchor]] = defaultdict(list)  # by partition, sorted
+        self._anchors: defaultdict[int, list[SeqAnchor]] = defaultdict(list)  # by partition, sorted
         self._prefetched_tool_calls: BoundedDict[tuple[int, int], CommittedRecord] = BoundedDict(_PREFETCH_CACHE_SIZE)
         self._decoder = OutputDecoder(schema_lookup)
         self._decode_tool_call = EventDecoder("tool-calls", schema_lookup)
@@ -101,44 +91,27 @@ class PointLookup:
         return decode_committed(self._decisions_topic, record, self._decoder)
 
     def fetch_decision(self, partition: int, seq: int) -> CommittedDecision:
-        """Find the decision with this `seq`.
-
-        It lies in the offsets [low, high). Each round reads the first decision at or after a guessed offset. If that is
-        shortly before `seq`, scan forward. Otherwise, or if the scan finds no sealed match, narrow the range.
+        """Find the decision with this `seq`, by guessing offsets until one is close enough to scan forward from.
 
         Raises LogError if there is none, and ClusterError if the cluster does not respond within 10 s.
         """
         topic = self._decisions_topic
         with self._lock:
             anchors = self._anchors[partition]
-            low, high = self._fetch_bounds(partition)
-            before, after = _find_bracketing_anchors(anchors, seq, low, high)
-            low = max(low, before.offset)
-            if after is not None:
-                high = after.offset
-            for attempt in count():
-                if low >= high:
-                    break
-                target_seq = seq - _LINEAR_SCAN_LIMIT // 4  # aim slightly early, since scans only go forward
-                should_bisect = attempt > 0 and attempt % 2 == 0  # bounds the worst case
-                guess = _estimate_offset(target_seq, before, after, low, high, bisect=should_bisect)
+            search = SeqSearch(seq, anchors, self._fetch_bounds(partition))
+            for guess in search.iter_guesses():
                 with closing(self._read_records(topic, partition, guess)) as records:
                     first = next(records, None)
-                    if first is None or first.offset >= high:
-                        high = guess  # [guess, high) holds only markers and aborted records
+                    if first is None or first.offset >= search.high:
+                        search.high = guess  # [guess, high) holds only transaction markers and aborted records
                         continue
-                    anchor = _SeqAnchor(self._decode(first).decision.seq, first.offset)
-                    _add_anchor(anchors, anchor)
-                    if 0 <= seq - anchor.seq <= _LINEAR_SCAN_LIMIT:
+                    anchor = SeqAnchor(self._decode(first).decision.seq, first.offset)
+                    add_anchor(anchors, anchor)
+                    if search.should_scan_from(anchor):
                         committed = self._scan_to_seq(chain([first], records), seq)
                         if committed is not None:
                             return committed
-                if anchor.seq <= seq:
-                    before = anchor
-                    low = anchor.offset + 1
-                else:
-                    after = anchor
-                    high = guess  # no decision lies between `guess` and the anchor
+                search.narrow(guess, anchor)
         problem = f"has no decision with seq {seq}, or no checkpoint seals it yet"
         raise LogError(f"{topic}[{partition}] {problem}. `epochfence audit verify` shows more")
 
@@ -245,7 +218,8 @@ class PointLookup:
     ) -> list[CommittedDecision]:
         """Return the same call's decisions before `later`, oldest first.
 
-        Stops after the first one that satisfies `stop_at`. Raises ClusterError if the scan exceeds 5 s.
+        Call ids can be reused, so the `incarnation` must match too: the offset of the ToolCall that opened the call.
+        Stops after the first decision that satisfies `stop_at`. Raises ClusterError if the scan exceeds 5 s.
         """
         key = later.decision.call_id.encode()
         decisions: list[CommittedDecision] = []
@@ -256,7 +230,7 @@ class PointLookup:
                     break
                 if record.key == key:
                     earlier = self._decode(record)
-                    if earlier.decision.incarnation == later.decision.incarnation:  # call ids can be reused
+                    if earlier.decision.incarnation == later.decision.incarnation:
                         decisions.append(earlier)
                         if stop_at(earlier) or earlier.decision.call_seq + 1 >= later.decision.call_seq:
                             break  # `call_seq` numbers one call's decisions, so it shows when none is left
@@ -371,34 +345,3 @@ class PointLookup:
         finally:
             reader.consumer.unassign()
         raise no_response_error(f"read {topic}[{partition}]@{offset}", "no record arrived")
-
-
-def _find_bracketing_anchors(
-    anchors: list[_SeqAnchor], seq: int, low: int, high: int
-) -> tuple[_SeqAnchor, _SeqAnchor | None]:
-    """Return the nearest anchors at or before `seq` and after it. The first defaults to the start of the log."""
-    index = bisect_right(anchors, seq, key=attrgetter("seq"))
-    before = _SeqAnchor(0, min(low - 1, 0))  # an imaginary decision before seq 1, at an offset below `low`
-    if index and low <= anchors[index - 1].offset < high:
-        before = anchors[index - 1]
-    # Check the offset too, since an anchor from an unsealed decision may be out of order.
-    has_after = index < len(anchors) and before.offset < anchors[index].offset < high
-    return before, anchors[index] if has_after else None
-
-
-def _add_anchor(anchors: list[_SeqAnchor], anchor: _SeqAnchor) -> None:
-    if len(anchors) >= _MAX_ANCHORS:
-        del anchors[::2]
-    insort(anchors, anchor)
-
-
-def _estimate_offset(
-    seq: int, before: _SeqAnchor, after: _SeqAnchor | None, low: int, high: int, *, bisect: bool
-) -> int:
-    if bisect:
-        return (low + high - 1) // 2
-    if after is None:
-        guess = before.offset + (seq - before.seq)
-    else:
-        guess = before.offset + (seq - before.seq) * (after.offset - before.offset) // (after.seq - before.seq)
-    return min(max(guess, low), high - 1)

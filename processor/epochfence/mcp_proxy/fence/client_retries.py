@@ -81,27 +81,34 @@ class FinishingCoordinator:
         originals = [other for other in identical if may_be_same_client(call.session, other)]
         originals.sort(key=lambda other: len(self.running[other].repeats) if other in self.running else 0)
         for original in originals:
-            if not _is_client_waiting(call):
-                return
-            original_call = self.running.get(original)
-            # Compare before waiting: a write made during the wait does not come between the two calls.
-            comparison = self._compare_with_original(call, original)
-            if original.status is EffectStatus.RUNNING:
-                should_wait = comparison.action is RepeatAction.WAIT
-                await self._wait_for_original(original, call, call.tool.max_timeout_s if should_wait else call.settle_s)
-            else:
-                await self.deliveries.read_outcome(original)  # an operator may have rolled it back
-                if original.call_id not in self.deliveries.pending:
-                    continue  # its outcome was delivered to another call in the meantime
             if _is_client_waiting(call):
-                status = self._compare_with_original(call, original).original_status
-                self._apply_repeat_action(call, original, original_call, comparison._replace(original_status=status))
+                await self._handle_repeat(call, original)
 
-    def _compare_with_original(self, call: FinishingCall, original: Delivery) -> RepeatedCall:
+    async def _handle_repeat(self, repeat: FinishingCall, original: Delivery) -> None:
+        """Bring the original's status up to date, then act as the module's table says."""
+        original_call = self.running.get(original)
+        # Compare before waiting: a write made during the wait does not come between the two calls.
+        comparison = self._compare_with_original(repeat, original)
+        if original.status is EffectStatus.RUNNING:
+            # Even a repeat that will be rejected waits a while, so that the rejection can state the outcome.
+            timeout_s = repeat.tool.max_timeout_s if comparison.action is RepeatAction.WAIT else repeat.settle_s
+            await self._wait_for_original(original, repeat, timeout_s)
+        else:
+            await self.deliveries.read_outcome(original)  # an operator may have rolled it back
+            if original.call_id not in self.deliveries.pending:
+                return  # its outcome was delivered to another call in the meantime
+        if _is_client_waiting(repeat):
+            comparison = comparison._replace(original_status=self._get_status(original))
+            self._apply_repeat_action(repeat, original, original_call, comparison)
+
+    def _get_status(self, original: Delivery) -> EffectStatus:
         # A server that has received a cancellation may never respond.
         is_cancelled = original in self.running and self.running[original].is_cancellation_sent
+        return EffectStatus.UNKNOWN if is_cancelled else original.status
+
+    def _compare_with_original(self, call: FinishingCall, original: Delivery) -> RepeatedCall:
         return RepeatedCall(
-            EffectStatus.UNKNOWN if is_cancelled else original.status,
+            self._get_status(original),
             is_same_account=call.session.account.owns(original.environment),
             has_write_between=call.tool.key is None and self.recipients.has_written_since(call.session, original),
             is_idempotent=call.is_idempotent,
@@ -162,7 +169,7 @@ class FinishingCoordinator:
         """Wait for `runtime_task`, which runs the call, and reply. Its errors propagate only if nothing was sent."""
         self.recipients.record_write(call.session, call.delivery.digest, self.running)
         self.running[call.delivery] = call
-        # Calls with a key are already deduplicated across daemons.
+        # A tool's `key` derives the call's id from its arguments, which already deduplicates it across daemons.
         if call.tool.key is None:
             record_task = asyncio.create_task(self.deliveries.record_request(call.delivery))
             call.before_sending = partial(self._reply_if_remote_repeat, call, record_task)
@@ -175,7 +182,9 @@ class FinishingCoordinator:
             if not call.server_wait_done.done():
                 self._reply_still_running(call)
                 await wait_for_first(call.server_wait_done)
-            self._report_outcome(call, await _wait_for_decision(call, runtime_task))
+            call_result = await _wait_for_decision(call, runtime_task)
+            reply = self._record_outcome(call, call_result)
+            self._deliver_outcome(call, reply, is_decided=call_result is not None)
         finally:
             del self.running[call.delivery]
             if not _was_sent_to_server(call):
@@ -192,8 +201,11 @@ class FinishingCoordinator:
         if _was_sent_to_server(call) and call.delivery in self.running and not call.has_task_handle:
             self.deliveries.mark_pending(call.delivery)
 
-    def _report_outcome(self, call: FinishingCall, call_result: Ended | None) -> None:
-        """Take the outcome from the log, the server's response, or a lookup in the backend."""
+    def _record_outcome(self, call: FinishingCall, call_result: Ended | None) -> bytes | str:
+        """Set the delivery's outcome, and return the matching reply.
+
+        It comes from the log, the server's response, or the tool's *lookup*, which asks the backend for the effect.
+        """
         delivery = call.delivery
         logged_outcome = None if call_result is None else call_result.outcome
         reply: bytes | str = model_messages.format_undecided(call.name)
@@ -211,7 +223,11 @@ class FinishingCoordinator:
             self._reply_still_running(call)
         else:
             delivery.set_outcome(EffectStatus.UNKNOWN)
-        is_being_undone = delivery.status is EffectStatus.UNKNOWN and call_result is not None and call.can_be_undone
+        return reply
+
+    def _deliver_outcome(self, call: FinishingCall, reply: bytes | str, *, is_decided: bool) -> None:
+        delivery = call.delivery
+        is_being_undone = delivery.status is EffectStatus.UNKNOWN and is_decided and call.can_be_undone
         if not is_being_undone:
             self.deliveries.watch(delivery)  # in the background, until its outcome is known
         if _is_client_waiting(call):

@@ -55,6 +55,8 @@ with extra("mcp-http"):
 
 log = Logger()
 
+_Response = JSONRPCResponse | JSONRPCError
+
 _CLOSE_TIMEOUT_S = 5.0
 _INITIALIZE_TIMEOUT_S = 60.0
 _LIST_TOOLS_ID: Final = f"{rpc.PROXY_ID_PREFIX}tools"
@@ -62,13 +64,22 @@ _REINITIALIZE_ID: Final = f"{rpc.PROXY_ID_PREFIX}again"
 _INITIALIZED_NOTIFICATION: Final = rpc.build_notification("notifications/initialized")
 
 
-class _IncomingItem(NamedTuple):
-    """An item in the incoming queue. A None `message` means the session closed; a None `session` means shutdown."""
-
-    session: "_UrlSession | None"
-    message: SessionMessage | None
+class _Received(NamedTuple):
+    session: "_UrlSession"
+    message: SessionMessage
     exchange: HttpExchange | None = None
     """The request whose response stream carried the message."""
+
+
+class _SessionClosed(NamedTuple):
+    session: "_UrlSession"
+
+
+class _Shutdown:
+    pass
+
+
+_IncomingItem = _Received | _SessionClosed | _Shutdown
 
 
 class _UrlSession:
@@ -108,12 +119,12 @@ class _UrlSession:
         finally:
             self._started.set()
             if not self._close_requested.is_set():
-                self._incoming.put_nowait(_IncomingItem(self, message=None))
+                self._incoming.put_nowait(_SessionClosed(self))
 
     async def _enqueue_messages(self, incoming: Any) -> None:
         async for received in incoming:
             if isinstance(received, SessionMessage):
-                self._incoming.put_nowait(_IncomingItem(self, received, incoming.last_context.get(CURRENT_EXCHANGE)))
+                self._incoming.put_nowait(_Received(self, received, incoming.last_context.get(CURRENT_EXCHANGE)))
             else:
                 log.warning("the server sent something that is not a message", kind=type(received).__name__)
 
@@ -163,6 +174,7 @@ class UrlServer:
         self._tag_log_messages = tag_log_messages
         self._incoming: asyncio.Queue[_IncomingItem] = asyncio.Queue()
         self._protocol_version: str | None = None
+        """From the response to `initialize`. It stays None in MCP 2026-07-28, which is sessionless."""
         self._initialize_request: JSONRPCRequest | None = None
         self._parameter_headers: dict[str, dict[tuple[str, ...], str]] = {}
         self._is_session_valid = True
@@ -226,7 +238,7 @@ class UrlServer:
             request_id = parsed["id"]
         error = rpc.build_rpc_error(request_id, rpc.PARSE_ERROR, "this is not a message of the protocol")
         response = SessionMessage(jsonrpc_message_adapter.validate_python(error))
-        self._incoming.put_nowait(_IncomingItem(self._sessions[-1], response))
+        self._incoming.put_nowait(_Received(self._sessions[-1], response))
 
     async def _send(self, message: Any) -> None:
         headers = None if _is_initialize(message) else self._build_headers(message)
@@ -249,13 +261,13 @@ class UrlServer:
     async def lines(self) -> AsyncIterator[bytes]:
         """Yield server messages until the current session closes, or input is closed and no requests remain."""
         while True:
-            session, received, related_exchange = await self._incoming.get()
-            if session is None or (received is None and session is self._sessions[-1]):
-                return
-            if received is None:  # an old, draining session has closed
-                client_messages = self._fail_session(session)
+            item = await self._incoming.get()
+            if isinstance(item, _Received):
+                client_messages = await self._handle_server_message(item.session, item.message, item.exchange)
+            elif isinstance(item, _SessionClosed) and item.session is not self._sessions[-1]:
+                client_messages = self._fail_session(item.session)
             else:
-                client_messages = await self._handle_server_message(session, received, related_exchange)
+                return
             for message in client_messages:
                 yield unmask_surrogates(_encode_line(message))
             if self._is_input_closed and not self._has_open_requests:
@@ -295,18 +307,25 @@ class UrlServer:
             await self._retry_in_new_session(session, request)
         elif request is not None and can_retry and _is_header_mismatch(request, message):
             await self._retry_with_headers(request)
-        elif request is not None and request_id == _LIST_TOOLS_ID:
-            await self._handle_tools_page(request, message)
-        elif request_id == _REINITIALIZE_ID:
-            if session is self._sessions[-1] and not self._is_session_valid:
-                client_messages = await self._complete_renewal(message)
         else:
-            self._retried_ids.discard(request_id)
-            if isinstance(message, JSONRPCResponse):
-                self._record_header_inputs(message.result)
-            client_messages = [message]
+            client_messages = await self._handle_final_response(session, request_id, request, message)
         self._close_drained_sessions()
         return client_messages
+
+    async def _handle_final_response(
+        self, session: _UrlSession, request_id: str, request: JSONRPCRequest | None, response: _Response
+    ) -> list[Any]:
+        """Consume the responses to this module's own two requests, and pass all others on to the client."""
+        if request is not None and request_id == _LIST_TOOLS_ID:
+            await self._handle_tools_page(request, response)
+            return []
+        if request_id == _REINITIALIZE_ID:
+            is_being_renewed = session is self._sessions[-1] and not self._is_session_valid
+            return await self._complete_renewal(response) if is_being_renewed else []
+        self._retried_ids.discard(request_id)
+        if isinstance(response, JSONRPCResponse):
+            self._record_header_inputs(response.result)
+        return [response]
 
     async def _translate_error(
         self, exchange: HttpExchange, sdk_error: JSONRPCError, cause: Exception | None
@@ -330,7 +349,7 @@ class UrlServer:
             meta = rpc.extract_sender_meta(get_object(request.params or {}, "_meta"))
             await self._send(JSONRPCRequest(**rpc.build_request(_LIST_TOOLS_ID, "tools/list", {"_meta": meta})))
 
-    async def _handle_tools_page(self, request: JSONRPCRequest, response: JSONRPCResponse | JSONRPCError) -> None:
+    async def _handle_tools_page(self, request: JSONRPCRequest, response: _Response) -> None:
         """Record a page of `tools/list` and request the next. After the last page, retry the queued calls."""
         result = response.result if isinstance(response, JSONRPCResponse) else {}
         self._record_header_inputs(result)
@@ -379,9 +398,9 @@ class UrlServer:
     def _time_out_renewal(self, session: _UrlSession) -> None:
         if session.open_requests.pop(_REINITIALIZE_ID) is not None:
             error = build_fault_error(_REINITIALIZE_ID, TransportFault.REFUSED, "the server does not begin a session")
-            self._incoming.put_nowait(_IncomingItem(session, SessionMessage(JSONRPCError.model_validate(error))))
+            self._incoming.put_nowait(_Received(session, SessionMessage(JSONRPCError.model_validate(error))))
 
-    async def _complete_renewal(self, response: JSONRPCResponse | JSONRPCError) -> list[Any]:
+    async def _complete_renewal(self, response: _Response) -> list[Any]:
         """Handle the replayed `initialize`'s response: flush the queue on success, or return errors for it."""
         if isinstance(response, JSONRPCError):
             requests = [message for message in self._queued_messages if isinstance(message, JSONRPCRequest)]
@@ -404,10 +423,10 @@ class UrlServer:
         """Make `lines` stop once all requests have completed."""
         self._is_input_closed = True
         if not self._has_open_requests:
-            self._incoming.put_nowait(_IncomingItem(session=None, message=None))
+            self._incoming.put_nowait(_Shutdown())
 
     async def close(self) -> None:
-        self._incoming.put_nowait(_IncomingItem(session=None, message=None))
+        self._incoming.put_nowait(_Shutdown())
         await asyncio.gather(*(session.close() for session in self._sessions), *self._close_tasks)
 
 
@@ -434,7 +453,7 @@ def _is_initialize(message: Any) -> TypeGuard[JSONRPCRequest]:
     return has_initialize_method and rpc.VERSION_KEY not in get_object(message.params or {}, "_meta")
 
 
-def _is_header_mismatch(request: JSONRPCRequest, response: JSONRPCResponse | JSONRPCError) -> bool:
+def _is_header_mismatch(request: JSONRPCRequest, response: _Response) -> bool:
     is_mismatch = isinstance(response, JSONRPCError) and response.error.code == HEADER_MISMATCH
     return is_mismatch and request.method == "tools/call"
 
