@@ -54,7 +54,11 @@ print(json.dumps({"count": len(names), "missing": missing}))
 OF_AN_EXTRA = {
     "agents.fastmcp": "fastmcp",
     "agents.google_adk": "google",
+    "agents.history.adk_events": "google",
+    "agents.history.adk_restoring": "google",
     "agents.langchain": "langchain_core",
+    "agents.scope.langchain_retries": "langchain_core",
+    "agents.history.langchain_tool_replay": "langchain_core",
     "agents.history.langchain_history": "langchain_core",
     "agents.history.langchain_messages": "langchain_core",
     "agents.history.langchain_replay": "langchain_core",

@@ -222,7 +222,7 @@ def contents(partition: Partition) -> Any:
         partition.stream_time_ms,
         partition.parameters,
         partition.calls,
-        list(partition._call_expiry_queue),
+        list(partition._expiry_queue),
     )
 
 

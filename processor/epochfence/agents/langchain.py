@@ -39,8 +39,7 @@ Example:
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from contextvars import ContextVar
+from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -48,9 +47,9 @@ from types import SimpleNamespace
 from typing import Annotated, Any, NotRequired, TypeAlias
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter import CallIdentity, ErrorAnswer, MissedCall, ModelCall
+from epochfence.agents.adapter import CallIdentity, ErrorAnswer, ModelCall
 from epochfence.agents.fence import Fence
-from epochfence.agents.history import langchain_replay, langchain_turns, langgraph_runs, recorded_result
+from epochfence.agents.history import langchain_replay, langchain_turns, langgraph_runs
 from epochfence.agents.history.langchain_history import build_history, with_bookmark
 from epochfence.agents.history.langchain_messages import (
     FENCED_RESULT,
@@ -59,11 +58,13 @@ from epochfence.agents.history.langchain_messages import (
     get_messages,
 )
 from epochfence.agents.history.langchain_replay import ModelNodeRun
+from epochfence.agents.history.langchain_tool_replay import areplay_tool_call, has_artifact, replay_tool_call
 from epochfence.agents.history.langgraph_streams import hide_from_updates
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.turns import TurnIds
 from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.langchain_retries import track_retries
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import exclusive_runs
 from epochfence.calls.rollback import TakenBack
@@ -79,11 +80,9 @@ with extra("langchain"):
         ModelResponse,
     )
     from langchain.agents.middleware.types import PrivateStateAttr
-    from langchain_core.callbacks import BaseCallbackHandler
-    from langchain_core.messages import AIMessage, ToolCall, ToolMessage, convert_to_messages
+    from langchain_core.messages import AIMessage, ToolCall, ToolMessage
     from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda, ensure_config
-    from langchain_core.tools import BaseTool, StructuredTool
-    from langchain_core.tracers.context import register_configure_hook
+    from langchain_core.tools import BaseTool
     from langgraph.config import get_config
     from langgraph.errors import GraphBubbleUp
     from langgraph.prebuilt.tool_node import ToolCallRequest, ToolInvocationError
@@ -130,14 +129,10 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     ) -> ToolOutput:
         """Run a tool call through the fence, or replay the recorded result of a restored call."""
         if langchain_replay.is_replayed_call(request.state, request.tool_call["id"]):
-            with _ResultReplay(self._fence, request) as replay:
-                if replay.call is not None:
-                    return await handler(replay.build_request())
-            # Either another process began the replay and has the result, or `_ResultReplay` suppressed an error.
-            return replay.build_placeholder()
+            return await areplay_tool_call(self._fence, request, handler)
 
         async def execute() -> Any:
-            with _track_retries(request):
+            with track_retries(request):
                 return _classify_output(await handler(request), request)
 
         call = self._build_model_call(request, self._find_fenced_tool(request.tool, "_arun"))
@@ -155,13 +150,10 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], ToolOutput]) -> ToolOutput:
         """Sync version of `awrap_tool_call`."""
         if langchain_replay.is_replayed_call(request.state, request.tool_call["id"]):
-            with _ResultReplay(self._fence, request) as replay:
-                if replay.call is not None:
-                    return handler(replay.build_request())
-            return replay.build_placeholder()
+            return replay_tool_call(self._fence, request, handler)
 
         def execute() -> Any:
-            with _track_retries(request):
+            with track_retries(request):
                 return _classify_output(handler(request), request)
 
         call = self._build_model_call(request, self._find_fenced_tool(request.tool, "_run"))
@@ -204,7 +196,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             tool_call["args"],
             tool=tool,
             asks=(GraphBubbleUp,),  # an interrupt requests user input before the tool has any effect
-            rebuild=tuple if _has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
+            rebuild=tuple if has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
             turn=partial(langchain_turns.find_turn, request.state, request.runtime.config),
             exclusive_run=langgraph_runs.find_exclusive_run(request.runtime.config),
         )
@@ -414,42 +406,6 @@ def _build_identity(request: ToolCallRequest) -> CallIdentity:
     raise UsageError(f"no message of the state has a tool call with the id {tool_call_id!r}")
 
 
-class _ToolRetryHandler(BaseCallbackHandler):
-    """Detects when inner middleware retries a tool, so that its fenced calls are deduplicated across attempts."""
-
-    run_inline = True
-
-    def __init__(self, tool_call_id: str | None, step: call_sites.StepState) -> None:
-        self._tool_call_id = tool_call_id
-        self._step = step
-        self._has_started = False
-
-    def on_tool_start(self, *args: Any, tool_call_id: str | None = None, **kwargs: Any) -> None:
-        if tool_call_id is None or tool_call_id != self._tool_call_id:
-            return
-        if self._has_started:
-            self._step.reset_for_retry()
-        self._has_started = True
-
-    def on_chat_model_start(self, *args: Any, **kwargs: Any) -> None:
-        """Do nothing. Without this override, LangChain would stringify a sub-agent's messages for this handler."""
-
-
-_RETRY_HANDLER: ContextVar[BaseCallbackHandler | None] = ContextVar("epochfence_tries", default=None)
-register_configure_hook(_RETRY_HANDLER, inheritable=False)
-
-
-@contextmanager
-def _track_retries(request: ToolCallRequest) -> Iterator[None]:
-    site = call_sites.get_current_site()
-    assert site is not None, "the fence is around this block"
-    token = _RETRY_HANDLER.set(_ToolRetryHandler(request.tool_call["id"], site.step))
-    try:
-        yield
-    finally:
-        _RETRY_HANDLER.reset(token)
-
-
 def _should_end_turn(request: ToolCallRequest) -> bool:
     """No model reply follows a `return_direct` tool, so the tool call itself must log the end of the turn."""
     if not getattr(request.tool, "return_direct", False):
@@ -476,14 +432,10 @@ def _build_error_message(call: ToolCall, error: Exception) -> ToolMessage:
     return ToolMessage(str(error), name=call["name"], tool_call_id=call["id"], status="error")
 
 
-def _has_artifact(tool: object) -> bool:
-    return getattr(tool, "response_format", None) == "content_and_artifact"
-
-
 def _classify_output(output: ToolOutput, request: ToolCallRequest) -> ToolOutput | ErrorAnswer:
     """Tag output that involved no fenced call, and wrap an error message so that `Fence.around` sees the failure."""
-    site = call_sites.get_current_site()
-    made_no_fenced_call = site is not None and not site.model_calls[-1].request_count
+    scope = call_sites.get_current_site()  # set by `Fence.around`; its last model call is this request
+    made_no_fenced_call = scope is not None and not scope.model_calls[-1].request_count
     if made_no_fenced_call:  # e.g. the tool asked for approval first, and the user denied it
         for message in _list_tool_messages(output, request):
             message.response_metadata[NO_FENCED_CALL] = True
@@ -537,71 +489,6 @@ def _to_retriable_error(cause: Exception, text: str) -> Exception | None:
 @lru_cache(maxsize=256)
 def _mix_in_invocation_error(error_class: Any) -> type[Exception]:
     return type(error_class.__name__, (error_class, ToolInvocationError), {"__str__": lambda self: self.message})
-
-
-# ---- replaying restored calls ----------------------------------------------------------------------------------------
-
-
-class _ResultReplay:
-    """Context manager that feeds a recorded result to the inner middleware, logging and suppressing its errors."""
-
-    def __init__(self, fence: Fence, request: ToolCallRequest) -> None:
-        self._original_request = request
-        self._stack = ExitStack()
-        self.call = langchain_replay.find_replayed_call(fence, request.runtime.config, request.tool_call["id"])
-
-    def __enter__(self) -> "_ResultReplay":
-        # Middleware may swap the real tool back in, so it must return the recorded result too.
-        if self.call is not None:
-            self._stack.enter_context(recorded_result.replay_result(self.call.tool, self.call.answer))
-        return self
-
-    def __exit__(self, exc_type: object, error: BaseException | None, traceback: object) -> bool:
-        self._stack.close()
-        if self.call is None or not isinstance(error, Exception):
-            return False
-        restoring.warn_hook_failed(self.call, error)
-        return True
-
-    def build_request(self) -> ToolCallRequest:
-        """Substitute a stub tool. It accepts any arguments, because the unlogged ones are not available."""
-        assert self.call is not None
-        real_tool = self._original_request.tool
-        output = _split_content_and_artifact(self.call, real_tool)
-
-        async def return_output(**arguments: Any) -> Any:
-            return output
-
-        stub_tool = StructuredTool(
-            name=self.call.name,
-            description=getattr(real_tool, "description", ""),
-            metadata=getattr(real_tool, "metadata", None),
-            tags=getattr(real_tool, "tags", None),
-            args_schema={"type": "object", "properties": {}},
-            response_format="content_and_artifact",
-            func=lambda **arguments: output,
-            coroutine=return_output,
-        )
-        return self._original_request.override(tool=stub_tool)
-
-    def build_placeholder(self) -> ToolMessage:
-        """Return a filler for a failed replay. The model node treats it as no result, so the model never sees it."""
-        tool_call = self._original_request.tool_call
-        return ToolMessage("not restored", name=tool_call["name"], tool_call_id=tool_call["id"], status="error")
-
-
-def _split_content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, Any]:
-    """From a Command, keep only the tool message. Its other updates and its `goto` belong to a finished run."""
-    content = call.answer
-    artifact = None
-    if _has_artifact(tool) and isinstance(content, list | tuple) and len(content) == 2:
-        content, artifact = content
-    if isinstance(content, Command):
-        updated = content.update.get("messages", ()) if isinstance(content.update, Mapping) else ()
-        content = next((item for item in convert_to_messages(updated) if isinstance(item, ToolMessage)), "done")
-    if isinstance(content, ToolMessage):
-        content = content.content
-    return content, artifact
 
 
 # ---- model request helpers -------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ After an outage, an operator needs to know what was left behind. Suppose a booki
 (attempt), and is undone by a *compensation*. Then it succeeds after all. The processor rejects that late result, but
 the booking exists: an *orphaned effect*. `make_report` finds such calls in one pass over the processor's decisions:
 
-1. `_PartitionTally.add` counts each decision, and updates its call's `_CallInRange`, which stays in memory.
+1. `_PartitionTally.add` counts each decision, and updates its call's `CallInRange`, which stays in memory.
 2. `_PartitionTally.finish` lists the calls that still wait for an undo or an operator (see `Report.may_stand`).
 
 The counts need no input events, which may have been deleted. Durations use the inputs' broker timestamps,
@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from epochfence.audit.archive import Archive, Decided, FileSource, describe_missing_data, read_decisions
+from epochfence.audit.call_in_range import CallInRange, WaitStart
 from epochfence.audit.escalated_calls import EscalatedCalls, find_tools_without_undo
 from epochfence.audit.export_reading import get_live_log
 from epochfence.audit.outcome_counts import CallIndex, Group
@@ -190,7 +191,7 @@ class WaitingCall(NamedTuple):
 
 
 class NotFinal(NamedTuple):
-    """A tool's calls that succeeded after their undo, although `orphans=REPORT` promises that an undo is *final*."""
+    """A tool's calls that succeeded after their undo, although the tool declares that impossible (a *final* undo)."""
 
     tool: str | None
     calls: int
@@ -287,7 +288,9 @@ class Report:
     late_results: LateResults = field(default_factory=LateResults)
     orphaned_effects: list[Noted] = field(default_factory=list)
     unsettled: list[WaitingCall] = field(default_factory=list)
+    """Calls whose orphaned effect awaits its automatic undo (`orphans=COMPENSATE`)."""
     escalated: list[WaitingCall] = field(default_factory=list)
+    """Calls that have used up their epochs, and await an operator."""
     double_compensations: list[Noted] = field(default_factory=list)
     open_to_commit: Distribution = field(default_factory=Distribution)
     slowest: list[Slow] = field(default_factory=list)
@@ -296,8 +299,9 @@ class Report:
     undone_since: int = 0
     """How many of the orphaned effects were undone later in the range."""
     reported: list[WaitingCall] = field(default_factory=list)
+    """Calls whose orphaned effect is undone only if an operator requests it (`orphans=REPORT`)."""
     flagged: list[WaitingCall] = field(default_factory=list)
-    """See `may_stand` for `unsettled`, `escalated`, `reported` and `flagged`."""
+    """Like `reported`, but to be undone by hand, because version 1 of the protocol discarded their arguments."""
     not_final: list[NotFinal] = field(default_factory=list)
     """The tool with the most calls first."""
     outcomes: dict[str, Counter[State]] = field(default_factory=dict)
@@ -331,13 +335,7 @@ class Report:
 
     @property
     def may_stand(self) -> list[WaitingCall]:
-        """The calls whose side effect may still exist, without duplicates. Each list has the longest wait first.
-
-        - `unsettled`: an orphaned effect awaits its automatic undo (the call's policy is `orphans=COMPENSATE`).
-        - `escalated`: the call has used up its epochs, and awaits an operator.
-        - `reported`: an orphaned effect is undone only if an operator requests it (`orphans=REPORT`).
-        - `flagged`: likewise, but it must be undone by hand, because rules version 1 discarded the call's arguments.
-        """
+        """The calls whose side effect may still exist, without duplicates. Each list has the longest wait first."""
         lists = (self.unsettled, self.escalated, self.reported, self.flagged)
         return list({waiting.call: waiting for calls in lists for waiting in calls}.values())
 
@@ -483,7 +481,7 @@ def make_report(
     last decision.
 
     Raises ClusterError if the cluster is unreachable, LogError if a decision is missing or corrupt, and UsageError for
-    a newer rules version or an empty time range.
+    a log from a newer protocol version or an empty time range.
     """
     partition_ids = tuple(archive.partitions if partitions is None else partitions)
     report = Report(archive.prefix, partition_ids, within.checked())
@@ -569,56 +567,6 @@ def _sort_call_lists(report: Report) -> None:
     report.slowest = heapq.nlargest(MAX_SLOWEST_CALLS, report.slowest, key=lambda entry: entry.open_to_commit_ms)
 
 
-class _WaitStart(NamedTuple):
-    timestamp_ms: int
-    may_predate_range: bool
-
-
-@dataclass(slots=True)
-class _CallInRange:
-    """A call's current view, plus the timestamps of its state changes within the range."""
-
-    view: CallView
-    epoch_start_ms: dict[int, int] = field(default_factory=dict)
-    unsettled_since: _WaitStart | None = None
-    escalated_since: _WaitStart | None = None
-    reported_since: _WaitStart | None = None
-    pending_orphans: int = 0
-    """Orphaned effects that have not been compensated yet."""
-    compensation_offset: int | None = None
-
-    def apply(self, decided: Decided) -> None:
-        decision = decided.decision
-        view = self.view
-        is_first_in_range = view.status is None
-        view.take(decision)
-        if decision.dispatch is not None:
-            self.epoch_start_ms[decision.dispatch.epoch] = decision.input.timestamp_ms
-        if decision.verdict is Verdict.COMMIT and decision.event is EventType.COMPENSATION:
-            self.compensation_offset = decision.input.offset
-        # WRONG_INCARNATION means that the effect belongs to another call with the same id.
-        if decision.orphaned_effect and decision.reason is not Reason.WRONG_INCARNATION:
-            self.pending_orphans += 1
-        # `call_seq` numbers a call's decisions from 1. If the range omits some, the call may have been waiting already.
-        now = _WaitStart(decided.timestamp_ms, may_predate_range=is_first_in_range and decision.call_seq > 1)
-        self.unsettled_since = _update_wait_start(view.unsettled, self.unsettled_since, now)
-        self.escalated_since = _update_wait_start(view.status is Status.ESCALATED, self.escalated_since, now)
-        # The view knows of a reported effect only from the decision that reports it, so that is in the range.
-        exactly_now = _WaitStart(decided.timestamp_ms, may_predate_range=False)
-        self.reported_since = _update_wait_start(view.reported_in_epoch is not None, self.reported_since, exactly_now)
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether the call is committed, and each of its orphaned effects is undone."""
-        return self.view.status is Status.COMMITTED and not self.view.unsettled and self.reported_since is None
-
-
-def _update_wait_start(is_waiting: bool, earlier: _WaitStart | None, now: _WaitStart) -> _WaitStart | None:
-    if not is_waiting:
-        return None
-    return earlier or now
-
-
 _CallKey = tuple[str, int | None]
 """(call_id, incarnation)"""
 
@@ -629,7 +577,7 @@ class _PartitionTally:
     def __init__(self, report: Report, partition: int) -> None:
         self.partition = partition
         self._report = report
-        self._calls: dict[str, _CallInRange] = {}
+        self._calls: dict[str, CallInRange] = {}
         self._last_writer = LastWriter()
         self._repeated_undos = RepeatedUndoDetector()
         self._orphans: dict[_CallKey, Noted] = {}
@@ -651,6 +599,11 @@ class _PartitionTally:
         report.decided[decision.verdict, decision.reason] += 1
         report.over_time.add(timestamp_ms, decision.verdict, decision.reason)
         tracked = self._update_call(decided) if decision.call_seq else None  # 0: the decision belongs to no call
+        self._record_problems(decided, tracked)
+
+    def _record_problems(self, decided: Decided, tracked: CallInRange | None) -> None:
+        report = self._report
+        decision = decided.decision
         call = CallName(self.partition, decision.call_id) if tracked is None else self._to_call_name(tracked.view)
         if decision.orphaned_effect:
             _record_occurrence(self._orphans, call, decided)
@@ -682,14 +635,14 @@ class _PartitionTally:
     def _to_call_name(self, view: CallView) -> CallName:
         return CallName(self.partition, view.call_id, view.incarnation, view.tool or None)
 
-    def _update_call(self, decided: Decided) -> _CallInRange:
+    def _update_call(self, decided: Decided) -> CallInRange:
         decision = decided.decision
         call = self._calls.get(decision.call_id)
         if call is None or not call.view.is_continued_by(decision):  # a new or reused call_id
             if call is not None:
                 self._count_last_state(call)
             self._count_new_call(decision)
-            call = self._calls[decision.call_id] = _CallInRange(CallView(decision.call_id))
+            call = self._calls[decision.call_id] = CallInRange(CallView(decision.call_id))
         call.apply(decided)
         if decision.verdict is Verdict.COMMIT and call.view.opened_at_ms is not None:
             self._count_commit(call.view, decision.input.timestamp_ms - call.view.opened_at_ms)
@@ -706,7 +659,7 @@ class _PartitionTally:
         else:
             self._report.cancelled_before_open += 1
 
-    def _count_last_state(self, call: _CallInRange) -> None:
+    def _count_last_state(self, call: CallInRange) -> None:
         if call.view.status is not None:
             self._report.standing[call.view.status] += 1
         self._report.epochs_per_call[call.view.live_epoch] += 1
@@ -721,14 +674,14 @@ class _PartitionTally:
         if len(slowest) > 100 * MAX_SLOWEST_CALLS:
             slowest[:] = heapq.nlargest(MAX_SLOWEST_CALLS, slowest, key=lambda entry: entry.open_to_commit_ms)
 
-    def _append_if_waiting(self, call: _CallInRange, since: _WaitStart | None, calls: list[WaitingCall]) -> None:
+    def _append_if_waiting(self, call: CallInRange, since: WaitStart | None, calls: list[WaitingCall]) -> None:
         if since is not None:
             since_ms, may_predate_range = since
             for_ms = self._report.as_of_ms - since_ms
             name = self._to_call_name(call.view)
             calls.append(WaitingCall(name, call.view.status, call.view.live_epoch, since_ms, for_ms, may_predate_range))
 
-    def _record_late_result(self, call: CallName, tracked: _CallInRange | None, decision: Decision) -> None:
+    def _record_late_result(self, call: CallName, tracked: CallInRange | None, decision: Decision) -> None:
         late = self._report.late_results
         if decision.outcome is not None:
             late.by_outcome[decision.outcome] += 1

@@ -1,8 +1,11 @@
 """Delays opening a call until conflicting earlier calls have *settled*: neither tool nor undo has work left.
 
 If `book(12)` times out and the model repeats it at once, the first call's undo could cancel the second booking. The two
-are duplicates: they have the same *target*, by default the tool and its arguments. So the second must wait. A
-synchronous tool also needs a thread slot, which is taken last so that blocked calls cannot use up the threads.
+are duplicates: they have the same *target*, by default the tool and its arguments. So the second must wait.
+
+A request may instead declare its conflicts: *resources* (named locks in the log), or *exclusive targets*, on which no
+other call may be unfinished. A synchronous tool also needs a thread slot, which is taken last so that blocked calls
+cannot use up the threads.
 
 `Call._open_run` repeats these steps until one of them succeeds:
 
@@ -36,7 +39,7 @@ class OverloadedError(BusyError):
 
 
 class EarlierCallWait:
-    """Admission of one request. Call `release` once its call has claimed its resources (named locks) or ended."""
+    """Admission of one request. Call `release` once its call has claimed its resources or ended."""
 
     def __init__(self, services: Services, request: Request) -> None:
         self._services = services
@@ -75,7 +78,11 @@ class EarlierCallWait:
         return None
 
     async def wait_to_admit(self, call_id: str, deadline_s: float) -> list[FreeResource] | None:
-        """Return the resources for the call to claim, or None to go back to step 1. Raise BusyError at the deadline."""
+        """Return the resources for the call to claim, or None to go back to step 1. Raise BusyError at the deadline.
+
+        A wait for a thread always ends in None. If it succeeded, new conflicts may have arisen meanwhile. If it failed,
+        another replica may have made the call meanwhile, so OverloadedError is raised only in the next round.
+        """
         if self._has_slot_wait_failed:
             log.warning("a call was refused, because all threads of its tool are busy", tool=self._request.tool.name)
             raise OverloadedError
@@ -86,7 +93,6 @@ class EarlierCallWait:
         if self._request_slot():
             return free_resources
         assert self._slot is not None
-        # Go back even if this wait fails: another replica may make the call meanwhile, and then no slot is needed.
         self._has_slot_wait_failed = not await self._wait_for_slot(self._slot, deadline_s)
         return None
 
@@ -166,14 +172,16 @@ class EarlierCallWait:
         run = self._open_calls.runs.get(call_id)
         if run is not None and run.task is not None and run.is_running:
             await asyncio.wait([run.task], timeout=max(deadline_s - asyncio.get_running_loop().time(), 0))
-        async with aclosing(self._call_log.watch_states(call_id, deadline_s)) as states:
-            async for state in states:
-                if is_settled(state):
-                    break
-                if isinstance(state, Escalated) and await self._call_log.fetch_undo_refusal(state):
-                    break  # a refused undo is not retried, so there is nothing more to wait for
-            else:  # the deadline has passed
-                if call_id in self._open_calls.calls:
-                    raise BusyError(call_id)
-        self._open_calls.drop_target(call_id)
+        await self._wait_until_settled_in_log(call_id, deadline_s)
+        self._open_calls.drop_target(call_id)  # so that `find_by_target` does not return it again
         self.follows_undo = True
+
+    async def _wait_until_settled_in_log(self, call_id: str, deadline_s: float) -> None:
+        async with aclosing(self._call_log.watch_states(call_id, deadline_s)) as states_until_deadline:
+            async for state in states_until_deadline:
+                if is_settled(state):
+                    return
+                if isinstance(state, Escalated) and await self._call_log.fetch_undo_refusal(state):
+                    return  # a refused undo is not retried, so there is nothing more to wait for
+            if call_id in self._open_calls.calls:
+                raise BusyError(call_id)

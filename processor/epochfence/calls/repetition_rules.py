@@ -25,6 +25,7 @@ TAKEN_BACK = "taken back"
 """The reason in the outcome of a call whose success was undone."""
 
 RunOutcome = Committed | Failed | Compensating | Compensated | Escalated | Cancelled
+"""Succeeded, failed without effect, being undone, undone, left to an operator, or cancelled before it opened."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,12 +33,11 @@ class CompletedRun:
     """The inputs to the rules, for a run whose tool this request did not start."""
 
     outcome: RunOutcome
-    """`Committed` is a success, and `Failed` had no effect. The others are the states of an aborted run."""
     undo: OpenedState | None = None
     """For a success: the state of the call that rolls it back."""
     is_expired: bool = False
     may_rerun: bool = False
-    """Whether an undone run may be followed by another, for example because the undo frees its deduplication key."""
+    """Whether an undone run may be followed by another, as when an order with the same key is placed again."""
     has_waited_for_undo: bool = False
     has_step_advanced: bool | None = None
     """Whether the step has had a later effect. None until checked."""
@@ -45,6 +45,15 @@ class CompletedRun:
     @property
     def effective_state(self) -> CallState:
         return self.outcome if self.undo is None else self.undo
+
+    @property
+    def needs_operator(self) -> bool:
+        return isinstance(self.effective_state, Escalated)
+
+    @property
+    def may_still_succeed(self) -> bool:
+        """Whether the run was aborted, but a late result would be kept rather than undone."""
+        return isinstance(self.effective_state, UnderWay)
 
 
 class RunAction(Enum):
@@ -58,7 +67,10 @@ class RunAction(Enum):
 
 
 def is_own_outcome(outcome: RunOutcome, *, has_started: bool) -> bool:
-    """Return whether the request that opened a run returns this outcome, without asking `choose_action`."""
+    """Return whether a request that was entitled to start the tool returns this outcome without `choose_action`.
+
+    If it never started the tool, a failure may come from another request, so it is judged like an earlier run's.
+    """
     return has_started or not isinstance(outcome, Failed)
 
 
@@ -76,15 +88,16 @@ def choose_action(completed: CompletedRun) -> RunAction:
 def _choose_after_no_effect(completed: CompletedRun, kind: NoEffectKind) -> RunAction:
     if kind is NoEffectKind.DUPLICATE:  # the run was redirected to an earlier, equal call
         return RunAction.FOLLOW_DUPLICATE
-    if kind is NoEffectKind.REFUSED:
+    if kind is NoEffectKind.REFUSED:  # the backend rejected it
         return _rerun_unless_step_advanced(completed)
     return RunAction.NEXT_RUN  # the tool never started, or stopped to ask for input
 
 
 def _choose_after_abort_or_rollback(completed: CompletedRun) -> RunAction:
     """Run again only once the effect is gone, or it could exist twice."""
-    # No undo is coming if an operator has the call (Escalated), or if a late result would be kept (UnderWay).
-    if not completed.may_rerun or isinstance(completed.effective_state, Escalated | UnderWay):
+    if not completed.may_rerun:
+        return RunAction.RETURN_OUTCOME
+    if completed.needs_operator or completed.may_still_succeed:  # no undo is coming
         return RunAction.RETURN_OUTCOME
     if has_no_effect(completed.effective_state):
         return _rerun_unless_step_advanced(completed)
@@ -112,9 +125,9 @@ def to_caller_outcome(completed: CompletedRun, *, is_undo_refused: bool) -> RunO
 
 def is_permanent_failure(completed: CompletedRun) -> bool:
     """Return whether the caller gets a failure that no repeated request can fix without an operator."""
-    if isinstance(completed.effective_state, Committed | UnderWay):
+    if isinstance(completed.effective_state, Committed) or completed.may_still_succeed:
         return False
-    if completed.has_step_advanced or isinstance(completed.effective_state, Escalated):
+    if completed.has_step_advanced or completed.needs_operator:
         return True
     return not completed.may_rerun and not isinstance(completed.outcome, Failed)
 

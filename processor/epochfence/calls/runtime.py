@@ -21,7 +21,8 @@ A caller can leave early in three ways. What happens depends on how far its requ
 | calls `stop_waiting` | dropped      | the same, and the caller gets its state     | stays       |
 | calls `take_back`    | dropped      | aborted                                     | rolled back |
 
-All three go through `_detach_caller`. An abort then passes through `_apply_cancellation`, `give_up` and `_write_abort`.
+A tool with `in_doubt="finish"` (`tool.finishes`) prefers to keep its effect: after a timeout, its call is completed by
+a late result, a search of the backend or a retry. `stop_waiting` is meant for such calls.
 """
 
 import asyncio
@@ -88,6 +89,16 @@ _WEEK_MS = 7 * 24 * 3600 * 1000
 
 async def _noop_undo(effect: Effect) -> None:
     """Do nothing: a transaction or rollback has effects only through other calls."""
+
+
+def _validate_request(request: Request) -> None:
+    if request.labels:
+        validate_labels(request.labels, request.tool.name)
+    if request.tool.finishes and len(request.labels) >= MAX_USER_LABELS:  # one label records this option
+        limit = MAX_USER_LABELS - 1
+        raise UsageError(f'{request.tool.name}: a call with in_doubt="finish" may have {limit} labels. Remove one')
+    if request.before is not None and not request.resources:
+        raise UsageError(f"{request.tool.name}: its resource= gave no name, and before= needs one")
 
 
 async def _run_in_span(call: Call) -> Ended:
@@ -286,13 +297,7 @@ class Calls:
         """Start a request in the background. Use `wait` to get its result."""
         if self._is_closing and request.outer is None:  # running tools may still make nested calls
             raise ConnectionClosedError
-        if request.labels:
-            validate_labels(request.labels, request.tool.name)
-        if request.tool.finishes and len(request.labels) >= MAX_USER_LABELS:  # one label records this option
-            limit = MAX_USER_LABELS - 1
-            raise UsageError(f'{request.tool.name}: a call with in_doubt="finish" may have {limit} labels. Remove one')
-        if request.before is not None and not request.resources:
-            raise UsageError(f"{request.tool.name}: its resource= gave no name, and before= needs one")
+        _validate_request(request)
         call = Call(self._services, request, on_open=self._apply_cancellation)
         self._task_by_call[call] = self._services.spawn(self._run(call))
         return Started(call, self._task_by_call[call])
@@ -314,16 +319,17 @@ class Calls:
 
         Return the state once the undo is durably requested, or None if no call was opened.
         """
-        if isinstance(request, Started):
-            request.call.request.undo_if_cancelled = True
-            self._detach_caller(request)
-            await asyncio.wait([request.task])
-            if request.task.cancelled():
-                return None
-            outcome, run = request.task.result()
-        else:
-            outcome, run = request
-        # The tool may have succeeded before the abort. `run` is None if this request only reused another's result.
+        if not isinstance(request, Started):
+            return await self._undo_if_succeeded(request)
+        request.call.request.undo_if_cancelled = True
+        self._detach_caller(request)
+        await asyncio.wait([request.task])
+        if request.task.cancelled():
+            return None
+        return await self._undo_if_succeeded(request.task.result())  # the result may have preceded the abort
+
+    async def _undo_if_succeeded(self, call_result: Ended) -> Ended:
+        outcome, run = call_result  # `run` is None if this request only reused another's result
         if isinstance(outcome, Committed) and run is not None:
             report = await self.undo(run.call_id, wait=False, asking=[ancestor.call_id for ancestor in run.chain])
             if report.undone:
@@ -337,8 +343,7 @@ class Calls:
     async def stop_waiting(self, request: Started | Ended) -> Ended | None:
         """Stop waiting for a call with `in_doubt="finish"`. Return its current state, or None if no call was opened.
 
-        Such a call is not undone after a timeout, but completed by a late result, a lookup or a retry. It continues,
-        and its outcome is reported to the conversation later.
+        The call continues, and its outcome is reported to the conversation later.
         """
         if isinstance(request, Ended):
             return request
@@ -348,6 +353,7 @@ class Calls:
         return None if request.task.cancelled() else request.task.result()
 
     def _detach_caller(self, started: Started) -> None:
+        """Handle a caller that leaves early: drop its request if still queued, or else decide whether to abort."""
         call, task = started
         if not task.done():
             call.is_cancelled = True
@@ -381,8 +387,8 @@ class Calls:
     async def _require_ledger_support(self) -> None:
         """Fail before the tool runs if `in_doubt="finish"` could not record its attempts.
 
-        They go in a ledger, an append-only list in the log. A processor that is held at an older rules version during
-        an upgrade has no ledgers. Querying any ledger reveals that.
+        They go in a ledger, an append-only list in the log. During an upgrade, the log may still use an older protocol
+        version that has no ledgers. Querying any ledger reveals that.
         """
         dummy_ledger = self.log.ledger(attempts_ledger(CallRef("", 0)))
         await dummy_ledger.require_head('in_doubt="finish"')

@@ -13,18 +13,16 @@ An *all-clear* reports that an escalated call has closed (was undone or kept), w
 (`with_all_clear`), because a callback written for an earlier release would mistake it for an alert.
 """
 
-import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
 
+from epochfence.clients.alert_queue import AlertOutcome, AlertQueue
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.function_runner import call_function
 from epochfence.clients.recovery_policy import RecoveryPolicy
-from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import EpochfenceError, require_callable
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
@@ -35,18 +33,14 @@ from epochfence.stories.call_view import CallView
 from epochfence.stories.commands import format_command
 from epochfence.stories.states import State, state_after
 from epochfence.system.asyncio_compat import timeout
-from epochfence.system.backoff import backoff_delays
 
 log = Logger()
 
 AttentionFunction = Callable[[Story], object]
 """A coroutine function, or a plain function, which runs in a thread."""
 
-_BATCH_SIZE = 16
 _HISTORY_TIMEOUT_S = 30.0
 _CALLBACK_TIMEOUT_S = 60.0
-_RETRY_FIRST_S = 1.0
-_RETRY_MAX_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,9 +96,9 @@ class AlertNotifier:
         self._connection = connection
         self._callback = callback
         self._handles_tool = handles_tool
-        self._on_delivered = on_delivered
-        self._escalated: dict[str, CallView] = {}
-        """Open calls that are or were escalated, by call_id."""
+        self._queue = AlertQueue(self._deliver, on_done=on_delivered)
+        self._view_by_call_id: dict[str, CallView] = {}
+        """The tracked calls: each from its escalation until it closes."""
         self._unlogged_tool_by_call_id: dict[str, str] = {}
 
         # Only for deciding which calls get an all-clear.
@@ -112,15 +106,7 @@ class AlertNotifier:
         self._is_restart = False
         self._has_caught_up = False
         self._owed_all_clear: set[str] = set()
-        self._aborted_since_start: set[str] = set()
-
-        # The delivery queue.
-        self._pending: dict[str, CommittedDecision] = {}
-        """call_id -> the escalating or closing decision that awaits delivery."""
-        self._unattempted: set[str] = set()
-        self._wake = asyncio.Event()
-        self._batch_attempted = asyncio.Event()
-        self._delivery_task: asyncio.Task[None] | None = None
+        self._watched_from_first_undo: set[str] = set()
 
     def resume_from(self, positions: Mapping[int, int]) -> None:
         self._is_restart = bool(positions)
@@ -132,7 +118,7 @@ class AlertNotifier:
 
     def apply(self, committed: CommittedDecision) -> None:
         decision = committed.decision
-        view = self._escalated.get(decision.call_id)
+        view = self._view_by_call_id.get(decision.call_id)
         if view is None or not view.is_continued_by(decision):  # untracked, or its call_id was reused
             self._apply_untracked(committed)
         elif view.take(decision):  # applies it, and returns whether the state changed
@@ -142,7 +128,7 @@ class AlertNotifier:
         decision = committed.decision
         state = state_after(decision)  # None if the decision changes nothing
         if state is State.NEEDS_A_PERSON and self._handles_tool(decision.tool or ""):
-            view = self._escalated[decision.call_id] = CallView.of(decision.call_id, [decision])
+            view = self._view_by_call_id[decision.call_id] = CallView.of(decision.call_id, [decision])
             self._on_state_change(view, committed)
         elif state is not None and self.needs_finished_calls and self._handles_tool(decision.tool or ""):
             self._clear_alert_from_before_restart(committed, state)
@@ -150,16 +136,16 @@ class AlertNotifier:
     def _clear_alert_from_before_restart(self, committed: CommittedDecision, state: State) -> None:
         """Queue a possible all-clear when a call closes that this process never saw escalated.
 
-        The previous process may have sent an alert, so `_deliver` will read the call's history. That is unnecessary if
+        The previous process may have sent an alert, so `_deliver_all_clear` checks the history. That is unnecessary if
         this process saw the call's first undo begin, because it would then have seen any escalation too.
         """
         decision = committed.decision
         if _dispatches_first_undo(decision):
-            self._aborted_since_start.add(decision.call_id)
+            self._watched_from_first_undo.add(decision.call_id)
         elif decision.event is EventType.COMPENSATION and not state.is_open:
-            if decision.call_id not in self._aborted_since_start:
+            if decision.call_id not in self._watched_from_first_undo:
                 self._enqueue(committed)
-            self._aborted_since_start.discard(decision.call_id)
+            self._watched_from_first_undo.discard(decision.call_id)
 
     def _on_state_change(self, view: CallView, committed: CommittedDecision) -> None:
         if view.state is State.NEEDS_A_PERSON:
@@ -177,12 +163,11 @@ class AlertNotifier:
 
     def _withdraw_alert(self, call_id: str) -> None:
         self._unlogged_tool_by_call_id.pop(call_id, None)
-        self._pending.pop(call_id, None)
-        self._unattempted.discard(call_id)
+        self._queue.discard(call_id)
 
     def _on_closed(self, call_id: str, committed: CommittedDecision) -> None:
-        del self._escalated[call_id]
-        self._aborted_since_start.discard(call_id)
+        del self._view_by_call_id[call_id]
+        self._watched_from_first_undo.discard(call_id)
         if call_id in self._owed_all_clear:
             self._enqueue(committed)
 
@@ -192,8 +177,7 @@ class AlertNotifier:
 
     def _enqueue(self, committed: CommittedDecision) -> None:
         if self._callback is not None:
-            self._pending[committed.decision.call_id] = committed
-            self._unattempted.add(committed.decision.call_id)
+            self._queue.put(committed)
 
     def start_delivery(self) -> None:
         self._has_caught_up = True
@@ -201,93 +185,50 @@ class AlertNotifier:
             audit_command = format_command("audit timeline", call_id, log_options(self._connection))
             log.error("a call needs a person", tool=tool, call_id=call_id, see=audit_command)
         self._unlogged_tool_by_call_id.clear()
-        if self._unattempted:
-            self._wake.set()
-            if self._delivery_task is None or self._delivery_task.done():
-                self._delivery_task = asyncio.get_running_loop().create_task(self._deliver_pending())
+        self._queue.start()
 
     def hold_back_positions(self, positions: Mapping[int, int]) -> dict[int, int]:
         """Return the positions, rewound to each partition's first undelivered decision."""
         earliest = dict(positions)
-        for committed in self._pending.values():
+        for committed in self._queue:
             earliest[committed.partition] = min(committed.offset, earliest.get(committed.partition, committed.offset))
         return earliest
 
     async def flush(self) -> None:
         """Wait until every pending notification has had one delivery attempt."""
-        while self._unattempted and self._delivery_task is not None and not self._delivery_task.done():
-            self._batch_attempted.clear()
-            await self._batch_attempted.wait()
+        await self._queue.flush()
 
     async def close(self) -> None:
         """Stop delivering. Pending notifications are delivered after a restart."""
-        await cancel_and_wait([] if self._delivery_task is None else [self._delivery_task])
+        await self._queue.close()
 
-    async def _deliver_pending(self) -> None:
-        """Deliver in concurrent batches, backing off when only retries remain."""
-        delays_s = backoff_delays(_RETRY_FIRST_S, _RETRY_MAX_S)
-        try:
-            while self._pending:
-                self._wake.clear()
-                eligible = (committed for committed in self._pending.values() if self._is_eligible(committed))
-                batch = list(islice(eligible, _BATCH_SIZE))
-                delivered = await asyncio.gather(*map(self._attempt_delivery, batch))
-                self._batch_attempted.set()
-                if not all(delivered) and not self._unattempted:
-                    with suppress(TimeoutError):
-                        async with timeout(next(delays_s)):
-                            await self._wake.wait()
-        finally:
-            self._batch_attempted.set()
-
-    def _is_eligible(self, committed: CommittedDecision) -> bool:
-        """First attempts take priority over retries."""
-        return not self._unattempted or committed.decision.call_id in self._unattempted
-
-    async def _attempt_delivery(self, committed: CommittedDecision) -> bool:
+    async def _deliver(self, committed: CommittedDecision) -> AlertOutcome:
         call_id = committed.decision.call_id
+        has_closed = call_id not in self._view_by_call_id
         try:
-            is_delivered = await self._deliver(committed)
+            return await (self._deliver_all_clear(committed) if has_closed else self._deliver_alert(committed))
         except Exception as error:  # noqa: BLE001 - the function is the user's
             log.error("on_attention raised, and is called again later", call_id=call_id, error=type(error).__name__)
-            is_delivered = False
-        if self._is_pending(committed):
-            self._unattempted.discard(call_id)
-            del self._pending[call_id]
-            if is_delivered:
-                self._on_delivered()
-            else:
-                # Reinserting moves the retry to the end of the queue.
-                self._pending[call_id] = committed
-        return is_delivered
+            return AlertOutcome.RETRY
 
-    async def _deliver(self, committed: CommittedDecision) -> bool:
-        """Return False if the delivery must be retried."""
-        if not self._is_pending(committed):
-            return True
-        if committed.decision.call_id in self._escalated:
-            return await self._deliver_alert(committed)
-        return await self._deliver_all_clear(committed)
-
-    def _is_pending(self, committed: CommittedDecision) -> bool:
-        """A newer decision about the call can replace or drop this one during any await."""
-        return self._pending.get(committed.decision.call_id) is committed
-
-    async def _deliver_alert(self, committed: CommittedDecision) -> bool:
+    async def _deliver_alert(self, committed: CommittedDecision) -> AlertOutcome:
         self._owe_all_clear(committed.decision.call_id)
-        return await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary=None))
+        if not await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary=None)):
+            return AlertOutcome.RETRY
+        return AlertOutcome.DELIVERED
 
-    async def _deliver_all_clear(self, committed: CommittedDecision) -> bool:
+    async def _deliver_all_clear(self, committed: CommittedDecision) -> AlertOutcome:
         call_id = committed.decision.call_id
         summary = await fetch_summary(self._connection, committed)
         was_escalated = call_id in self._owed_all_clear or summary.has_needed_a_person
         if summary.state.is_open or not was_escalated:
-            return True
-        is_delivered = await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary))
-        is_escalated_again = call_id in self._escalated
-        if is_delivered and not is_escalated_again:
+            return AlertOutcome.UNNECESSARY
+        if not await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary)):
+            return AlertOutcome.RETRY
+        is_escalated_again = call_id in self._view_by_call_id
+        if not is_escalated_again:
             self._owed_all_clear.discard(call_id)
-        return is_delivered
+        return AlertOutcome.DELIVERED
 
     async def _invoke_callback(self, committed: CommittedDecision, summary: Story | None) -> None:
         assert self._callback is not None
@@ -309,11 +250,11 @@ def log_options(connection: Connection) -> str:
 async def fetch_summary(connection: Connection, committed: CommittedDecision) -> Story:
     """Summarize a call up to this decision. The summary is partial if earlier records cannot be read in time."""
     summary = Story(committed.decision.call_id, log_options=log_options(connection))
-    incarnation = committed.decision.incarnation
+    tool_call_offset = committed.decision.incarnation
     with suppress(EpochfenceError, TimeoutError):
         async with timeout(_HISTORY_TIMEOUT_S):
-            if incarnation is not None:
-                summary.take_tool_call(await connection.tool_call(committed.partition, incarnation))
+            if tool_call_offset is not None:
+                summary.take_tool_call(await connection.tool_call(committed.partition, tool_call_offset))
             # The lambda is the stop condition, so all of them are read.
             for earlier in await as_log_reader(connection).decisions_before(committed, lambda _: False):
                 summary.take(earlier.decision)

@@ -39,7 +39,11 @@ _MISSING_INPUT_TEXTS: Final = {
 
 
 class TableReplayer:
-    """Advances `state` to `target`. With `archived_to`, older decisions are gone, and `state` starts empty there."""
+    """Advances `state` to `target`.
+
+    If the start of the log was archived and deleted, a rebuild begins at `archived_to` with an empty table. It then
+    meets decisions about rows that it never saw created, which `_restore_row_or_skip` deals with.
+    """
 
     def __init__(
         self,
@@ -84,7 +88,7 @@ class TableReplayer:
             assert record.decision is not None
             self._replay_decision(record.decision, checkpoint)
             self._state.chain.add_decision(self._output_decoder.extract_chain_bytes(record.value, record.decision))
-        # A decision skipped by `_skip_unless_restorable` may have advanced the stream time.
+        # A decision that was skipped for lack of its row may have advanced the stream time.
         if self._archive_end is not None:
             partition.stream_time_ms = max(partition.stream_time_ms, checkpoint.stream_time_ms)
         # The processor capped the stream time at its wall clock. The checkpoint stands in for that clock here.
@@ -111,18 +115,18 @@ class TableReplayer:
             self._replay_repair(logged, checkpoint)
             return
         fold_input = self._read_input(logged)
-        if self._archive_end is not None and self._skip_unless_restorable(logged, fold_input, self._archive_end):
+        if self._archive_end is not None and self._restore_row_or_skip(logged, fold_input, self._archive_end):
             partition.seq = logged.seq
         else:
             self._require_equal(fold_input.replay(partition, logged), logged)
         record = fold_input.record
         self._state.chain.add_input(logged.input.topic.encode(), record.offset, record.key, record.value)
 
-    def _skip_unless_restorable(self, logged: Decision, fold_input: FoldInput, archive_end: int) -> bool:
-        """Return True to skip a decision whose table row is missing, because it was created in the archived part.
+    def _restore_row_or_skip(self, logged: Decision, fold_input: FoldInput, archive_end: int) -> bool:
+        """Restore the decision's row if archiving has lost it. Return True if the decision must be skipped instead.
 
-        Such a call has expired since, so its row is not needed. But a ledger (an append-only list) may still be in use.
-        Its next append holds enough to restore the row, and is replayed like everything after it.
+        - A call from the archived part has expired since, so all of its decisions are skipped.
+        - A ledger (a client's append-only list) may still be in use. Its next append holds enough to restore the row.
         """
         partition, ledger_response = self._state.partition, parse_ledger_response(logged)
         if ledger_response is None:  # a call, whose first decision creates its row
@@ -136,7 +140,7 @@ class TableReplayer:
         return False
 
     def _replay_repair(self, logged: Decision, checkpoint: Checkpoint) -> None:
-        """Replay a REPAIRED decision, which skips deleted input records up to the offset in `checkpoint`."""
+        """Replay the skipping of inputs that were deleted before they were decided. They end at `checkpoint`."""
         input_index = self._matcher.find_topic_index(logged.input)
         if input_index is None:
             raise self._divergence_error(logged, f"it answers a record of {logged.input.topic}, which is not an input")

@@ -8,10 +8,13 @@ Writing a batch of decisions to the log can fail, and the state must then be as 
 
 A call *closes* once it is cancelled, or committed with no undo pending. A record expires `retention_ms` after its
 `closed_at_ms`, in *stream time* (the highest broker timestamp decided so far), so that a replay expires the same ones.
-A ledger counts as closed from the start, and lives longer by moving its `closed_at_ms` to `keep_ms` in the future.
+A ledger has a `closed_at_ms` from the start. Each write moves it to at least the request's `keep_ms` in the future.
 
-By default, all records are in `calls`, and a queue of calls and a heap of ledgers say which expire next. The processor
-instead keeps the closed ones in a `ClosedCallStore`, which lists those that are due, ledgers included.
+By default, all records are in `calls`. To save memory, the processor keeps the closed ones in a `ClosedCallStore`:
+
+                           without a store      with a store
+    `_expiry_queue`        every closed call    the calls and ledgers that are due, refilled in each transaction
+    `_ledger_expiry_heap`  every ledger         unused
 """
 
 import heapq
@@ -63,7 +66,7 @@ class Partition:
     def __init__(self, parameters: Parameters, seq: int = 0, stream_time_ms: int = 0) -> None:
         self.parameters = parameters
         self.rules_version = parameters.rules_version
-        """Changes only between transactions, and never decreases."""
+        """The version of the protocol's decision rules. Changes only between transactions, and never decreases."""
         self.seq = seq
         """The seq of the last decision."""
         self.stream_time_ms = stream_time_ms
@@ -71,7 +74,7 @@ class Partition:
         """All records or, if a store is attached, only open calls and records changed in this transaction."""
 
         self._closed_store: ClosedCallStore | None = None
-        self._call_expiry_queue: deque[tuple[int, str]] = deque()
+        self._expiry_queue: deque[tuple[int, str]] = deque()
         """(closed_at_ms, call_id). Stream time never decreases, so appending keeps it sorted."""
         self._ledger_expiry_heap: list[tuple[int, str]] = []
         """(time, key) for each ledger, where time <= its closed_at_ms. A heap, because `keep_ms` varies."""
@@ -85,14 +88,14 @@ class Partition:
         """The previous value of each changed record. None means that `abort` removes it from `calls`."""
         self._committed_state = _CommittedState(seq, stream_time_ms, parameters)
         self._popped_ledgers: list[tuple[int, str]] = []
-        self._dequeued_calls: list[tuple[int, str]] = []
+        self._dequeued_entries: list[tuple[int, str]] = []
         self._enqueued_count = 0
 
     def load(self, records: Iterable[CallRecord]) -> None:
         """Replace the records with those of a restored state table."""
         self.calls = {record.call_id: record for record in records}
         expiry_entries = sorted((r.closed_at_ms, r.call_id) for r in self.calls.values() if r.closed_at_ms is not None)
-        self._call_expiry_queue = deque(entry for entry in expiry_entries if not is_ledger_key(entry[1]))
+        self._expiry_queue = deque(entry for entry in expiry_entries if not is_ledger_key(entry[1]))
         self._ledger_expiry_heap = [entry for entry in expiry_entries if is_ledger_key(entry[1])]
 
     def attach_closed_store(self, store: ClosedCallStore) -> None:
@@ -162,7 +165,7 @@ class Partition:
         step = fold_ledger(before, event, origin, seq, self.parameters, self.rules_version)
         check_ledger_step(before, step)
         if step.record is not None:
-            self.replace_ledger(before, step.record, event.timeout_ms)  # a ledger request's keep_ms
+            self.replace_ledger(before, step.record, keep_ms=event.timeout_ms)
         return step.decision
 
     def restore_ledger(self, record: CallRecord) -> None:
@@ -221,7 +224,7 @@ class Partition:
                 # Safe to mutate: this transaction created the record and has not shared it yet.
                 record.closed_at_ms = self.stream_time_ms
                 if self._closed_store is None:
-                    self._call_expiry_queue.append((self.stream_time_ms, call_id))
+                    self._expiry_queue.append((self.stream_time_ms, call_id))
                     self._enqueued_count += 1
         self._extend_ledger_retention()
         expired = self._expire_records()
@@ -243,12 +246,11 @@ class Partition:
     def _expire_records(self) -> list[str]:
         expired = []
         cutoff_ms = self.stream_time_ms - self.parameters.retention_ms
-        # Stored calls closed before any call of this transaction, so they go to the front.
         if self._closed_store is not None:
-            self._call_expiry_queue.extendleft(reversed(self._closed_store.list_closed_before(cutoff_ms)))
-        while self._call_expiry_queue and self._call_expiry_queue[0][0] < cutoff_ms:
-            entry = self._call_expiry_queue.popleft()
-            self._dequeued_calls.append(entry)
+            self._expiry_queue.extendleft(reversed(self._closed_store.list_closed_before(cutoff_ms)))
+        while self._expiry_queue and self._expiry_queue[0][0] < cutoff_ms:
+            entry = self._expiry_queue.popleft()
+            self._dequeued_entries.append(entry)
             closed_at_ms, call_id = entry
             record = self.get_record(call_id)
             # Skip stale entries: a call that was reopened gets a new entry when it closes again.
@@ -293,9 +295,9 @@ class Partition:
             else:
                 self.calls[call_id] = record
         # Restore before trimming: an entry may have been both enqueued and dequeued in this transaction.
-        self._call_expiry_queue.extendleft(reversed(self._dequeued_calls))
+        self._expiry_queue.extendleft(reversed(self._dequeued_entries))
         for _ in range(self._enqueued_count):
-            self._call_expiry_queue.pop()
+            self._expiry_queue.pop()
         for entry in self._popped_ledgers:
             heapq.heappush(self._ledger_expiry_heap, entry)
         self.seq, self.stream_time_ms, self.parameters = self._committed_state
@@ -306,7 +308,7 @@ class Partition:
             self._leave_closed_to_store(self._original_records)
         self._original_records = {}
         self._max_timestamp_ms = None
-        self._dequeued_calls = []
+        self._dequeued_entries = []
         self._enqueued_count = 0
         if self._keep_ms_by_ledger or self._popped_ledgers:
             self._keep_ms_by_ledger, self._popped_ledgers = {}, []
@@ -316,7 +318,7 @@ class Partition:
             record = self.calls.get(call_id)
             if record is not None and record.closed_at_ms is not None:
                 del self.calls[call_id]
-        self._call_expiry_queue.clear()
+        self._expiry_queue.clear()
 
 
 Ended = TableChanges  # legacy alias (releases up to 0.3.0)

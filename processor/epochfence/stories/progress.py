@@ -16,12 +16,12 @@ from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, St
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class CallProgress:
-    """A call's progress from the decision that opened or reopened it until `ends_call` is true."""
+    """A call's progress until `ends_call` is true. A *late effect* is a success that arrives after the abort."""
 
     opened_at_ms: int | None = None
     """None if reading started after the call opened."""
     is_finishing: bool = False
-    """Whether the call is known to be one that is completed instead of undone if in doubt."""
+    """Whether the call is known to have `in_doubt="finish"`: a late success is then kept instead of undone."""
     aborted_at_ms: int | None = None
     is_cancelled: bool = False
     """Whether the caller or an operator no longer wants the effect."""
@@ -78,6 +78,7 @@ class CallProgress:
 
 
 def _is_undo_failure(decision: Decision) -> bool:
+    """The processor answers a failed undo with a new epoch (FENCE) or, if none is left, by escalating the call."""
     return decision.event is EventType.COMPENSATION and decision.verdict in (Verdict.FENCE, Verdict.ESCALATE)
 
 
@@ -86,7 +87,7 @@ def _has_late_effect_to_undo(decision: Decision) -> bool:
 
 
 def ends_call(decision: Decision) -> bool:
-    """Whether neither the tool nor the undo of a call has work left after this decision."""
+    """Whether the call got its outcome (COMMIT) or had a late effect undone (SETTLE), and nothing is left to undo."""
     return decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not _has_late_effect_to_undo(decision)
 
 
@@ -105,6 +106,8 @@ def is_cancellation(decision: Decision) -> bool:
     if decision.event is not EventType.TIMEOUT or decision.verdict is Verdict.REJECT:
         return False
     if decision.cause is Cause.OPERATOR:
+        # Such a Timeout also serves to obtain a new epoch, in which to handle a late result or an operator's decision.
         code = parse_event_reason(decision.input.event_id).code
-        return code not in (ReasonCode.LATE_RESULT, ReasonCode.OPERATOR_EPOCH)  # these resume or close the call
+        only_requests_epoch = code in (ReasonCode.LATE_RESULT, ReasonCode.OPERATOR_EPOCH)
+        return not only_requests_epoch
     return decision.cause is Cause.CANCELLED

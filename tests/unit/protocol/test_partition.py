@@ -44,7 +44,7 @@ def state(partition: Partition) -> Any:
             partition.stream_time_ms,
             partition.parameters,
             partition.calls,
-            list(partition._call_expiry_queue),
+            list(partition._expiry_queue),
         )
     )
 
@@ -175,7 +175,7 @@ def test_closed_and_opened_and_closed_in_one_transaction_is_one_stamp(partition:
     history = (call(orphans=Orphans.COMPENSATE), timeout(1), compensation(2), result(1), compensation(3))
     transaction(partition, *((event, 7) for event in history))
     assert partition.calls["7"].closed_at_ms == 7
-    assert list(partition._call_expiry_queue) == [(7, "7")]
+    assert list(partition._expiry_queue) == [(7, "7")]
 
 
 def test_two_closings_at_one_stream_time_are_forgotten_once(partition: Partition) -> None:
@@ -183,7 +183,7 @@ def test_two_closings_at_one_stream_time_are_forgotten_once(partition: Partition
     for event in history:
         transaction(partition, (event, 7))
     assert transaction(partition, (None, 108)).expired == ["7"]
-    assert list(partition._call_expiry_queue) == []
+    assert list(partition._expiry_queue) == []
 
 
 def test_several_are_forgotten_oldest_first_and_one_wrong_clock_forgets_nothing(partition: Partition) -> None:
@@ -274,7 +274,7 @@ def test_undo_puts_the_closed_back_in_their_order(partition: Partition) -> None:
     assert partition.end_transaction(None).expired == ["a", "b"]
     partition.abort()
     assert state(partition) == saved
-    assert list(partition._call_expiry_queue) == [(1, "a"), (2, "b"), (50, "c")]
+    assert list(partition._expiry_queue) == [(1, "a"), (2, "b"), (50, "c")]
     assert transaction(partition, (None, 151)).expired == ["a", "b", "c"]
 
 

@@ -39,13 +39,16 @@ class _UpdateDraft(NamedTuple):
 
 
 def draft_updates(unseen: Unseen, depth: int) -> list[_UpdateDraft]:
-    completions = [logged for logged in unseen.ends if _should_report_completion(logged, depth)]
-    return [
-        *(_UpdateDraft(logged, _make_completion_formatter(logged, unseen), Audience.EVERY) for logged in completions),
-        *(_UpdateDraft(logged, _make_undo_formatter(logged), Audience.EVERY) for logged in unseen.taken_back),
-        # The history lacks these calls, so their undo matters only if an earlier notice has mentioned them.
-        *(_UpdateDraft(logged, _make_undo_formatter(logged), Audience.HAS_NOTE) for logged in unseen.lost_and_undone),
-    ]
+    drafts = []
+    for completed in unseen.ends:
+        has_succeeded = isinstance(completed.state, Committed)
+        # The failure of a nested call concerns only the tool that made it.
+        if has_succeeded or not _is_nested_in_fenced_tool(completed, depth):
+            drafts.append(_UpdateDraft(completed, _make_completion_formatter(completed, unseen), Audience.EVERY))
+    drafts += [_draft_rollback(undone, Audience.EVERY) for undone in unseen.taken_back]
+    # The history lacks these calls, so their undo matters only if an earlier notice has mentioned them.
+    drafts += [_draft_rollback(undone, Audience.HAS_NOTE) for undone in unseen.lost_and_undone]
+    return drafts
 
 
 def build_updates(
@@ -59,13 +62,15 @@ def build_updates(
         path = paths.get(call.call_id, ())
         if is_sub_agent and not _belongs_to_sub_agent(path, parent_path):
             continue
-        if is_sub_agent and draft.audience is Audience.EVERY:  # one tool may run several, each with its own history
+        # One tool may run several sub-agents, which share a path. Only the one that made the call is concerned.
+        if is_sub_agent and draft.audience is Audience.EVERY:
             draft = draft._replace(audience=Audience.HAS_CALL)
         updates.append(_render_update(draft, tools.get(call.tool), path, depth=len(parent_path)))
     return updates
 
 
 def _render_update(draft: _UpdateDraft, tool: FencedTool | None, path: CallPath, depth: int) -> PendingUpdate:
+    """Render each form in which the model may get the update: a notice, a tool result, or the whole call."""
     logged, render, audience = draft
     tool_call_id = path[depth].tool_call_id if path else None
     tag = format_tag(logged)  # such as "(call 1a2b3c4d)"
@@ -79,15 +84,13 @@ def _render_update(draft: _UpdateDraft, tool: FencedTool | None, path: CallPath,
     return PendingUpdate(logged.call.call_id, tool_call_id, tag, notice, f"{tool_text} {tag}", audience, success)
 
 
-def _should_report_completion(completed: Seen, depth: int) -> bool:
-    """Report successes, but not failures inside another fenced tool, since only that tool's code saw the call."""
-    if isinstance(completed.state, Committed):
-        return True
-    request = completed.request
-    if request.has_tool_depth:  # only calls with a path have it
-        is_fenced_tool_between_agent_and_call = request.tool_depth > depth
-        return not is_fenced_tool_between_agent_and_call
-    return request.parent_id is None or parse_call_kind(request.parent_id) == TRANSACTION
+def _is_nested_in_fenced_tool(logged: Seen, agent_depth: int) -> bool:
+    """Whether another fenced tool lies between the agent and this call."""
+    request = logged.request
+    if request.has_tool_depth:  # the length of the path to the innermost fenced tool that encloses the call
+        return request.tool_depth > agent_depth
+    # The call has no path, so go by its parent. A transaction is logged as a parent too, but is not a tool.
+    return request.parent_id is not None and parse_call_kind(request.parent_id) != TRANSACTION
 
 
 def _make_completion_formatter(logged: Seen, unseen: Unseen) -> Callable[[str], str]:
@@ -96,8 +99,8 @@ def _make_completion_formatter(logged: Seen, unseen: Unseen) -> Callable[[str], 
     return lambda call: describe_completion(call, logged.state, logged.facts)
 
 
-def _make_undo_formatter(logged: Seen) -> Callable[[str], str]:
-    return lambda call: describe_rollback(call, logged.undo)
+def _draft_rollback(logged: Seen, audience: Audience) -> _UpdateDraft:
+    return _UpdateDraft(logged, lambda call: describe_rollback(call, logged.undo), audience)
 
 
 def _belongs_to_sub_agent(path: CallPath, parent_path: CallPath) -> bool:

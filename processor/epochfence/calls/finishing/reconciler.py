@@ -7,14 +7,15 @@ So before undoing, any replica calls `reconcile`, which loops:
 2. Otherwise `_run_next_step` waits, searches the backend with the tool's `lookup`, or proposes an outcome by
    compare-and-set, so that one replica cannot keep what another undoes. It never starts the tool.
 
-A late result, from the tool or from `lookup`, makes the processor order a new compensation with that result as its
-`evidence`. It is the `reconcile` of that compensation which keeps the call.
+A lookup is *final* once the request can no longer take effect. Only then does finding nothing prove anything.
+
+Keeping takes two compensations. During the first, the tool or `lookup` logs a late result. The processor reacts by
+ordering a second one, with that result as its `evidence`, and the `reconcile` of the second keeps the call.
 """
 
 import math
 from dataclasses import replace
 from functools import partial
-from typing import NoReturn
 
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.attempt_ledger import AttemptSnapshot
@@ -65,37 +66,43 @@ class Reconciler:
         while True:
             was_running = self._open_calls.is_tool_running(self._compensation.call_id)
             snapshot = await self._call.ledger.read()
-            if snapshot.attempts.outcome is AttemptOutcome.KEPT:
-                await self._close_as_kept(snapshot.attempts)
-            if snapshot.attempts.outcome is not None:
+            if snapshot.attempts.outcome is None:
+                await self._advance(snapshot, effect, was_running=was_running)
+            elif snapshot.attempts.outcome is AttemptOutcome.KEPT:
+                await self._report_kept(snapshot.attempts)
+                raise NoAnswer
+            else:
                 return snapshot.attempts
-            start = await self._call.read_start()  # None if the call locks resources and has not started
-            nested_head = await self._nested_calls.fetch_head()
-            live_call = self._recovery.require_live_call(self._compensation)
-            if was_running != self._open_calls.is_tool_running(self._compensation.call_id):
-                continue  # the tool started or finished during the reads, so they may be stale
-            if _is_too_late_to_keep(live_call) or _legacy_has_undo_started(nested_head):
-                await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
-                continue
-            inputs = FinishingInputs(
-                snapshot.attempts,
-                self._call_log.now_ms(),
-                has_result=self._compensation.evidence is not None,
-                is_running_locally=was_running,
-                has_started=start is not None,
-                has_nested_calls=nested_head is not None and nested_head.count > 0,
-            )
-            lookup_effect = effect if start is None else replace(effect, before=start.before)
-            await self._run_next_step(self._lookups.with_lookup_times(inputs), snapshot, lookup_effect)
+
+    async def _advance(self, snapshot: AttemptSnapshot, effect: Effect, *, was_running: bool) -> None:
+        """Read the rest of the call's state, and take at most one step towards an outcome."""
+        start = await self._call.read_start()  # None if the call locks resources and has not started
+        nested_head = await self._nested_calls.fetch_head()
+        live_call = self._recovery.require_live_call(self._compensation)
+        if was_running != self._open_calls.is_tool_running(self._compensation.call_id):
+            return  # the tool started or finished during the reads, so they may be stale
+        if _is_too_late_to_keep(live_call) or _legacy_has_undo_started(nested_head):
+            await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
+            return
+        inputs = FinishingInputs(
+            snapshot.attempts,
+            self._call_log.now_ms(),
+            has_result=self._compensation.evidence is not None,
+            is_running_locally=was_running,
+            has_started=start is not None,
+            has_nested_calls=nested_head is not None and nested_head.count > 0,
+        )
+        lookup_effect = effect if start is None else replace(effect, before=start.before)
+        await self._run_next_step(self._lookups.with_lookup_times(inputs), snapshot, lookup_effect)
 
     async def _run_next_step(self, inputs: FinishingInputs, snapshot: AttemptSnapshot, effect: Effect) -> None:
         action, until_ms = rules.next_step(self._call.options, inputs)
-        settled_ms = rules.settled_at_ms(inputs.attempts, self._call.tool.settle_ms)  # no request lands after this
+        final_from_ms = rules.settled_at_ms(inputs.attempts, self._call.tool.settle_ms)
         if action is FinishingAction.WAIT:
             wake_ms = math.inf if until_ms is None else until_ms
-            await self._recovery.wait_for_change(self._compensation, wake_ms, settled_ms)
+            await self._recovery.wait_for_change(self._compensation, wake_ms, final_from_ms)
         elif action is FinishingAction.LOOKUP:
-            await self._run_lookup(effect, snapshot, is_final=inputs.now_ms >= settled_ms)
+            await self._run_lookup(effect, snapshot, is_final=inputs.now_ms >= final_from_ms)
         elif action is FinishingAction.ESCALATE:
             raise PersonNeeded(ReasonCode.NO_UNDO.value)
         else:
@@ -127,8 +134,8 @@ class Reconciler:
             if result is not None:
                 await self._call.send_success(result, FinishedBy.LOOKUP)
 
-    async def _close_as_kept(self, attempts: Attempts) -> NoReturn:
-        """Answer the processor's order with an OK that is marked as "kept", since only an OK closes the call.
+    async def _report_kept(self, attempts: Attempts) -> None:
+        """Report the compensation as OK, marked as "kept". The processor has no other way to end an aborted call.
 
         All replicas use the same execution_id, so that a second OK does not count as a second undo.
         """
@@ -140,7 +147,6 @@ class Reconciler:
         now_ms = connection.now_ms()
         event = Compensation(event_id, call_id, epoch, incarnation, KEPT_EXECUTION_ID, Outcome.OK, None, source, now_ms)
         await connection.append(event)
-        raise NoAnswer
 
 
 def _is_too_late_to_keep(call: UnfinishedCall) -> bool:

@@ -2,14 +2,12 @@
 
 A journal records started tools and completed undos, so that a restarted gateway (which runs tools) or compensator
 (which runs undos) does not repeat them. The SQL is in `statements.py`. This module manages the connection:
-- Every commit is synced to disk. WAL mode needs one fsync instead of three, but relies on shared memory, so it is
-  disabled on network file systems.
-- In SQLite 3.7.0 to 3.51.2, a checkpoint that races with a WAL reset can corrupt the file
-  (https://sqlite.org/wal.html#walresetbug). Automatic checkpoints are therefore replaced by TRUNCATE checkpoints, which
-  block other writers.
-- A process's connections to a file share its locks and `-shm` mapping. A forked child inherits SQLite's lock state but
-  not the locks. So each process keeps one connection per file and closes it before forking.
-- If a side file (`-wal` or `-shm`) is deleted while in use, its commits are copied into the main file.
+
+- Every commit is synced to disk, so that it survives a power failure (`_configure`).
+- Recent commits are only in SQLite's *side files* (`-wal` and `-shm`). If someone deletes one, a process that still has
+  it open can copy them into the main file. So `ensure_intact` runs before and after every transaction.
+- A forked child inherits SQLite's lock state but not the locks, and all connections of a process share that state.
+  So `_ConnectionRegistry` keeps one connection per file, and closes it before a fork.
 """
 
 import os
@@ -96,11 +94,11 @@ class FileJournal:
     def __init__(self, path: Path | str) -> None:
         self._path = _resolve_path(str(path))
         self._pid = os.getpid()
-        self._database = _connections.get_or_create(self._path)
+        self._connection = _connections.get_or_create(self._path)
         try:
-            with self._database.locked():
-                self._database.connect_if_needed()
-                self._database.journals.add(self)
+            with self._connection.locked():
+                self._connection.ensure_intact()
+                self._connection.journals.add(self)
         except (sqlite3.Error, OSError) as error:
             raise UsageError(f"the journal {self._path} cannot be opened: {error}") from None
 
@@ -114,10 +112,10 @@ class FileJournal:
         """Close the file. The recorded entries stay."""
         if os.getpid() != self._pid:
             return  # the connection belongs to the parent
-        with self._database.locked():
-            self._database.journals.discard(self)
-            if not self._database.journals:
-                self._database.close()
+        with self._connection.locked():
+            self._connection.journals.discard(self)
+            if not self._connection.journals:
+                self._connection.close()
 
     def starts(self, topic_id: str, runner: str, owner: str) -> SqlStartJournal:
         """Open a gateway's journal, fencing any earlier process with the same `owner`."""
@@ -131,8 +129,8 @@ class FileJournal:
         """Erase results older than `before_ms`, and vacuum the file so no bytes remain. Raises JournalError."""
         self.run(lambda execute: [execute(statement, {"before_ms": before_ms}) for statement in ERASE_BODIES])
         try:
-            with self._database.locked():
-                self._database.vacuum()
+            with self._connection.locked():
+                self._connection.vacuum()
         except sqlite3.Error as error:
             raise JournalError(f"the journal {self._path} cannot be written again: {error}") from error
 
@@ -147,17 +145,19 @@ class FileJournal:
         if os.getpid() != self._pid:
             raise UsageError(f"the journal {self._path} was opened before a fork: open it in each process")
         try:
-            with self._database.locked():
-                if self not in self._database.journals:
+            with self._connection.locked():
+                if self not in self._connection.journals:
                     raise JournalError(f"the journal {self._path} cannot be written: it is closed")
-                while True:
-                    self._database.connect_if_needed()
-                    with self._database.transaction() as execute:
-                        if self._database.is_intact():  # a file may be deleted while the transaction waits for its lock
+                is_intact = False
+                while not is_intact:
+                    self._connection.ensure_intact()
+                    with self._connection.transaction() as execute:
+                        # If a file was deleted while BEGIN waited for its lock, commit nothing and start over.
+                        is_intact = self._connection.is_intact()
+                        if is_intact:
                             yield execute
-                            break
-                self._database.connect_if_needed()  # the commit must not stay in a file that was deleted meanwhile
-                self._database.checkpoint_if_due()
+                self._connection.ensure_intact()  # the commit must not stay in a file that was deleted meanwhile
+                self._connection.checkpoint_if_due()
         except (sqlite3.Error, OSError) as error:
             code = getattr(error, "sqlite_errorcode", 0) & _PRIMARY_CODE_MASK
             error_class = JournalBlockedError if code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY) else JournalError
@@ -171,7 +171,6 @@ class _JournalConnection:
         self._path = path
         self.journals: weakref.WeakSet[FileJournal] = weakref.WeakSet()
         self._queue_lock = threading.Lock()
-        """Serializes threads. One that is blocked by a fork holds only this lock, so the connection counts as idle."""
         self._in_use_lock = threading.Lock()
         self._inode: Inode | None = None
         self._is_connected = False
@@ -180,7 +179,10 @@ class _JournalConnection:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Acquire exclusive use of the connection, and hold off forks."""
+        """Wait for other threads, then for any fork in progress, and only then mark the connection as in use.
+
+        With a single lock, a thread that waits for a fork would keep `close_before_fork` from closing the connection.
+        """
         with self._queue_lock, sqlite_fork_guard, self._in_use_lock:
             yield
 
@@ -191,7 +193,7 @@ class _JournalConnection:
     def is_intact(self) -> bool:
         return self._is_connected and self._side_files.find_deleted() is None
 
-    def connect_if_needed(self) -> None:
+    def ensure_intact(self) -> None:
         """Open the file if necessary. If a side file was deleted, recover its commits and reconnect."""
         if self.is_intact():
             return
@@ -221,7 +223,7 @@ class _JournalConnection:
         try:
             with suppress(sqlite3.Error, OSError, EpochfenceError):  # the next transaction reports it
                 if self._is_connected:
-                    self.connect_if_needed()
+                    self.ensure_intact()
                     self._disconnect()
         finally:
             self._in_use_lock.release()
@@ -288,6 +290,7 @@ class _JournalConnection:
         self._check_existing_schema(execute)  # first, so that another program's file is not changed
         if self._path != ":memory:":
             revoke_read_access(self._path)
+        # WAL mode needs one fsync instead of three, but relies on shared memory, which does not span machines.
         if self._path != ":memory:" and _is_on_network_fs(Path(self._path)):
             if not self.journals:  # warn once, not on every reconnect
                 log.warning("the journal is on a network file system: use it on one machine only", path=self._path)
@@ -299,6 +302,8 @@ class _JournalConnection:
         # In WAL mode, NORMAL does not sync on commit. In DELETE mode, a commit unlinks the rollback journal, so the
         # directory must be synced too, which requires EXTRA.
         execute(f"PRAGMA synchronous = {'FULL' if mode == 'wal' else 'EXTRA'}")
+        # In SQLite 3.7.0 to 3.51.2, a checkpoint that races with a WAL reset can corrupt the file
+        # (https://sqlite.org/wal.html#walresetbug). `checkpoint_if_due` uses TRUNCATE, which blocks other writers.
         execute("PRAGMA wal_autocheckpoint = 0")
         execute("PRAGMA secure_delete = ON")  # an erased result must not stay in a free page
         execute("PRAGMA fullfsync = ON")  # macOS: fsync alone does not reach the disk

@@ -7,13 +7,7 @@ that holds the previous one, so a reader can walk the list backwards.
 
 `path.py` calls `LedgerRequestHandler.decide` per request. The result must equal that of the slower reference rules in
 protocol/ledgers.py. Requests and state borrow the schemas of tool calls, so that older programs can still read every
-topic. So their fields have other meanings here:
-
-    request          holds                          state           holds
-    tool             the operation                  live_epoch      the entry count
-    idempotency_key  the expected count, if any     settled_epoch   None until the ledger is closed
-    timeout_ms       extra retention                commit_seq      the newest entry's seq
-                                                    content_digest  the newest entry's digest
+topic. The field names therefore do not fit, and each function binds the fields that it reads to names that do.
 """
 
 from typing import Final
@@ -50,8 +44,8 @@ def _build_empty_ledger() -> CallRecord:
     close_request = build_ledger_request("", "name", CLOSE, body=None, expect=None, keep_ms=0, source="", now_ms=0)
     record = fold_ledger(None, close_request, Input("", 0, 0, 0, ""), 0, Parameters(), RULES_VERSION).record
     assert record is not None
-    record.settled_epoch = None
-    record.call_seq = 0
+    record.settled_epoch = None  # not closed
+    record.call_seq = 0  # no changes yet
     return record
 
 
@@ -80,10 +74,11 @@ class LedgerRequestHandler:
         `before` is the ledger's state, or None if it does not exist. The caller applies extra retention only if
         `record` is set, so even a read may have to set it.
         """
-        if not 0 <= event.timeout_ms <= MAX_KEEP_MS:
+        extra_retention_ms = event.timeout_ms
+        if not 0 <= extra_retention_ms <= MAX_KEEP_MS:
             raise UnusualError
         after = copy_record(_EMPTY_LEDGER if before is None else before)
-        previous_seq = after.commit_seq or 0
+        previous_entry_seq = after.commit_seq or 0
         if before is None:
             after.call_id = table_key
             after.incarnation = offset
@@ -92,45 +87,53 @@ class LedgerRequestHandler:
         after.call_seq += 1
         after.live_since_ms = timestamp_ms
         verdict = _apply(after, event)
-        extends_retention = verdict is LedgerVerdict.READ and before is not None and event.timeout_ms > 0
-        is_changed = verdict is LedgerVerdict.ENTERED or verdict is LedgerVerdict.CLOSED or extends_retention
+        extends_retention = verdict is LedgerVerdict.READ and before is not None and extra_retention_ms > 0
+        is_appended = verdict is LedgerVerdict.ENTERED
+        is_changed = is_appended or verdict is LedgerVerdict.CLOSED or extends_retention
         self.record = after if is_changed else None
         exists = before is not None or is_changed
-        self._write_status_line(verdict, after, exists, previous_seq)
-        if verdict is LedgerVerdict.ENTERED:
+        self._write_status_line(verdict, after, exists, previous_entry_seq)
+        if is_appended:
             self._buffer.write(event.body or b"")
         self.response = self._buffer.getvalue()
 
-    def _write_status_line(self, verdict: LedgerVerdict, after: CallRecord, exists: bool, previous_seq: int) -> None:
+    def _write_status_line(
+        self, verdict: LedgerVerdict, after: CallRecord, exists: bool, previous_entry_seq: int
+    ) -> None:
         """Write a line such as `ENTERED 17 3 open 40 86400000 262144`.
 
         Its fields are the verdict, the offset at which the ledger was created (or -1), the entry count, open or closed,
         the seq of the newest entry before this request, `retention_ms` and `max_body_bytes`.
         """
+        created_offset = after.incarnation
+        entry_count = after.live_epoch
+        is_open = after.settled_epoch is None
         buffer = self._buffer
         buffer.truncate(0)
         buffer.write(_ENCODED_VERDICTS[verdict])
         if exists:
-            _write_decimal(buffer, after.incarnation or 0)
+            _write_decimal(buffer, created_offset or 0)
         else:
             buffer.write(b" -1")
-        _write_decimal(buffer, after.live_epoch)
-        buffer.write(b" open" if after.settled_epoch is None else b" closed")
-        _write_decimal(buffer, previous_seq)
+        _write_decimal(buffer, entry_count)
+        buffer.write(b" open" if is_open else b" closed")
+        _write_decimal(buffer, previous_entry_seq)
         buffer.write(self._limits_suffix)
 
 
 def _apply(after: CallRecord, event: EventFields) -> LedgerVerdict:
+    operation = event.tool
+    expected_count = event.idempotency_key
     body = event.body
-    if body is not None and event.tool == _APPEND:
+    if body is not None and operation == _APPEND:
         return _append(after, event, body)
-    if body is not None or event.idempotency_key:
+    if body is not None or expected_count:
         raise UnusualError  # only an append may have a body or an expected count
-    if event.tool == _HEAD:
+    if operation == _HEAD:
         return LedgerVerdict.READ
-    if event.tool != _CLOSE:
+    if operation != _CLOSE:
         raise UnusualError
-    after.settled_epoch = after.live_epoch
+    after.settled_epoch = after.live_epoch  # any value but None means closed
     return LedgerVerdict.CLOSED
 
 
@@ -143,11 +146,14 @@ def _append(after: CallRecord, event: EventFields, body: bytes) -> LedgerVerdict
     latest_digest = after.content_digest
     if event.event_id and latest_digest is not None and entry_digest == latest_digest:
         return LedgerVerdict.REPEATED
-    if after.settled_epoch is not None:
+    is_closed = after.settled_epoch is not None
+    if is_closed:
         return LedgerVerdict.TOO_LATE
-    if expected_count and int(expected_count) != after.live_epoch:
+    entry_count = after.live_epoch
+    if expected_count and int(expected_count) != entry_count:
         return LedgerVerdict.OTHER_COUNT
     after.live_epoch += 1
+    # The next entry will point back to this one.
     after.commit_seq = after.seq
     after.content_digest = entry_digest
     return LedgerVerdict.ENTERED

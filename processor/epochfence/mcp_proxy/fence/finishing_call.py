@@ -77,7 +77,7 @@ class FinishingCall(ProxiedCall):
 
     @cached_property
     def digests(self) -> list[str]:
-        """A match with any of these means an identical call. The first is logged, so secrets need a slow hash."""
+        """Hashes that identify a repeat. The first is logged, so it is a slow hash if the arguments hold secrets."""
         digest = hash_call(self.name, self.arguments)
         has_secrets = self.secrets.arguments != self.arguments  # masking changed them
         return [scrypt_digest(self.server.name, digest), digest] if has_secrets else [digest]
@@ -106,8 +106,7 @@ class FinishingCall(ProxiedCall):
 
     async def execute(self, body_store: BodyStore, running: RunningCall) -> bytes:
         """Run the tool once the client's earlier calls have been sent."""
-        # During an upgrade, the log may support only `in_doubt = "undo"`. A distant deadline then holds off the undo.
-        if not running.run.tool.finishes:
+        if _legacy_undoes_on_timeout(running.run):
             running.run.extend_deadline(FINISH_TIMEOUT_S)
         try:
             if self.before_sending is not None:
@@ -136,14 +135,14 @@ class FinishingCall(ProxiedCall):
         return await self._follow_task(response) if is_task_handle(response) else response
 
     def _stop_waiting_for_server(self) -> None:
-        """Also called by the base class when `_call_server` ends, just before the result is logged."""
-        if self.run is not None and self.run.tool.finishes:
+        """Set the deadline that the result is logged against. Also called by the base class after `_call_server`."""
+        if self.run is not None and not _legacy_undoes_on_timeout(self.run):
             self.run.restart_timeout(self.tool.timeout_s)  # a lost request may take effect for that much longer
-            if self.has_succeeded and self._has_client_left():
+            if self.has_succeeded and self._has_client_stopped_waiting():
                 self._mark_result_as_late(self.run)
         super()._stop_waiting_for_server()
 
-    def _has_client_left(self) -> bool:
+    def _has_client_stopped_waiting(self) -> bool:
         has_moved_on = self.is_cancelled or self.was_reported_pending or bool(self.repeats)
         return has_moved_on or not self.session.presence.is_reading(self.request["id"])
 
@@ -183,7 +182,7 @@ class FinishingCall(ProxiedCall):
 
     @property
     def proven_status(self) -> EffectStatus | None:
-        """What the response alone proves. A tool with an undo may have its success undone, as only the log shows."""
+        """The effect's status, or None if the response cannot prove it. With an undo, even a success may be gone."""
         if self.had_no_effect:
             return EffectStatus.FAILED
         return EffectStatus.SUCCEEDED if self.has_succeeded and not self.tool.has_undo else None
@@ -242,10 +241,12 @@ class FinishingCall(ProxiedCall):
         self._poll_cancellation()
 
     def _poll_cancellation(self) -> None:
-        """Advance along this timeline. `settle_s` caps both waits while this call blocks another.
+        """Forward the held cancellation (SEND), and later stop waiting for the server (ABORT).
 
-        client times out --(`linger_s` with no repeat)--> SEND --(`linger_s` with no response)--> ABORT
-        user cancels -----------------------------------> SEND
+        client times out --(no repeat comes)--> SEND --(no response comes)--> ABORT
+        user cancels -------------------------> SEND
+
+        Each wait lasts the configured `linger_s`, but at most `settle_s` while this call blocks another.
         """
         if self._cancellation_timer is not None:
             self._cancellation_timer.cancel()
@@ -268,3 +269,8 @@ class FinishingCall(ProxiedCall):
             self.is_cancellation_sent = True
             self._wait_started_s = loop.time()
         self._cancellation_timer = loop.call_later(_POLL_INTERVAL_S, self._poll_cancellation)
+
+
+def _legacy_undoes_on_timeout(run: Run) -> bool:
+    """During an upgrade, the log may support only `in_doubt = "undo"`. A distant deadline then holds off the undo."""
+    return not run.tool.finishes

@@ -17,7 +17,6 @@ from epochfence.log import archive_marks
 from epochfence.log.interface import LogRecord
 from epochfence.protocol import ledgers
 from epochfence.protocol.events import ToolCall
-from epochfence.protocol.ledgers import LedgerResponse
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import OutputDecoder
 
@@ -50,6 +49,23 @@ class LedgerCarryover(NamedTuple):
         )
 
 
+class _LoggedEntry(NamedTuple):
+    row: CallRecord
+    ledger_name: str
+    body: bytes
+    seq: int
+    """The sequence number of the processor's decision that accepted the entry."""
+    timestamp_ms: int
+
+    @property
+    def is_newest(self) -> bool:
+        return self.seq == self.row.commit_seq
+
+    @property
+    def is_for_deduplication(self) -> bool:
+        return (ledgers.LEDGER_PREFIX + self.ledger_name).startswith(archive_marks.KEY_LEDGER_PREFIX)
+
+
 class BlockingLedgers:
     """`rows` are the rows of the processor's state table that block archiving. Ledgers are stored there like calls."""
 
@@ -61,49 +77,48 @@ class BlockingLedgers:
         }
         self.carryovers: list[LedgerCarryover] = []
         self.mark_seqs: dict[str, int] = {}
-        """The seq of each conversation's newest archive mark, by table key."""
+        """The seq of each conversation's newest existing archive mark, by table key. Archiving may go up to there."""
 
     def scan(
         self, decisions: Iterable[LogRecord], decoder: OutputDecoder, idle_since_ms: int, retained_ids: Container[str]
     ) -> None:
         """Fill `carryovers` and `mark_seqs`. `retained_ids` are the old but unexpired calls of all partitions."""
-        ledgers_in_use = set()
-        for row, response, timestamp_ms in self._iter_entries(decisions, decoder):
-            assert response.body is not None
-            table_key = row.call_id
-            if archive_marks.is_archive_mark(response.name, response.body):
-                self.mark_seqs[table_key] = response.state.newest_seq
-            if _parse_call_id(response.body) in retained_ids:
-                ledgers_in_use.add(table_key)
-            is_newest_entry = response.state.newest_seq == row.commit_seq
-            if not is_newest_entry:
-                continue
-            if (ledgers.LEDGER_PREFIX + response.name).startswith(archive_marks.KEY_LEDGER_PREFIX):
-                self.carryovers.append(LedgerCarryover(row, response.name, response.body))
-            elif timestamp_ms < idle_since_ms and table_key not in ledgers_in_use:
-                self.carryovers.append(LedgerCarryover(row, response.name, archive_marks.ARCHIVE_MARK))
+        with_unexpired_calls = set()
+        for entry in self._iter_entries(decisions, decoder):
+            table_key = entry.row.call_id
+            if archive_marks.is_archive_mark(entry.ledger_name, entry.body):
+                self.mark_seqs[table_key] = entry.seq
+            if _parse_call_id(entry.body) in retained_ids:
+                with_unexpired_calls.add(table_key)
+            if entry.is_newest:  # so the whole ledger has been read
+                is_in_use = entry.timestamp_ms >= idle_since_ms or table_key in with_unexpired_calls
+                self._propose_carryover(entry, is_in_use=is_in_use)
 
-    def _iter_entries(
-        self, decisions: Iterable[LogRecord], decoder: OutputDecoder
-    ) -> Iterator[tuple[CallRecord, LedgerResponse, int]]:
-        """Yield (ledger row, append response, timestamp) for each entry. Stop once every ledger is fully read."""
+    def _propose_carryover(self, newest: _LoggedEntry, *, is_in_use: bool) -> None:
+        if newest.is_for_deduplication:
+            self.carryovers.append(LedgerCarryover(newest.row, newest.ledger_name, newest.body))
+        elif not is_in_use:
+            self.carryovers.append(LedgerCarryover(newest.row, newest.ledger_name, archive_marks.ARCHIVE_MARK))
+
+    def _iter_entries(self, decisions: Iterable[LogRecord], decoder: OutputDecoder) -> Iterator[_LoggedEntry]:
+        """Yield the ledgers' entries, oldest first. Stop once every ledger is fully read."""
         if not self._row_by_key:
             return
         table_prefix = ledgers.to_table_key("")
-        pending = {key.removeprefix(table_prefix).encode(): row for key, row in self._row_by_key.items()}
+        unread_by_kafka_key = {key.removeprefix(table_prefix).encode(): row for key, row in self._row_by_key.items()}
         for record in decisions:
-            row = pending.get(record.key or b"")
+            row = unread_by_kafka_key.get(record.key or b"")
             if row is None:
                 continue
             decision = decoder.decode_decision(record.value)
             response = ledgers.parse_ledger_response(decision)
-            # Another incarnation is an expired ledger of the same name.
+            # `incarnation` tells this ledger from an expired one of the same name.
             if response is not None and response.body is not None and response.state.incarnation == row.incarnation:
-                yield row, response, record.timestamp_ms
+                yield _LoggedEntry(row, response.name, response.body, response.state.newest_seq, record.timestamp_ms)
             is_newest_entry = decision.seq == row.commit_seq
             if is_newest_entry:
-                del pending[record.key or b""]
-                if not pending:
+                del unread_by_kafka_key[record.key or b""]
+                if not unread_by_kafka_key:
                     return
 
 
