@@ -7,7 +7,8 @@ from functools import partial
 
 import pytest
 
-from epochfence.agents.tool_errors.stored_errors import deserialize_error, serialize_error
+from epochfence.agents.tool_errors.restored_errors import deserialize_error
+from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.agents.values import serialization
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.tool_errors import declaration, messages

@@ -30,7 +30,8 @@ from epochfence.agents.history.model_messages import (
 from epochfence.agents.identity.call_identity import get_call_fingerprint, warn_key_conflict
 from epochfence.agents.identity.changed_tools import ToolChangedError
 from epochfence.agents.scope import call_sites
-from epochfence.agents.tool_errors.stored_errors import deserialize_error, format_error_for_model, format_refusal
+from epochfence.agents.tool_errors.restored_errors import deserialize_error
+from epochfence.agents.tool_errors.stored_errors import format_error_for_model, format_refusal
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.answers import AWAITED, CONVERTED, NOT_STORED, TOO_LARGE_PAYLOAD, AnswerNotStoredError

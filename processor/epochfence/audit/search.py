@@ -8,18 +8,16 @@ To find "order 4711", `find_calls` takes three steps:
 3. Read their summaries (`Story`), and filter these by tool and state.
 """
 
-import json
-import re
 from collections.abc import Collection, Iterator
 from difflib import get_close_matches
 from itertools import chain
 from typing import NamedTuple
-from urllib.parse import quote
 from uuid import UUID
 
 from epochfence.audit.archive import Archive, read_decisions
 from epochfence.audit.outcome_counts import CallIndex, OutcomeFilter
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
+from epochfence.audit.text_matcher import TextMatcher
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.reason_codes import parse_event_reason
@@ -34,11 +32,8 @@ from epochfence.wire.call_uuid import derive_call_uuid
 from epochfence.wire.codec import build_event_decoders
 
 DEFAULT_LIMIT = 50
-MAX_QUERY_CHARS = 1_000
 _MAX_DIRECT_READS = 1_000
 """Up to this many matches, reading their summaries is faster than indexing the state of every call."""
-_WORD_SEPARATOR = r"""[\s"=:,{}\\]+"""
-"""Lets the query `order 4711` also match `order=4711` and `"order":4711`."""
 _MAX_TOOLS = 10_000
 _MAX_SUGGESTIONS = 8
 _NO_FILTER = OutcomeFilter()
@@ -52,9 +47,12 @@ class SearchResult(NamedTuple):
     """The number of calls omitted because they contain the text only inside a longer word or number."""
 
 
-class _MatchingCalls(NamedTuple):
+class _Candidates(NamedTuple):
+    newest: list[tuple[str, int]]
+    """(call_id, timestamp_ms) of the calls whose summaries are read."""
     total: int
-    whole_word: bool
+    """How many calls they were picked from."""
+    partial_matches: int = 0
 
 
 def find_calls(
@@ -74,42 +72,51 @@ def find_calls(
     uuid = parse_call_uuid(text)
     uuid_matches = [] if uuid is None else list(_scan_for_uuid(log, uuid, within))
     with CallIndex() as index:
-        omitted_count = 0
         if text:
-            matches = chain(_scan_for_text(log, _TextMatcher(text), within), uuid_matches)
-            match_count, whole_word_count = index.add_matches(matches)
-            whole_word = whole_word_count > 0 and not anywhere
-            if whole_word:
-                omitted_count = match_count - whole_word_count
-            matching = _MatchingCalls(match_count - omitted_count, whole_word)
-            candidates, total = _pick_newest_matches(index, log, matching, call_filter, within, limit)
+            matches = chain(_scan_for_text(log, TextMatcher(text), within), uuid_matches)
+            candidates = _pick_newest_matches(index, log, matches, call_filter, within, limit, anywhere=anywhere)
         else:
             _index_call_states(index, log, within)
-            candidates, total = index.find_newest(call_filter, limit, whole_word=None)  # ignore the text
-    since_ms = max(0, min((timestamp_ms for _, timestamp_ms in candidates), default=0) - MAX_CLOCK_SKEW_MS)
-    summaries = list(filter(call_filter.matches, read_summaries(log, [call_id for call_id, _ in candidates], since_ms)))
+            candidates = _Candidates(*index.find_newest(call_filter, limit, whole_word=None))  # None: ignore the text
+    summaries = _read_filtered_summaries(log, candidates.newest, call_filter)
     uuid_call_ids = {call_id for call_id, _, _ in uuid_matches}
-    # A call_id that is reused after expiry gets a different UUID.
+    # Summaries are read by call_id, which a new call can reuse after expiry. A search by UUID means just one of them.
     summaries = [summary for summary in summaries if summary.call_id not in uuid_call_ids or summary.uuid == uuid]
     if not summaries and call_filter.tool is not None:
         require_known_tool(call_filter.tool, read_tool_names(log))
-    if len(candidates) == total:  # all were read, so count only those that passed the filter
-        total = len(summaries)
-    return SearchResult(summaries[-limit:], total, partial_matches=omitted_count)
+    has_read_all = len(candidates.newest) == candidates.total
+    total = len(summaries) if has_read_all else candidates.total
+    return SearchResult(summaries[-limit:], total, candidates.partial_matches)
 
 
 def _pick_newest_matches(
-    index: CallIndex, log: Archive, matching: _MatchingCalls, call_filter: OutcomeFilter, within: TimeRange, limit: int
-) -> tuple[list[tuple[str, int]], int]:
-    """Return (call_id, timestamp_ms) of the calls to read, and how many they were picked from."""
-    total, whole_word = matching
+    index: CallIndex,
+    log: Archive,
+    matches: Iterator[tuple[str, int, bool]],
+    call_filter: OutcomeFilter,
+    within: TimeRange,
+    limit: int,
+    *,
+    anywhere: bool,
+) -> _Candidates:
+    match_count, whole_word_count = index.add_matches(matches)
+    whole_word = whole_word_count > 0 and not anywhere
+    total = whole_word_count if whole_word else match_count
+    partial_matches = match_count - total
     if total <= _MAX_DIRECT_READS:  # take all, since the filter may yet reject the newest ones
-        return index.find_newest_matches(max(limit, _MAX_DIRECT_READS), whole_word=whole_word), total
-    if call_filter == _NO_FILTER:
-        return index.find_newest_matches(limit, whole_word=whole_word), total
-    # Too many to read, so filter in SQL. A matching call may have reached its state after the range ended.
-    _index_call_states(index, log, TimeRange(within.since_ms))
-    return index.find_newest(call_filter, limit, whole_word=whole_word)
+        newest = index.find_newest_matches(max(limit, _MAX_DIRECT_READS), whole_word=whole_word)
+    elif call_filter == _NO_FILTER:
+        newest = index.find_newest_matches(limit, whole_word=whole_word)
+    else:
+        # Too many to read, so filter in SQL. A matching call may have reached its state after the range ended.
+        _index_call_states(index, log, TimeRange(within.since_ms))
+        newest, total = index.find_newest(call_filter, limit, whole_word=whole_word)
+    return _Candidates(newest, total, partial_matches)
+
+
+def _read_filtered_summaries(log: Archive, calls: list[tuple[str, int]], call_filter: OutcomeFilter) -> list[Story]:
+    since_ms = max(0, min((timestamp_ms for _, timestamp_ms in calls), default=0) - MAX_CLOCK_SKEW_MS)
+    return list(filter(call_filter.matches, read_summaries(log, [call_id for call_id, _ in calls], since_ms)))
 
 
 def _index_call_states(index: CallIndex, log: Archive, within: TimeRange) -> None:
@@ -118,52 +125,7 @@ def _index_call_states(index: CallIndex, log: Archive, within: TimeRange) -> Non
             index.add(decided.decision)
 
 
-class _TextMatcher:
-    """Matches a query against lowercased bytes, in its literal, JSON-escaped and URL-quoted forms."""
-
-    def __init__(self, text: str) -> None:
-        if len(text) > MAX_QUERY_CHARS:
-            raise UsageError(f"the text is too long: it may have {MAX_QUERY_CHARS:,} characters")
-        words = list(filter(None, re.split(_WORD_SEPARATOR, text))) or [text]
-        try:
-            separated_words = _WORD_SEPARATOR.encode().join(_build_variants_pattern(word) for word in words)
-            pattern = _build_variants_pattern(text) + (b"|" + separated_words if words[1:] else b"")
-        except UnicodeEncodeError:
-            raise UsageError("the text is not UTF-8") from None
-        # Prefilter on the most selective word: prefer one with digits, then the longest.
-        best_word = max(words, key=lambda word: (any(map(str.isdigit, word)), len(word)))
-        self._prefilter_needles = _encode_variants(best_word)
-        self._substring_regex = re.compile(pattern)
-        # An escape sequence such as %20 or \n also counts as a word boundary.
-        word_start = rb"(?:(?<![a-z0-9])|(?<=%[0-9a-f]{2})|(?<=\\[nrt]))"
-        self._whole_word_regex = re.compile(word_start + b"(?:" + pattern + rb")(?![a-z0-9])")
-
-    def may_match(self, lowered: bytes) -> bool:
-        for variant in self._prefilter_needles:  # noqa: SIM110 - any() takes twice as long, and this runs for each record
-            if variant in lowered:
-                return True
-        return False
-
-    def matches(self, lowered: bytes) -> bool:
-        return self._substring_regex.search(lowered) is not None
-
-    def matches_whole_word(self, lowered: bytes) -> bool:
-        return self._whole_word_regex.search(lowered) is not None
-
-
-def _encode_variants(text: str) -> tuple[bytes, ...]:
-    variants = set[str]()
-    for case in {text, text.lower(), text.upper(), text.title()}:  # bytes.lower() knows only ASCII
-        variants.update(json.dumps(case, ensure_ascii=is_ascii)[1:-1] for is_ascii in (True, False))
-        variants.update((case, quote(case, safe=":@+=,-._"), case.replace("%", "%25").replace("/", "%2F")))
-    return tuple(sorted({variant.encode().lower() for variant in variants}))
-
-
-def _build_variants_pattern(text: str) -> bytes:
-    return b"(?:" + b"|".join(map(re.escape, _encode_variants(text))) + b")"
-
-
-def _scan_for_text(log: Archive, matcher: _TextMatcher, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
+def _scan_for_text(log: Archive, matcher: TextMatcher, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
     """Yield (call_id, timestamp_ms, is_whole_word) for each matching input event."""
     for partition in log.partitions:
         history = log.partition(partition)

@@ -7,7 +7,7 @@ from epochfence.calls.identity import Identity
 from epochfence.calls.request import Request
 from epochfence.calls.run_state import Lineage
 from epochfence.clients import tracing
-from epochfence.clients.call_state import new_opening_id
+from epochfence.clients.start_rights import new_opening_id
 from epochfence.protocol.conventions import relations
 from epochfence.protocol.conventions.finishing import FinishLabel
 from epochfence.protocol.conventions.ledgers import to_label

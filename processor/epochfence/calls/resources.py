@@ -1,8 +1,8 @@
-"""A lock across processes for the data that a tool call changes, which also protects that data from stale undos.
+"""A lock across processes for the data that a tool call changes.
 
 Call A sets a price from 10 to 20 and times out. If call B sets it to 30 before A's undo restores 10, B's write is lost.
 So both name a *resource*, such as `price/42`, and B waits until A has *settled*: neither its tool nor its undo has work
-left. And if A succeeds but is rolled back after B has written, its undo must be refused.
+left.
 
 Each resource has an append-only list in the log (a *ledger*) of claims. The newest claim is the lock. There is no
 unlock entry: waiters watch the state of the claimant. For each call with resources, the call runtime runs:
@@ -10,34 +10,31 @@ unlock entry: waiters watch the state of the claimant. For each call with resour
 1. `ResourceWait.wait_for_all`, which queues behind other waiters and then calls `Resources.wait_until_free`.
 2. `Resources.claim`, which appends a claim with a compare-and-set on the entry count. A call that loses this race ends
    without effect and waits again. The winner saves the prior state, and only then starts its tool.
-3. `Resources.claim_for_undo`, if the call is undone. It takes the lock again, or raises `PersonNeeded` to hand the call
-   to an operator if the undo could overwrite a later write.
 
-A tool may call another tool on the same resource. Both then hold the lock.
+A tool may call another tool on the same resource. The lock then has several *holders*: the claimant and its parents.
+An undo claims the lock too. Each claim links to the last writer before it, which resource_conflicts.py needs for that.
 """
 
 import asyncio
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from epochfence.calls.call_log import CallLog, CallState, TypedLedger, has_no_effect, is_settled, to_call_ref
+from epochfence.calls.call_log import CallLog, CallState, TypedLedger, has_no_effect, is_settled
 from epochfence.calls.resource_queue import Ticket, is_foreign_ticket, watch_queue
 from epochfence.calls.run_state import Run
-from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Kept, Permit
+from epochfence.clients.outcomes import Committed, Compensated, Escalated
 from epochfence.clients.planner_call import poll_decision
 from epochfence.clients.round_trip import new_id
-from epochfence.errors import EpochfenceError, LogError
+from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL, LINEAGE_LABEL, PARENT_LABEL, to_undo_id
 from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.bounded_dict import BoundedDict
 
@@ -49,8 +46,6 @@ QueueKey = tuple[str, str]
 
 NO_WAIT: Final = None
 """Pass as `deadline_s` for a non-blocking check."""
-RESOURCE_CHANGED_REASON = "a later call has changed the resource"
-PARENT_EFFECT_REASON = "its outer call has the same resource, and the effect of that call stays"
 _CACHE_SIZE = 10_000
 _CONTENTION_WINDOW_S = 5.0
 """How long calls keep using the cross-process queue after contention was last seen."""
@@ -73,10 +68,9 @@ class FreeResource(NamedTuple):
     """The newest claimant whose effect may still exist."""
 
 
-class _LaterEffect(NamedTuple):
-    """A change that an undo must not overwrite. `call` is None if the chain of claims is broken."""
-
-    call: CallRef | None
+class _HolderCheck(NamedTuple):
+    was_held: bool
+    last_writer: CallRef | None
 
 
 class Resources:
@@ -149,7 +143,7 @@ class Resources:
     ) -> FreeResource | None:
         """Wait until nobody but `exempt_ids` holds the resource.
 
-        Raise BusyError at the deadline. If that is None (NO_WAIT), return None instead of waiting.
+        Raise BusyError at the deadline. With NO_WAIT, return None instead of waiting.
         """
         claims = self._call_log.ledger(ledgers.resource_claims(name))
         while True:  # another call may claim the resource during any wait, so only a pass without one counts
@@ -162,9 +156,9 @@ class Resources:
             if not was_held:
                 if claim.call.call_id in exempt_ids or not await self._is_undo_running(claim):
                     return FreeResource(name, head.count, last_writer)
-                if deadline_s is not None:
+                if deadline_s is not NO_WAIT:
                     await self._wait_for_undo_lease(claim, deadline_s)
-            if deadline_s is None:
+            if deadline_s is NO_WAIT:
                 return None
 
     async def _wait_for_holders(
@@ -174,10 +168,10 @@ class Resources:
         head: LedgerHead,
         exempt_ids: Collection[str],
         deadline_s: float | None,
-    ) -> tuple[bool, CallRef | None]:
-        """Wait for the claimant and the parents that share its lock. Return (one still held it, the last writer)."""
+    ) -> _HolderCheck:
+        """Wait for each holder that has not released the lock. With NO_WAIT, only find out whether there is one."""
         was_held = False
-        last_writer: CallRef | None = _get_writer(claim)
+        last_writer: CallRef | None = get_writer(claim)
         for holder in (claim.call, *claim.position.ancestors):
             if holder.call_id in exempt_ids or holder in self._succeeded:
                 continue
@@ -189,10 +183,10 @@ class Resources:
             expiry_ms = await _read_claim_expiry_ms(holder, claims, head)
             if not await self._has_released(state, expiry_ms):
                 was_held = True
-                if deadline_s is None:
+                if deadline_s is NO_WAIT:
                     break
                 await self._wait_for_release(holder.call_id, expiry_ms, deadline_s)
-        return was_held, last_writer
+        return _HolderCheck(was_held, last_writer)
 
     async def _is_undo_running(self, claim: Claim) -> bool:
         """Whether the claimant is an undo on which some process still has a lease.
@@ -247,156 +241,19 @@ class Resources:
             parent_holders = (parent.ref for parent in ancestors if resource.name in parent.resources)
             position = positions[resource.name] = ClaimPosition(resource.last_writer, tuple(parent_holders))
             claim = Claim(run.ref, position, free_after_ms=free_after_ms)
-            if not await self._append_claim(resource, claim, run.tool.quiet_ms):
+            if not await self.append_claim(resource, claim, run.tool.quiet_ms):
                 self.record_contention(resource.name)
                 return None
         return positions
 
-    async def _append_claim(self, resource: FreeResource, claim: Claim, keep_ms: int) -> bool:
+    async def append_claim(self, resource: FreeResource, claim: Claim, keep_ms: int) -> bool:
         """Append the claim, or return False if the resource was claimed since it was seen free."""
         claims = self._call_log.ledger(ledgers.resource_claims(resource.name))
         response = await claims.append(claim, expect=resource.entry_count, keep_ms=keep_ms)
         return response is not None and response.accepted
 
-    # ---- undo conflicts ----------------------------------------------------------------------------------------------
 
-    async def claim_for_undo(
-        self, undo: CallRef, call: CallRef, positions: Mapping[str, ClaimPosition], keep_ms: int
-    ) -> None:
-        while True:
-            free = [await self._wait_until_undoable(name, undo, call, positions[name]) for name in sorted(positions)]
-            for resource in free:
-                if not await self._append_claim(resource, Claim(undo, positions[resource.name], undoes=call), keep_ms):
-                    break  # another call claimed it first, so check all of them again
-            else:
-                return
-
-    async def _wait_until_undoable(
-        self, name: str, undo: CallRef, call: CallRef, position: ClaimPosition
-    ) -> FreeResource:
-        """Wait until the resource is free and has no write later than `call`. Raise PersonNeeded if one remains.
-
-        A later writer's rollback may be under way, so wait once for its undo before refusing. `rollback.wait_limits`
-        explains why these waits cannot deadlock.
-        """
-        exempt_ids = {undo.call_id, call.call_id, *(parent.call_id for parent in position.ancestors)}
-        awaited: list[CallRef] = []
-        while True:
-            resource = await self.wait_until_free(name, exempt_ids, deadline_s=math.inf)
-            assert resource is not None
-            if not resource.entry_count:
-                raise PersonNeeded("the log has forgotten the later calls on the resource")
-            later_effect = await self._find_later_effect(name, resource.last_writer, call, position, rollback_ids=())
-            if later_effect is None:
-                break
-            if later_effect.call is None or later_effect.call in awaited:  # still in effect after the wait for its undo
-                raise PersonNeeded(RESOURCE_CHANGED_REASON)
-            awaited.append(later_effect.call)
-            await self._wait_for_undo(later_effect.call)
-        if await self._has_parent_effect(position, rollback_ids=()):
-            raise PersonNeeded(PARENT_EFFECT_REASON)
-        return resource
-
-    async def _wait_for_undo(self, call: CallRef) -> None:
-        async with aclosing(self._call_log.watch_states(to_undo_id(call.call_id))) as states:
-            async for state in states:
-                if not _is_running_or_undoing(state):
-                    return
-
-    async def wait_for_parents(self, call: CallRef, exempt_ids: Collection[str]) -> None:
-        """Wait for running parents that share a resource with `call`, since its undo could overwrite their writes.
-
-        `exempt_ids` are the parents that requested this rollback or are part of it.
-        """
-        positions = await self.fetch_claim_positions(call)
-        for parent in sorted({parent for position in positions.values() for parent in position.ancestors}):
-            if parent.call_id in exempt_ids:
-                continue
-            async with aclosing(self._call_log.watch_states(parent.call_id)) as states:
-                async for state in states:
-                    if not _is_running_or_undoing(state) or await self._has_undo_started(parent):
-                        break
-
-    async def fetch_own_and_ancestor_resources(self, call: CallRef) -> set[str]:
-        names: set[str] = set()
-        visited = set()
-        with suppress(LogError):  # an archived call holds nothing
-            while call not in visited:
-                visited.add(call)
-                labels = (await self._call_log.fetch_tool_call(*call)).labels
-                if CLAIMS_LABEL in labels:
-                    names.update(await self.fetch_claim_positions(call))
-                parent = await self._call_log.fetch_state(labels[PARENT_LABEL]) if PARENT_LABEL in labels else None
-                if parent is None or isinstance(parent, Cancelled):
-                    break
-                call = to_call_ref(parent)
-        return names
-
-    async def _has_undo_started(self, call: CallRef) -> bool:
-        """Check whether the ledger of the call's nested calls is closed. An undo closes it before undoing anything."""
-        ledger_id = (await self._call_log.fetch_tool_call(*call)).labels.get(LINEAGE_LABEL, str(call))
-        return await self._call_log.ledger(ledgers.nested_calls(ledger_id)).is_closed()
-
-    async def _has_parent_effect(self, position: ClaimPosition, rollback_ids: Collection[str]) -> bool:
-        """Whether a parent that shares the lock leaves an effect: an operator kept it, or its success is not undone.
-
-        A parent may write after its nested call returns, without a new claim, so the links do not reveal that write.
-        """
-        for parent in position.ancestors:
-            state = await self._call_log.fetch_state(parent.call_id)
-            if isinstance(state, Kept):
-                return True
-            is_outside_rollback = parent.call_id not in rollback_ids
-            if isinstance(state, Committed) and is_outside_rollback and not await self._has_undo_started(parent):
-                return True
-        return False
-
-    async def has_undo_conflict(self, call: CallRef, rollback_ids: Collection[str]) -> bool:
-        """Return, without waiting, whether the call's undo would be refused even after undoing `rollback_ids`."""
-        for name, position in (await self.fetch_claim_positions(call)).items():
-            claim = await self._call_log.ledger(ledgers.resource_claims(name)).fetch_newest_entry()
-            last_writer = None if claim is None else _get_writer(claim)
-            is_nested_claim = claim is not None and call in claim.position.ancestors
-            if not is_nested_claim and await self._find_later_effect(name, last_writer, call, position, rollback_ids):
-                return True
-            if await self._has_parent_effect(position, rollback_ids):
-                return True
-        return False
-
-    async def _find_later_effect(
-        self, name: str, writer: CallRef | None, call: CallRef, position: ClaimPosition, rollback_ids: Collection[str]
-    ) -> _LaterEffect | None:
-        """Return the newest change that a call after `call` may have made, or None.
-
-        With claims A <- B <- C and `call` A, this checks C (`writer`) and then B. Reaching A's predecessor also ends
-        the search, because B links past A if A had no effect at the time. `rollback_ids` are skipped, since they are
-        about to be undone. An expired call or a broken link counts as a change, since nothing proves otherwise.
-        """
-        while writer not in (call, position.previous):
-            if writer is None:
-                return _LaterEffect(call=None)
-            if writer.call_id not in rollback_ids:
-                may_have_effect = await self._call_log.may_have_effect(writer.call_id)
-                has_expired = may_have_effect is None
-                if may_have_effect or has_expired:
-                    return _LaterEffect(writer)
-            link = (await self.fetch_claim_positions(writer)).get(name)
-            if link is None:
-                return _LaterEffect(call=None)
-            writer = link.previous
-        return None
-
-    async def fetch_claim_positions(self, call: CallRef) -> Mapping[str, ClaimPosition]:
-        """Return the call's claim positions by resource name. Empty if its tool has not started."""
-        start = await self._call_log.ledger(ledgers.tool_start(call)).fetch_newest_entry()
-        return {} if start is None else start.claims
-
-
-def _is_running_or_undoing(state: CallState | None) -> bool:
-    return isinstance(state, Permit | Compensating)
-
-
-def _get_writer(claim: Claim) -> CallRef:
+def get_writer(claim: Claim) -> CallRef:
     """Return the call whose effect the claim stands for. Until an undo succeeds, that is the call which it undoes."""
     return claim.undoes or claim.call
 
@@ -443,7 +300,7 @@ class ResourceWait:
         if queue_key not in self._joined_queues:
             self._joined_queues[queue_key] = self._resources.join_queue(queue_key)
         is_first = self._joined_queues[queue_key]
-        if deadline_s is not None:
+        if deadline_s is not NO_WAIT:
             try:
                 async with timeout_at(deadline_s):
                     await is_first.wait()
@@ -467,11 +324,11 @@ class ResourceWait:
     async def _wait_for_resource(self, name: str, call_id: str, deadline_s: float | None) -> FreeResource | None:
         wait_until_free = partial(self._resources.wait_until_free, name, self._ancestor_ids, deadline_s)
         if self._holding_parent_id or name in self._tickets:
-            return await wait_until_free()
+            return await wait_until_free()  # the call must not queue (see `__init__`), or has already had its turn
         resource = None
         if not self._resources.update_contention(name):
             resource = await self._resources.wait_until_free(name, self._ancestor_ids, NO_WAIT)
-        if resource is not None or deadline_s is None:
+        if resource is not None or deadline_s is NO_WAIT:
             return resource
         ticket = self._tickets[name] = self._resources.create_ticket(name, self._is_running)
         await ticket.wait(call_id, wait_until_free, deadline_s)

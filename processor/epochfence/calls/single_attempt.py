@@ -7,13 +7,8 @@ each of the two requests:
 1. A calls `start_first_attempt`, which runs `_run_attempt` in the background, and then `wait` for the outcome.
 2. B calls `join`, which waits for the same outcome. Meanwhile it tries steps 3 and 4 concurrently.
 3. If the tool has a `lookup`, a user function that searches the backend for the result, `_complete_by_lookup` polls it.
-4. If the tool is `idempotent`, running it again is safe, and `_take_over` does so once A seems dead. A shows that it
-   is alive by renewing a *lease* in the log:
-
-    0 s     A starts attempt 1, with a 2 s lease, and dies before renewing it.
-    2 s     The lease expires. B starts attempt 2, which gets a full timeout of its own.
-    8 s     The deadline if nobody had taken over.
-    10 s    The deadline of attempt 2.
+4. If the tool is `idempotent`, running it again is safe, and `_take_over` does so once A seems dead, that is, once
+   A has stopped renewing its *lease* in the log (takeover.py).
 
 The log reports a call that is still open as a `Permit`.
 """
@@ -24,7 +19,7 @@ from functools import partial
 
 from epochfence.calls.call_log import CallLog, CallState, require_known, to_call_ref
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.finishing.lease import AttemptLease, lease_duration_ms
 from epochfence.calls.large_results import replace_if_oversized
 from epochfence.calls.lookup_polling import poll_lookup
@@ -34,6 +29,7 @@ from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.run_state import Run, RunEvent, RunningCall, RunPhase, build_lookup_effect
+from epochfence.calls.takeover import Takeover
 from epochfence.clients import tracing
 from epochfence.clients.attempt_verdict import classify_attempt, may_appear_later
 from epochfence.clients.call_state import CallHistory
@@ -41,7 +37,7 @@ from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Committed, Failed, Permit
 from epochfence.clients.round_trip import build_state_query, cancel_and_wait
-from epochfence.errors import ClusterError, EpochfenceError
+from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.protocol.conventions.relations import CLAIMS_LABEL
@@ -75,8 +71,7 @@ class SingleAttempt:
         self._permit = permit
 
         self._has_own_attempt = False
-        self._takeover_deadline_s = 0.0
-        """Set by `_wait_for_lease_expiry`. It is in the past unless another process has taken the call over."""
+        self._takeover: Takeover | None = None
         self._attempt_ledger: AttemptLedger | None = None
         """The attempt count and the lease, which all processes share through the log. None rules out a takeover."""
         locks_resources = CLAIMS_LABEL in tool_call.labels
@@ -123,13 +118,7 @@ class SingleAttempt:
             # The call was dispatched again, or its id was reused. The recorded attempts are those of the old one.
             self._permit = state
             self._attempt_ledger = None
-        recovery_tasks = []
-        if isinstance(state, Permit) and not self._is_running_in_this_process:
-            if self.run.tool.lookup is not None:
-                lookup = _complete_by_lookup(self._call_log, self._request, state, self._attempt_ledger)
-                recovery_tasks.append(asyncio.create_task(lookup))
-            if self._attempt_ledger is not None and self._tool_call.arguments == self._request.arguments:
-                recovery_tasks.append(asyncio.create_task(self._take_over(self._attempt_ledger)))
+        recovery_tasks = self._start_recovery(state) if isinstance(state, Permit) else []
         try:
             return await self.wait(state)
         finally:
@@ -139,19 +128,28 @@ class SingleAttempt:
     def has_run_tool(self) -> bool:
         return self.run.phase not in (RunPhase.PREPARING, RunPhase.NOT_STARTED)
 
-    @property
-    def _is_running_in_this_process(self) -> bool:
-        return self.run.call_id in self._services.open_calls.runs
+    def _start_recovery(self, permit: Permit) -> list[asyncio.Task[None]]:
+        if self.run.call_id in self._services.open_calls.runs:
+            return []  # the tool is running in this very process
+        tasks = []
+        if self.run.tool.lookup is not None:
+            lookup = _complete_by_lookup(self._call_log, self._request, permit, self._attempt_ledger)
+            tasks.append(asyncio.create_task(lookup))
+        if self._attempt_ledger is not None and self._tool_call.arguments == self._request.arguments:
+            tasks.append(asyncio.create_task(self._take_over(self._attempt_ledger)))
+        return tasks
 
     def _get_deadline_s(self) -> float:
         """Return when to abort the call. Another request's attempt gets more time if it was paused or is a takeover."""
         if self._has_own_attempt:
             return self.run.deadline_s
         active_run = self._services.open_calls.runs.get(self.run.call_id, self.run)
-        return max(self._permit.deadline_s + active_run.paused_s, self._takeover_deadline_s)
+        takeover_deadline_s = 0.0 if self._takeover is None else self._takeover.deadline_s
+        return max(self._permit.deadline_s + active_run.paused_s, takeover_deadline_s)
 
     async def _take_over(self, ledger: AttemptLedger) -> None:
-        acquired = await self._acquire_next_lease(ledger)
+        self._takeover = Takeover(self._services, self._request, self._prerequisites, self._tool_call, self.run, ledger)
+        acquired = await self._takeover.acquire_lease()
         if acquired is None:
             return
         self._start_attempt(acquired.attempts.started_count, free_resources=[], is_delayed=False)
@@ -162,54 +160,6 @@ class SingleAttempt:
             await asyncio.Future()
         finally:
             self._services.open_calls.unfollow(self.run.call_id)
-
-    async def _acquire_next_lease(self, ledger: AttemptLedger) -> AttemptSnapshot | None:
-        """Compete for the next attempt whenever a lease expires. Return None if this request cannot take over.
-
-        `acquire_next` is a compare-and-set, so at most one process wins. The others then wait for the winner's lease.
-        """
-        while (expired := await self._wait_for_lease_expiry(ledger)) is not None:
-            acquired = None
-            thread_slot = self._services.request_slot(self._request, is_retry=True)
-            self.run.assign_slot(thread_slot)
-            try:
-                if thread_slot is not None:
-                    await thread_slot.wait()
-                if not await self._prepare_retry():
-                    return None
-                acquired = await AttemptLease(self._call_log, ledger, self.run).acquire_next(expired)
-            except ClusterError:
-                return None
-            finally:
-                if acquired is None:
-                    self.run.release_slot()
-            if acquired is not None:
-                return acquired
-        return None
-
-    async def _prepare_retry(self) -> bool:
-        """Return False if this call or a parent has ended, or a rollback or a conflicting call forbids a retry."""
-        return not self.run.rejects_nested_calls and await self._prerequisites.prepare_retry(self.run)
-
-    async def _wait_for_lease_expiry(self, ledger: AttemptLedger) -> AttemptSnapshot | None:
-        """Return the recorded attempts once the lease has expired, or None if this request cannot take over."""
-        while True:
-            snapshot = await retry(ledger.read)
-            age_ms = self._call_log.now_ms() - self._tool_call.occurred_at_ms
-            expires_ms = rules.takeover_ms(snapshot.attempts, age_ms=age_ms)
-            if expires_ms is None:
-                return None  # an outcome is recorded, or the backend may have forgotten the idempotency key
-            if self._is_running_in_this_process:
-                return None
-            if not self._call_log.has_ledgers:
-                return None  # an upgrade still keeps the processor at a rules version that cannot store leases
-            remaining_ms = rules.deadline_ms(snapshot.attempts, self.run.tool.settle_ms) - self._call_log.now_ms()
-            self._takeover_deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
-            if not self.run.tool.has_attempt_after(snapshot.attempts.started_count):
-                return None  # `max_attempts` is reached
-            if self._call_log.now_ms() >= expires_ms:
-                return snapshot
-            await asyncio.sleep((expires_ms - self._call_log.now_ms() + 1) / 1000)
 
     # ---- running an attempt ------------------------------------------------------------------------------------------
 

@@ -13,13 +13,13 @@ missing:
     COMMITTED      has a final outcome          see `_resolve_final_outcome`   the result, or how the undo ended
 
 A decision may carry a *dispatch*, an order to run the tool or its undo. A call's dispatches are numbered by *epoch*,
-and `live_epoch` is the newest. A `CommittedDecision` (`committed`) is any decision read from the log: there the word
-refers to the Kafka transaction, not to the status.
+and `live_epoch` is the newest. An undo dispatch is completed by an event with the outcome OK, the *undo OK*.
+
+A `CommittedDecision` (`committed`) is any decision read from the log: there the word refers to the Kafka transaction.
 """
 
 import asyncio
-import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import count, takewhile
@@ -44,16 +44,13 @@ from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters, find_fault
-from epochfence.protocol.conventions.finishing import FINISH_DETAIL
 from epochfence.protocol.conventions.reason_codes import parse_event_reason
-from epochfence.protocol.conventions.start_election import START_CLAIM_CODE, format_start_window
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Action, CommittedBy, EventType, Outcome, Reason, Status, Verdict
 from epochfence.stories.call_view import CallView
 from epochfence.stories.states import State
 from epochfence.system.asyncio_compat import timeout
-from epochfence.system.bounded_dict import BoundedDict
 
 log = Logger()
 
@@ -72,7 +69,7 @@ _SEARCH_TIMEOUT_S = 5.0
 
 
 class DecisionMetadata(NamedTuple):
-    """The parts of a decision that determine which client starts the tool (see the last section of this file).
+    """The parts of a decision that determine which client starts the tool (see start_rights.py).
 
     `decision_latency_ms` is the time from the event's append to its decision, by the brokers' clocks.
     """
@@ -248,28 +245,29 @@ class CallHistory:
         """
         decision = committed.decision
         view = self._build_view(committed)
-        if _includes_ok(view):
+        if _includes_undo_ok(view):
             return view
         assert decision.commit_seq is not None, "a committed call has a commit_seq"
         if not _has_dispatch_after_commit(decision):
             ok = await self._connection.decision(committed.partition, decision.commit_seq)
             return self._build_view(committed, ok)
-        earlier = await self._fetch_history(partial(_closes_epoch, decision.live_epoch))
+        earlier = await self._fetch_history(partial(_is_undo_ok, decision.live_epoch))
         view = self._build_view(committed)  # from the cache, which the search has just filled
         is_history_complete = len(earlier) >= decision.call_seq - 1
-        if _includes_ok(view) or is_history_complete:
+        if _includes_undo_ok(view) or is_history_complete:
             return view
-        return self._build_view(committed, await self._scan_for_undo_ok(committed, decision.commit_seq))
+        scanned_ok = await self._scan_for_undo_ok(committed, decision.commit_seq)
+        return self._build_view(committed) if scanned_ok is None else self._build_view(committed, scanned_ok)
 
-    async def _scan_for_undo_ok(self, committed: CommittedDecision, commit_seq: int) -> CommittedDecision:
-        """As a last resort, read the partition's decisions one by one. Return the OK, or `committed` if none."""
+    async def _scan_for_undo_ok(self, committed: CommittedDecision, commit_seq: int) -> CommittedDecision | None:
+        """As a last resort, read the partition's decisions one by one."""
         for seq in range(commit_seq + 1, committed.decision.seq):
             if seq > commit_seq + _MAX_SCANNED_DECISIONS:
                 raise ClusterError("the decision that says whether the effect was undone or kept was not found")
             later = await self._connection.decision(committed.partition, seq)
-            if later.decision.call_id == self._call_id and _closes_epoch(committed.decision.live_epoch, later):
+            if later.decision.call_id == self._call_id and _is_undo_ok(committed.decision.live_epoch, later):
                 return later
-        return committed
+        return None
 
     def _build_view(self, last: CommittedDecision, *extra: CommittedDecision) -> CallView:
         """Summarize the cached decisions and `extra`, up to and including `last`."""
@@ -303,7 +301,8 @@ class CallHistory:
         """Return the metadata of all the call's decisions. The list is truncated if some cannot be read."""
         if self._newest is not None and self._newest.decision.call_seq == 1:
             return [to_decision_metadata(self._newest)]  # the usual case: the call has just opened
-        return [to_decision_metadata(committed) for committed in await self._fetch_history_or_cached(lambda _: False)]
+        history = await self._fetch_history_or_cached(stop_at=lambda _: False)
+        return [to_decision_metadata(committed) for committed in history]
 
     async def _fetch_history_or_cached(self, stop_at: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
         """Like `_fetch_history`, but fall back to the cache on an error or timeout."""
@@ -358,7 +357,7 @@ def _has_dispatch_after_commit(decision: Decision) -> bool:
     return decision.committed_epoch != decision.live_epoch
 
 
-def _includes_ok(view: CallView) -> bool:
+def _includes_undo_ok(view: CallView) -> bool:
     return view.closed_by is not None
 
 
@@ -370,7 +369,7 @@ def _dispatches_undo(committed: CommittedDecision) -> bool:
     return committed.decision.dispatch is not None and committed.decision.dispatch.action is Action.COMPENSATE
 
 
-def _closes_epoch(epoch: int, committed: CommittedDecision) -> bool:
+def _is_undo_ok(epoch: int, committed: CommittedDecision) -> bool:
     decision = committed.decision
     is_accepted_ok = decision.outcome is Outcome.OK and decision.verdict in (Verdict.COMMIT, Verdict.SETTLE)
     return is_accepted_ok and decision.live_epoch == epoch
@@ -391,60 +390,3 @@ def _build_no_call_error(decision: Decision, event: Event | None = None) -> Exce
 def _require_incarnation(decision: Decision) -> int:
     assert decision.incarnation is not None, "only a CANCELLED call has none"
     return decision.incarnation
-
-
-# ---- the right to start a tool ----------------------------------------------------------------------------------
-# Several clients may request the same call, but only one may start its tool. They all elect the same event from the
-# call's decisions (`protocol.conventions.start_election`), and its sender has the right to start. The opening ToolCall
-# wins if it was decided while its sender was sure to be waiting. Otherwise the first claim wins. Decisions repeat the
-# event's id, so the ids built here carry what the election needs.
-
-_MAX_ABANDONED = 100_000
-
-
-def new_opening_id(answer_timeout_ms: int, *, finishes: bool = False) -> str:
-    """Return an event_id for a ToolCall whose sender runs the tool itself.
-
-    The id encodes how long the sender waits for the decision. With `finishes`, it also marks the call for forward
-    recovery: if its outcome is in doubt, it is completed instead of undone.
-    """
-    reason = format_start_window(answer_timeout_ms)
-    if finishes:
-        reason += f"\n{FINISH_DETAIL}"
-    return new_id(reason)
-
-
-def new_start_claim_id() -> str:
-    """Return an event_id for a state query that also claims the right to start."""
-    return new_id(START_CLAIM_CODE)
-
-
-class AbandonedStartRights:
-    """Ids of this process's events that may hold the right to start, but whose callers have stopped waiting.
-
-    If such an event wins, nobody would start the tool and the call would time out. So the next caller in this process
-    to request the same call, over any connection, inherits the right. Thread-safe.
-    """
-
-    def __init__(self) -> None:
-        self._event_ids: BoundedDict[str, bool] = BoundedDict(_MAX_ABANDONED)
-
-    def add(self, event_ids: Iterable[str]) -> None:
-        """Add events. Beyond the size limit the oldest are evicted, and their calls simply time out."""
-        for event_id in event_ids:
-            self._event_ids[event_id] = True
-
-    def contains(self, event_id: str) -> bool:
-        return event_id in self._event_ids
-
-    def claim(self, event_id: str) -> bool:
-        """Take over an abandoned event's right. Returns True to at most one caller."""
-        return self._event_ids.pop(event_id, False)  # atomic, so it needs no lock
-
-    def clear(self) -> None:
-        """Drop all events. Called after a fork, because they belong to the parent process."""
-        self._event_ids.clear()
-
-
-ABANDONED_START_RIGHTS = AbandonedStartRights()
-os.register_at_fork(after_in_child=ABANDONED_START_RIGHTS.clear)

@@ -17,7 +17,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from epochfence.clients.bodies import Body, as_bytes, as_payload, validate_tool_functions
 from epochfence.clients.call_ids import mint
-from epochfence.clients.call_state import CallHistory, new_opening_id
+from epochfence.clients.call_state import CallHistory
 from epochfence.clients.connections.interface import Connection, get_owner_loop, require_write_access
 from epochfence.clients.function_runner import LoopBoundFunction, ToolFunction
 from epochfence.clients.outcomes import (
@@ -38,6 +38,7 @@ from epochfence.clients.planner_call import (
     wait_for_decision,
 )
 from epochfence.clients.round_trip import build_state_query, new_id
+from epochfence.clients.start_rights import new_opening_id
 from epochfence.errors import ClusterError, UsageError, require_callable, require_text, require_type
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy

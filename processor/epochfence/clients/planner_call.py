@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from enum import Enum, auto
 from typing import Any
 
-from epochfence.clients.call_state import ABANDONED_START_RIGHTS, CallHistory, DecisionMetadata, new_start_claim_id
+from epochfence.clients.call_state import CallHistory, DecisionMetadata
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import MissingCompensatorCheck
 from epochfence.clients.connections.interface import Connection, Watch
@@ -31,6 +31,7 @@ from epochfence.clients.function_runner import (
 )
 from epochfence.clients.outcomes import CallOutcome, Permit, PermitOrOutcome, Unknown
 from epochfence.clients.round_trip import build_state_query, cancel_and_wait, new_id
+from epochfence.clients.start_rights import ABANDONED_START_RIGHTS, new_start_claim_id
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError

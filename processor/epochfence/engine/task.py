@@ -326,25 +326,29 @@ class PartitionTask:
     def seal(self, now_ms: int, sink: Sink, *, with_table: bool = True) -> int:
         """Prepare to commit: expire old calls, and write the last decision with the checkpoint.
 
-        `with_table` also brings the table up to date, even if nothing new was decided. Otherwise `on_commit` buffers
-        the changes. Returns the number of calls written to the table. Stream time is capped at `now_ms`.
+        Returns the number of calls written to the table. Stream time is capped at `now_ms`.
+
+            closed calls   with_table   the table
+            in memory      False        is left behind, and `on_commit` buffers the changes
+            in memory      True         catches up, even if nothing new was decided
+            on disk        either       catches up: that store survives a restart, so it must not get ahead
         """
         if self._held_body is not None:
             self._seal_decisions(now_ms, sink)  # sets `_new_checkpoint`
+        has_new_decisions = self._new_checkpoint is not None
 
-        # A store of closed calls on disk survives a restart, so it must never get ahead of the table.
         self._seal_writes_table = with_table or not isinstance(self._closed_store, MemoryTable)
         checkpoint = self._new_checkpoint or self._committed_checkpoint
-        is_table_stale = self._new_checkpoint is not None or self.is_table_behind
+        is_table_stale = has_new_decisions or self.is_table_behind
         # The store applies staged changes on commit. One on disk is staged below, because it reuses the encoded rows.
-        if self._new_checkpoint is not None and isinstance(self._closed_store, MemoryTable):
+        if has_new_decisions and isinstance(self._closed_store, MemoryTable):
             self._closed_store.stage_changes(self._changed_calls)
         if not self._seal_writes_table or not is_table_stale or checkpoint is None:
             return 0
 
         changes = self._table_buffer.with_changes(self._changed_calls)
         rows: Iterable[KeyValueRow] = iter_table_rows(changes, checkpoint)
-        if self._new_checkpoint is not None and not isinstance(self._closed_store, MemoryTable):
+        if has_new_decisions and not isinstance(self._closed_store, MemoryTable):
             rows = list(rows)
             self._closed_store.stage(self._table_changes, rows)
         for key, value in rows:
@@ -390,7 +394,7 @@ class PartitionTask:
             retention_ms=partition.parameters.retention_ms,
             max_body_bytes=partition.parameters.max_body_bytes,
             chain=self._chain.compute_next_head(),
-            # The link to the previous checkpoint, which rules version 1 does not have.
+            # The link to the previous checkpoint, which version 1 of the protocol's rules does not have.
             continues=self._chain.head.decisions if partition.rules_version > 1 else None,
         )
 

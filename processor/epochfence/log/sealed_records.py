@@ -86,14 +86,19 @@ class SealFilter:
         delivered_offsets: dict[int, int] = {}
         for partition, offset in batch.next_offsets.items():
             if partition in batch.at_end:
-                # There is nothing more to fetch here, so other partitions must not be paused in favor of this one.
+                # There is nothing more to fetch here, so `select_partitions_to_pause` must not favor this partition.
                 self._buffered_bytes.pop(partition, None)
-            if partition in batch.at_end or not self.get_unsealed(partition):
+            is_checkpoint_expected = partition not in batch.at_end and bool(self.get_unsealed(partition))
+            if not is_checkpoint_expected:
                 delivered_offsets[partition] = offset
-            ends_at_checkpoint = partition not in self._partitions_with_void_tail and not self.get_unsealed(partition)
-            if ends_at_checkpoint and offset >= self._start_offsets.get(partition, 0):
+            if self._can_resume_at(partition, offset):
                 resume_offsets[partition] = offset
         return SealedBatch(records, resume_offsets, delivered_offsets)
+
+    def _can_resume_at(self, partition: int, fetched_to: int) -> bool:
+        """A new reader trusts the first checkpoint that it sees, so it must start right after a sealed decision."""
+        is_last_decision_sealed = partition not in self._partitions_with_void_tail and not self.get_unsealed(partition)
+        return is_last_decision_sealed and fetched_to >= self._start_offsets.get(partition, 0)
 
     def _update_buffered_bytes(self, record: CommittedRecord, unsealed_count: int) -> None:
         if unsealed_count:

@@ -47,9 +47,9 @@ class Seal(Generic[Item]):
         self.head = head
         self.unsealed: list[Item] = []
         self.missing_seq: int | None = None
-        """Set if the newest sealed run has or follows a gap. Decisions were lost, so the reader should fail."""
+        """The start of a permanent gap, in or before the newest sealed run. The reader should fail at once."""
         self.cut_off_seq: int | None = None
-        """Set while a gap makes every run void. The processor may yet fill it by deciding again."""
+        """The start of a gap that only void runs follow. The processor may yet fill it, so the reader can read on."""
         self._first_seq = 0
         self._last_seq = 0
         self._first_skipped_seq: int | None = None
@@ -91,13 +91,7 @@ class Seal(Generic[Item]):
         self.unsealed = []
 
     def _is_void_run(self, checkpoint: Checkpoint) -> bool:
-        """Judge a run by the previous checkpoint, whose hash its own checkpoint names (except in rules version 1).
-
-        previous checkpoint   no seq is missing   a seq is missing
-        the head              sealed              void: a delayed abort removed the run's start
-        the last void one     void                void
-        any other             void                sealed, with `missing_seq`: that checkpoint was lost too
-        """
+        """Whether the run fails to extend the head. Each checkpoint names the hash of the one that it `continues`."""
         head = self.head
         if head is None:
             return False
@@ -105,8 +99,10 @@ class Seal(Generic[Item]):
             return True  # it repeats sealed decisions
         previous_chain = checkpoint.continues
         if previous_chain is None or head.chain is None:
-            return False
+            return False  # nothing to compare: version 1 of the protocol does not link its checkpoints
         is_complete = self._first_seq == head.seq + 1 and self._first_skipped_seq is None
         if previous_chain == head.chain:
-            return not is_complete
+            return not is_complete  # the head's next transaction, of which a delayed abort may have removed a part
+        # The run is void if it continues a rival of the head (there is no gap) or a void checkpoint. Any other was
+        # lost in the gap, and clients may have acted on it. So `add` then seals the run and sets `missing_seq`.
         return is_complete or previous_chain == self._void_chain

@@ -1,8 +1,12 @@
 """Maps the protocol's statuses and flags to the seven call states that users see.
 
-Only the status COMMITTED is ambiguous, because a call commits when either its result or its undo is accepted, and stays
-COMMITTED whatever follows. A booking may go through after its undo found nothing to cancel. That late effect needs an
-operator or a further undo, the *clean-up*. Each attempt at the tool or an undo has a number, its *epoch*.
+Each status has one state, except COMMITTED. That only means that a result or an undo was accepted, and it is permanent:
+
+    a booking times out, and its undo finds nothing to cancel     COMMITTED   undone
+    it goes through late, so a second undo starts: a *clean-up*   COMMITTED   being undone
+    the clean-up fails until no attempt is left                   COMMITTED   needs a person
+
+Each attempt at the tool or an undo has a number, its *epoch*. `live_epoch` is the newest.
 """
 
 from enum import StrEnum
@@ -58,10 +62,10 @@ def parse_state(name: str) -> State:
 def state_after(decision: Decision) -> State | None:
     """Return the call's state after this decision, or None if it changes nothing or is not about a call.
 
-    A single decision does not show that the agent is completing the call, or a rollback undoing it. `CallView` does.
+    Retries by the agent and rollbacks do not show in a single decision. Use `CallView` to take them into account.
     """
     if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
-        return None
+        return None  # there is no call, or the event was meant for another call with the same id
     reports_late_effect = decision.orphaned_effect
     if decision.verdict is Verdict.REJECT and not reports_late_effect:
         return None
@@ -69,10 +73,14 @@ def state_after(decision: Decision) -> State | None:
         return None  # it only prepares for an operator's resolution, which follows
     if decision.status is not Status.COMMITTED:
         return _STATE_BY_STATUS.get(decision.status, State.NEEDS_A_PERSON)
+    return _committed_state_after(decision)
+
+
+def _committed_state_after(decision: Decision) -> State:
     starts_cleanup = decision.dispatch is not None
     if starts_cleanup:
         return State.BEING_UNDONE
-    effect_may_remain = decision.unsettled or reports_late_effect
+    effect_may_remain = decision.unsettled or decision.orphaned_effect
     if decision.verdict is Verdict.ESCALATE or effect_may_remain:
         return State.NEEDS_A_PERSON
     if decision.event is EventType.COMPENSATION:
@@ -89,7 +97,8 @@ def state_of_record(record: CallRecord) -> State:
         return _STATE_BY_STATUS.get(record.status, State.NEEDS_A_PERSON)
     if record.committed_outcome is Outcome.SUCCESS:
         return State.DONE
-    if is_cleaning_up(record) and record.live_epoch < record.max_epochs:
+    has_attempts_left = record.live_epoch < record.max_epochs
+    if is_cleaning_up(record) and has_attempts_left:
         return State.BEING_UNDONE
     effect_may_remain = record.cleanup_in_flight or record.may_stand or record.has_flagged_effect
     if effect_may_remain:

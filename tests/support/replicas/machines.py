@@ -5,7 +5,7 @@ import contextvars
 from collections import defaultdict
 from contextlib import asynccontextmanager
 
-from epochfence.clients.call_state import AbandonedStartRights
+from epochfence.clients.start_rights import AbandonedStartRights
 from epochfence.protocol.ledgers import is_ledger_request
 from epochfence.testing import VirtualTimeLoop
 

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
-from epochfence.clients.call_state import AbandonedStartRights
+from epochfence.clients.start_rights import AbandonedStartRights
 from epochfence.testing import VirtualTimeLoop
 from epochfence.testing.virtual_time import NothingWillComeError
 from tests.support.seeded.chance import Chance

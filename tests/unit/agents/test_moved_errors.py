@@ -4,7 +4,7 @@ from importlib import import_module
 
 import pytest
 
-from epochfence.agents.tool_errors.stored_errors import deserialize_error
+from epochfence.agents.tool_errors.restored_errors import deserialize_error
 
 
 @pytest.mark.parametrize(

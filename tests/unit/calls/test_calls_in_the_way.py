@@ -8,8 +8,8 @@ import pytest
 
 from epochfence.calls import BusyError, PersonNeeded
 from epochfence.calls.call_log import to_call_ref
+from epochfence.calls.resource_conflicts import RESOURCE_CHANGED_REASON, ResourceConflicts
 from epochfence.calls.resource_queue import TicketsAhead
-from epochfence.calls.resources import RESOURCE_CHANGED_REASON, Resources
 from epochfence.protocol.conventions.replica_coordination import QueueJoined, QueueLeft, queue_ledger
 from tests.support.logs.scripted_calls import (
     FAILS,
@@ -135,9 +135,9 @@ async def test_an_undo_and_its_preview_look_through_later_calls_without_an_effec
         if kind in ("undone", "irreversible"):
             await replica.calls.undo(kind)
     await asyncio.sleep(1)
-    resources = Resources(replica.calls.log)
-    assert await resources.has_undo_conflict(first, ()) == is_changed
-    assert not await resources.has_undo_conflict(first, later.split())
+    conflicts = ResourceConflicts(replica.calls.log)
+    assert await conflicts.has_undo_conflict(first, ()) == is_changed
+    assert not await conflicts.has_undo_conflict(first, later.split())
     report = await replica.calls.undo("a")
     assert ("a" in fleet.seats, [left.reason for left in report.not_undone]) == (
         is_changed,
@@ -178,10 +178,10 @@ async def test_a_preview_counts_an_outer_call_as_a_change_but_not_an_inner_call(
     replica = await fleet.replica()
     outer = to_call_ref(await replica.book("outer", execute=execute, resources=["x", "y"]))
     inner = to_call_ref(await replica.calls.log.fetch_state("inner"))
-    resources = Resources(replica.calls.log)
-    assert not await resources.has_undo_conflict(outer, ())
-    assert [await resources.has_undo_conflict(inner, going) for going in ([], ["outer"])] == [True, False]
-    assert await resources.fetch_own_and_ancestor_resources(inner) == {"x", "y"}
+    conflicts = ResourceConflicts(replica.calls.log)
+    assert not await conflicts.has_undo_conflict(outer, ())
+    assert [await conflicts.has_undo_conflict(inner, going) for going in ([], ["outer"])] == [True, False]
+    assert await conflicts.fetch_own_and_ancestor_resources(inner) == {"x", "y"}
 
 
 def test_the_tickets_ahead_do_not_depend_on_the_order_of_reading():

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 
 from epochfence.calls import Identity, Key, recovery
-from epochfence.calls.resources import PARENT_EFFECT_REASON
+from epochfence.calls.resource_conflicts import PARENT_EFFECT_REASON
 from epochfence.calls.rollback.operator_rollback import OperatorRollback
 from epochfence.clients.operator import Operator
 from epochfence.clients.outcomes import (

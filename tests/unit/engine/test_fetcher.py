@@ -77,7 +77,7 @@ def test_a_cluster_that_does_not_answer_says_nothing_of_a_record(monkeypatch: py
 def test_hidden_answers_hold_up_the_merge_once_and_stay_known_through_a_failed_fetch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(fetching, "SUSPECT_END_WAIT_S", -1.0)
+    monkeypatch.setattr(fetching, "_HIDDEN_RECORDS_WAIT_S", -1.0)
     monkeypatch.setattr(fetching, "PROCESS_STALL_S", 1e9)
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
     facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)

@@ -7,8 +7,9 @@ and its receipts (digests of finished turns); `rewind_position` does the matchin
 from collections.abc import Iterable
 from dataclasses import replace
 
+from epochfence.agents.history.logged_turns import LoggedCall, LoggedConversation
 from epochfence.agents.history.missed_reader import MissedCallsReader
-from epochfence.agents.history.rewind_position import LoggedCall, LoggedConversation, RetainedHistory, find_history_end
+from epochfence.agents.history.rewind_position import RetainedHistory, find_history_end
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.conversations import count_seen_entries

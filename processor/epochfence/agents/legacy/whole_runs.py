@@ -9,7 +9,7 @@ The response cannot tell whether there was an effect: a hook may fail after `boo
 
 1. The call runtime runs the wrapper from `build_body`, which sets PENDING_EXECUTION and calls `execute`.
 2. The framework calls the tool, whose `@fenced` wrapper reports to `function_scope` and `record_return`.
-3. `_build_payload` derives the outcome to log, or `_record_and_classify_error` if `execute` raised.
+3. `_build_payload` derives the outcome to log, or `_translate_error` if `execute` raised.
 4. `get_response` turns the logged outcome into the result of `Fence.run`.
 
 `asks` lists *interrupt* types, which a tool raises or returns to request user input before it has any effect.
@@ -32,7 +32,8 @@ from epochfence.agents.identity.call_identity import NoKeyError
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelCall
 from epochfence.agents.scope.model_calls import unwrap_result
-from epochfence.agents.tool_errors.stored_errors import deserialize_error, format_error_for_model
+from epochfence.agents.tool_errors.restored_errors import deserialize_error
+from epochfence.agents.tool_errors.stored_errors import format_error_for_model
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
 from epochfence.agents.values.answers import serialize_result
 from epochfence.agents.values.serialization import decode_bytes
@@ -55,7 +56,10 @@ class StartedTwiceError(UsageError):
 
 
 class FrameworkExecution:
-    """Lets the function start once, or repeatedly if idempotent. `call` is None only for `expect_rejection`."""
+    """Watches one call's function, and lets it start only once, unless it is idempotent.
+
+    `call` is None if the arguments yield no deduplication key. The function may then not start: see `expect_rejection`.
+    """
 
     def __init__(self, tool: FencedTool, call: FencedCall | None, interrupt_types: tuple[type, ...]) -> None:
         self.tool = tool
@@ -105,7 +109,10 @@ class FrameworkExecution:
         try:
             yield
         except Exception as error:
-            translated = self._record_and_classify_error(error)
+            # Interrupts aside, keep the function's error, because the framework's says nothing about the effect.
+            if self.error is None or isinstance(error, self._interrupt_types):
+                self.error = error
+            translated = self._translate_error(self.error)
             if translated is error:
                 raise
             raise translated from error
@@ -188,21 +195,11 @@ class FrameworkExecution:
 
     def _build_payload(self, response: Any) -> dict[str, Any]:
         """Return the payload of a success. Raise NoEffect if nothing was done, or another error if that is in doubt."""
-        if isinstance(response, ErrorAnswer):  # the framework returned a failure instead of raising it
-            if self._has_returned:
-                self.error = AnsweredWithError(str(response.answer))
-                raise self.error
-            response = response.answer
-        elif not self._has_started:
-            log.warning(
-                "a fenced tool has an answer, but its function was not called: another function answered",
-                tool=self.tool.name,
-                what_to_do="give the agent the same function as Fence.open",
-            )
         if not self._has_returned:
-            if self.error is not None:  # the function raised, and the framework caught it
-                raise self._record_and_classify_error(self.error)
-            raise NoEffect({"answer": response})  # it never ran, or returned an interrupt
+            raise self._explain_missing_return(response)
+        if isinstance(response, ErrorAnswer):  # the framework reports a failure, although the function has run
+            self.error = AnsweredWithError(str(response.answer))
+            raise self.error
         codec = self.tool.forms["return"]
         stored, _ = serialize_result(codec, self.returned)
         payload = stored | ({} if response is self.returned else {"answer": response})
@@ -211,20 +208,31 @@ class FrameworkExecution:
             raise NoEffect(payload)
         return payload
 
-    def _record_and_classify_error(self, error: BaseException) -> BaseException:
+    def _explain_missing_return(self, response: Any) -> BaseException:
+        """Return what to raise if the framework has responded although the function returned no result."""
+        if isinstance(response, ErrorAnswer):
+            response = response.answer
+        elif not self._has_started:
+            log.warning(
+                "a fenced tool has an answer, but its function was not called: another function answered",
+                tool=self.tool.name,
+                what_to_do="give the agent the same function as Fence.open",
+            )
+        if self.error is not None:  # the function raised, and the framework caught it
+            return self._translate_error(self.error)
+        return NoEffect({"answer": response})  # it never ran, or returned an interrupt
+
+    def _translate_error(self, error: BaseException) -> BaseException:
         """Return what to raise to the runtime: NoEffect ends the call, while any other error leaves it in doubt."""
-        # Interrupts aside, keep the function's error, because the framework's says nothing about the effect.
-        if self.error is None or isinstance(error, self._interrupt_types):
-            self.error = error
         may_have_effect = self._raised_undeclared_error or self._has_returned
         if may_have_effect:
-            return self.error
-        if isinstance(self.error, self._interrupt_types):
+            return error
+        if isinstance(error, self._interrupt_types):
             return NoEffect({"asks": True})
         # The function never ran, or raised an error that the tool lists in `no_effect`.
         assert self._call is not None
-        self._call.invocation.error = self.error
-        return self._call.invocation.build_refusal(self.error)
+        self._call.invocation.error = error
+        return self._call.invocation.build_refusal(error)
 
     def get_response(self, call_result: Ended) -> Any:
         """Return the framework's stored response, or raise the tool's interrupt or NotDone."""

@@ -1,8 +1,7 @@
 """Store a tool's exception in the log as JSON, so that a repeat of the call can raise it again.
 
 A tool declares `no_effect=CardError`, meaning that this exception proves it did nothing. When it raises one,
-`serialize_error` stores it. If the agent replays the call, perhaps in another process, `deserialize_error` rebuilds the
-exception with its class, attributes and HTTP status, so that the same `except` clause handles it.
+`serialize_error` stores it. From the class, attributes and HTTP response, restored_errors.py can rebuild it later.
 
 Some arguments, such as a card number or an API client, are kept out of the log (*unlogged*). An exception may quote
 them, so they limit what is stored:
@@ -14,16 +13,14 @@ them, so they limit what is stored:
 | a data value | the class | the class and the status |
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache
 from typing import Any, Final
 
 from epochfence.agents.tool_errors.masking import Mask, TextPolicy, collect_secret_fragments, get_attributes
-from epochfence.agents.tool_errors.stored_responses import StoredMapping, restore_response, serialize_response
-from epochfence.agents.values.classes import resolve_moved_module
-from epochfence.agents.values.serialization import Shape, needs_annotation, pack_value, unpack_value
+from epochfence.agents.tool_errors.stored_responses import serialize_response
+from epochfence.agents.values.serialization import Shape, needs_annotation, pack_value
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.declaration import ErrorMatcher
@@ -43,7 +40,7 @@ _Packed = tuple[Any, Shape]
 
 _UNMASKED: Final = None  # the mask for `_try_pack` that keeps everything
 _STATUS_ONLY: Final = None  # the mask for `serialize_response` that omits the reason, headers and body
-_OS_ERROR_FIELDS = ("errno", "strerror", "filename")
+OS_ERROR_FIELDS = ("errno", "strerror", "filename")
 _MAX_FIELD_BYTES = 16_384
 """Larger fields are dropped. If the log rejected the error as oversized, the call's outcome would be unknown."""
 
@@ -54,7 +51,8 @@ def serialize_error(
     """Convert an exception to JSON.
 
     `declared` is the tool's `no_effect` option. `logs_messages` is the `error_messages` setting, which applies to
-    library messages. `clients` are the unlogged arguments. The caller has marked on `error` which kind they are.
+    library messages. `clients` are the unlogged arguments. If there are any, the caller must first pass `error` to
+    `withhold_message`, which selects the row of the table above.
     """
     base = next((cls for cls in declared if isinstance(cls, type) and isinstance(error, cls)), type(error))
     stored = {"error": base.__name__, **_serialize_class(error), "message": "", "args": []}
@@ -125,7 +123,7 @@ def _serialize_class(error: BaseException) -> dict[str, Any]:
 
 
 def _get_fields(error: BaseException) -> dict[str, Any]:
-    os_fields = {name: getattr(error, name) for name in _OS_ERROR_FIELDS if isinstance(error, OSError)}
+    os_fields = {name: getattr(error, name) for name in OS_ERROR_FIELDS if isinstance(error, OSError)}
     return {name: value for name, value in (get_attributes(error) | os_fields).items() if not name.startswith("__")}
 
 
@@ -140,7 +138,10 @@ def _serialize_status_only(error: BaseException) -> dict[str, Any]:
 
 
 def _serialize_simple_fields(error: BaseException, mask: Mask | None) -> dict[str, Any]:
-    args, shape = _try_pack(list(error.args), mask) or _try_pack([format_error_for_model(error)], mask) or ([], None)
+    packed_args = _try_pack(list(error.args), mask)
+    if packed_args is None:  # store the message in their place
+        packed_args = _try_pack([format_error_for_model(error)], mask)
+    args, shape = packed_args or ([], None)
     parts = {name: _try_pack(value, mask, name) for name, value in _get_fields(error).items()}
     fields = {name: part for name, part in parts.items() if part is not None and not _lacks_class(part)}
     return {"args": args, "shape": shape, "fields": fields}
@@ -159,8 +160,9 @@ def _serialize_object_fields(error: BaseException, mask: Mask, *, logs_messages:
                 nested = _serialize_class(value) | _serialize_simple_fields(value, nested_mask)
                 objects[name] = {"error": nested | {"response": serialize_response(value, nested_mask)}}
         elif "stripe.StripeObject" in get_mro_names(value):
-            if record := _try_pack(value.to_dict(), mask):
-                objects[name] = {"record": record[0]}
+            if packed := _try_pack(value.to_dict(), mask):
+                json_value, _ = packed
+                objects[name] = {"record": json_value}
         elif _contains_custom_class(value):
             exact = _try_pack(value, mask, name, exact=True)
             if exact is not None and not _lacks_class(exact):
@@ -191,116 +193,5 @@ def _contains_custom_class(value: Any) -> bool:
 
 def _lacks_class(packed: _Packed) -> bool:
     """Whether restoring the value needs a custom class that its shape does not name."""
-    return needs_annotation(packed[1])
-
-
-# ---- deserialization -------------------------------------------------------------------------------------------------
-
-
-def deserialize_error(stored: dict[str, Any], declared: tuple[ErrorMatcher, ...]) -> BaseException | None:
-    """Restore a logged exception. Return None if its class is no longer declared or loaded."""
-    for cls in _iter_candidate_classes(stored, declared):
-        with suppress(Exception):  # the class needs an object that the log does not have
-            error = _instantiate(cls, stored)
-            if is_user_class(cls) or _is_printable(error):
-                return error
-            return _instantiate(_get_printable_subclass(cls), stored)
-    return None
-
-
-def _iter_candidate_classes(
-    stored: dict[str, Any], declared: tuple[ErrorMatcher, ...]
-) -> Iterator[type[BaseException]]:
-    """Yield the exact class, then a moved one, then base classes. Names from the log are never imported.
-
-    Only declared classes and their subclasses qualify, unless `no_effect` has a predicate, which could match any class.
-    """
-    bases = [matcher for matcher in declared if isinstance(matcher, type) and matcher.__name__ == stored.get("error")]
-    subclasses = dict.fromkeys(cls for base in bases for cls in _iter_subclasses(base))
-    same_name = [cls for cls in subclasses if cls.__qualname__ == stored.get("class")]
-    has_predicate = not all(isinstance(matcher, type) for matcher in declared)
-    yield from _merge_botocore_classes([cls for cls in same_name if _is_defined_in(cls, stored.get("module"))])
-    if has_predicate:
-        yield from _find_loaded(stored.get("module"), stored.get("class"))
-    # Match by name alone if a deploy moved the class and the name is unambiguous, or if an old record has no module.
-    if "module" not in stored or len({cls.__module__ for cls in same_name}) == 1:
-        yield from _merge_botocore_classes(same_name)
-    yield from bases
-    if has_predicate:
-        yield from _iter_loaded_classes(stored)
-
-
-def _iter_loaded_classes(stored: dict[str, Any]) -> Iterator[type[BaseException]]:
-    for module, name in ([stored.get("module"), stored.get("class")], *stored.get("bases", ())):
-        yield from _find_loaded(module, name)
-
-
-def _find_loaded(module: str | None, name: str | None) -> list[type[BaseException]]:
-    classes = [cls for cls in _iter_subclasses(Exception) if cls.__qualname__ == name and _is_defined_in(cls, module)]
-    return _merge_botocore_classes(classes)
-
-
-def _is_defined_in(cls: type, logged_module: str | None) -> bool:
-    return logged_module is not None and cls.__module__ in (logged_module, resolve_moved_module(logged_module))
-
-
-def _merge_botocore_classes(same_name: list[type[BaseException]]) -> list[type[BaseException]]:
-    """Combine botocore's per-session, per-service classes into one subclass, so that `except` matches any of them."""
-    if len(same_name) > 1 and all(cls.__module__ == "botocore.errorfactory" for cls in same_name):
-        return [_get_printable_subclass(*same_name)]
-    return same_name
-
-
-class _PrintableMixin:
-    """Overrides a library's `__str__` and `__repr__`, which may need attributes that were not logged."""
-
-    __str__ = BaseException.__str__
-    __repr__ = BaseException.__repr__
-
-
-def _create_printable_subclass(*classes: type[BaseException]) -> type[BaseException]:
-    first = classes[0]
-    return type(first.__name__, (_PrintableMixin, *classes), {"__module__": first.__module__})
-
-
-_get_printable_subclass: Callable[..., type[BaseException]] = cache(_create_printable_subclass)
-
-
-def _is_printable(error: BaseException) -> bool:
-    with suppress(Exception):
-        str(error)
-        repr(error)
-        return True
-    return False
-
-
-def _instantiate(cls: type[BaseException], stored: dict[str, Any]) -> BaseException:
-    args = unpack_value(stored["args"], stored.get("shape"))
-    error = cls.__new__(cls, *args)
-    object.__setattr__(error, "args", tuple(args))  # also for a frozen dataclass
-    for name, (json_value, shape) in stored.get("fields", {}).items():
-        if json_value is not None or name not in _OS_ERROR_FIELDS:
-            with suppress(AttributeError):
-                object.__setattr__(error, name, unpack_value(json_value, shape))
-    for name, part in stored.get("objects", {}).items():
-        with suppress(Exception):  # the field's class no longer exists
-            object.__setattr__(error, name, _deserialize_object(part))
-    if stored.get("response"):
-        with suppress(Exception):  # another version of the library
-            restore_response(error, stored["response"])
-    return error
-
-
-def _deserialize_object(part: dict[str, Any]) -> Any:
-    if "error" in part:
-        return _instantiate(next(_iter_loaded_classes(part["error"])), part["error"])
-    if "record" in part:
-        return StoredMapping(part["record"])
-    return unpack_value(*part["value"])
-
-
-def _iter_subclasses(cls: type[BaseException]) -> Iterator[type[BaseException]]:
-    if _PrintableMixin not in cls.__bases__:
-        yield cls
-        for subclass in cls.__subclasses__():
-            yield from _iter_subclasses(subclass)
+    _, shape = packed
+    return needs_annotation(shape)

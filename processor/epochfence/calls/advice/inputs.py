@@ -49,8 +49,7 @@ async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, 
         attempts = await call_log.ledger(attempts_ledger(to_call_ref(state))).fetch_newest_entry() or attempts
     try:
         can_undo = await _can_undo(services, tool, state, run)
-        has_no_direct_effect = attempts.outcome is AttemptOutcome.NO_EFFECT
-        lookup_found_nothing = has_no_direct_effect and not await _read_nested_calls(call_log, state)
+        lookup_found_nothing = await _has_lookup_ruled_out_effect(call_log, state, attempts)
     except LogError:
         can_undo = lookup_found_nothing = False  # the undo needs the same records, so it will be escalated
     return AdviceInputs(
@@ -61,6 +60,11 @@ async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, 
         lands_within_ms=_compute_max_effect_delay_ms(tool, state),
         wait_timeout_ms=services.wait_timeout_ms,
     )
+
+
+async def _has_lookup_ruled_out_effect(call_log: CallLog, state: AbortedState, attempts: Attempts) -> bool:
+    """A lookup asks the backend only about the tool's own effect, so it proves nothing if the tool called others."""
+    return attempts.outcome is AttemptOutcome.NO_EFFECT and not await _read_nested_calls(call_log, state)
 
 
 def _compute_max_effect_delay_ms(tool: Tool, state: AbortedState) -> int:
@@ -80,18 +84,19 @@ def _is_standalone(run: Run) -> bool:
 async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: Run | None) -> bool:
     """Whether the call and its nested calls can be undone without an operator.
 
-    If the payment with the key "order-42" expires from the log and is requested again, the backend knows both calls by
-    one UUID (`key_has_earlier_effect`). Undoing the second could then refund the first.
+    Each needs an undo function, and the call's deduplication key must have no earlier effect. If the payment "order-42"
+    expires from the log and is requested again, the backend sees one id, so undoing the second could refund the first.
     """
     if run is not None and _is_standalone(run):
         return run.phase is RunPhase.NOT_STARTED or (tool.undo is not None and not run.key_has_earlier_effect)
-    return tool.undo is not None and await _log_allows_undo(services, state)
+    if tool.undo is None:
+        return False
+    state_determines_advice = has_no_effect(state) or isinstance(state, Escalated | UnderWay)
+    return state_determines_advice or await _log_allows_undo(services, state)
 
 
 async def _log_allows_undo(services: Services, state: AbortedState) -> bool:
     call_log = services.call_log
-    if has_no_effect(state) or isinstance(state, Escalated | UnderWay):
-        return True  # skip the reads: in these states, the advice does not depend on them
     labels = (await call_log.fetch_tool_call(*to_call_ref(state))).labels
     key_has_earlier_effect = KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state))
     if key_has_earlier_effect:

@@ -5,7 +5,7 @@ charge. After a backoff, attempt 2 resends the request with the same key, and th
 
 1. `calls/lifecycle.py` calls `start_first_attempt` and `wait`, or `join` if another request has opened the call.
 2. Once an attempt has failed or is overdue, `_run_loop` asks `rules.next_step` what is safe: `_wait_for_change`,
-   `_run_lookup` or `_start_attempt`. A result goes to the log, and the log's decision on it ends the loop.
+   `_run_lookup` or `_try_start_attempt`. A result goes to the log, and the log's decision on it ends the loop.
 3. If time or options run out, `_fence_if_open` *fences* the call: it times it out in the log, so that its state is no
    longer `Permit` (open). `Reconciler` then keeps, undoes or escalates it. Until it has, a new caller may still retry.
 
@@ -25,6 +25,7 @@ from epochfence.calls.call_log import CallState, is_settled, require_known
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.attempt import FinishingAttempt, report_refusal
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot, initial_attempts
+from epochfence.calls.finishing.interruptible_wait import InterruptibleWait
 from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.finishing.opened_call import LookupRunner, OpenedCall
 from epochfence.calls.finishing.retry_rules import FailureAction
@@ -47,7 +48,6 @@ from epochfence.protocol.conventions.relations import CLAIMS_LABEL
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 from epochfence.stories.progress import is_cancellation
-from epochfence.system.asyncio_compat import TimeLimit, timeout_at
 from epochfence.system.bulkhead import ThreadSlot
 
 _GIVE_UP_OUTCOMES = {FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT, FinishingAction.UNDO: AttemptOutcome.DROPPED}
@@ -97,7 +97,7 @@ class RetryLoop:
         self._retry_at_ms = 0
         self._overlaps_other_attempt = False
         self._retry_slot: ThreadSlot | None = None  # reserves one of the limited threads for a due retry
-        self._wait_timeout: TimeLimit | None = None
+        self._waiter = InterruptibleWait(services, run)
 
     def start_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
         """Start the tool of a call that this caller opened. Opening implies a lease, unless the start `is_delayed`."""
@@ -127,7 +127,7 @@ class RetryLoop:
     def stop_waiting(self) -> None:
         """Stop waiting now, as if `max_timeout` had expired."""
         self._base_deadline_s = -math.inf
-        self._wake()
+        self._waiter.wake()
 
     # ---- for a running `FinishingAttempt` that wants to resend its request -------------------------------------------
 
@@ -160,8 +160,7 @@ class RetryLoop:
     async def _run_loop(self, state: CallState) -> RunOutcome:
         while True:
             state = await self._apply_pending_decisions(state)
-            # Settled means that neither the tool nor its undo has work left.
-            if not isinstance(state, Permit) and (is_settled(state) or isinstance(state, Committed | Failed)):
+            if not isinstance(state, Permit) and _is_final(state):
                 self._wants_retries = False
                 self.run.is_closed = True  # the caller has seen the final outcome
                 return state
@@ -171,10 +170,7 @@ class RetryLoop:
             inputs = await self._load_inputs(state)
             action, until_ms = rules.next_step(self._call.options, inputs)
             if action in _GIVE_UP_OUTCOMES and inputs.attempts.outcome is None:
-                # Giving up is wrong if another process is just starting an attempt. An outcome in the ledger forbids
-                # new attempts, so write that first. The next pass sees which of the two writes won.
-                updated = rules.set_outcome(inputs.attempts, _GIVE_UP_OUTCOMES[action])
-                await self._call.ledger.compare_and_set(self._snapshot, updated)
+                await self._forbid_new_attempts(inputs, _GIVE_UP_OUTCOMES[action])
                 continue
             if action in _RECONCILER_ACTIONS and not self._will_escalation_clear(state):
                 return await self._fence_if_open(state)
@@ -184,16 +180,24 @@ class RetryLoop:
                 return _as_under_way(await self._fence_if_open(state))
             state = await self._act_or_wait(state, action, until_ms)
 
+    async def _forbid_new_attempts(self, inputs: FinishingInputs, outcome: AttemptOutcome) -> None:
+        """Write an outcome to the ledger before giving up, since another process may just be starting an attempt.
+
+        Only one of the two writes succeeds, and the loop's next pass sees which.
+        """
+        await self._call.ledger.compare_and_set(self._snapshot, rules.set_outcome(inputs.attempts, outcome))
+
     async def _act_or_wait(self, state: CallState, action: FinishingAction, until_ms: int | None) -> CallState:
         if action is FinishingAction.LOOKUP:
             await self._run_lookup()
             return state
-        if not self._is_waiting_for_thread:
-            # A RETRY follows an attempt that may have had an effect, and a RERUN one that had none.
-            if action in (FinishingAction.RETRY, FinishingAction.RERUN):
-                await self._start_attempt(is_retry=action is FinishingAction.RETRY)
-                return state
-            self._release_retry_slot()
+        if self._is_waiting_for_thread:  # getting the thread ends this wait
+            return await self._wait_for_change(state, self._to_loop_time_s(until_ms))
+        # A RETRY follows an attempt that may have had an effect, and a RERUN one that had none.
+        if action in (FinishingAction.RETRY, FinishingAction.RERUN):
+            await self._try_start_attempt(is_retry=action is FinishingAction.RETRY)
+            return state
+        self._release_retry_slot()  # no attempt is due, so leave the thread to other calls
         return await self._wait_for_change(state, self._to_loop_time_s(until_ms))
 
     # ---- call state --------------------------------------------------------------------------------------------------
@@ -217,7 +221,7 @@ class RetryLoop:
         return self._is_attempt_running and not self.run.is_late and self._loop.time() < self._caller_deadline_s
 
     def _will_escalation_clear(self, state: CallState) -> bool:
-        """A call goes to an operator if all replicas were down. Return whether a replica will now close it anyway."""
+        """Whether `Reconciler` will close a call that went to an operator only because all processes were down."""
         outcome = self._snapshot.attempts.outcome
         return isinstance(state, Escalated) and rules.closes_automatically(self._call.options, outcome)
 
@@ -234,12 +238,13 @@ class RetryLoop:
 
     async def _wait_for_change(self, state: CallState, until_s: float) -> CallState:
         """Wait for a decision, for a local attempt to finish, or until `until_s`. Return the call's state."""
-        committed = await self._await_interruptibly(self._history.next(), min(until_s, self._caller_deadline_s))
+        committed = await self._waiter.wait_for(self._history.next(), min(until_s, self._caller_deadline_s))
         return state if committed is None else await self._apply_decision(state, committed)
 
     async def _apply_decision(self, state: CallState, committed: CommittedDecision) -> CallState:
         decision = committed.decision
-        if decision.incarnation != self._call.ref.incarnation or decision.is_question:  # a state query changes nothing
+        is_other_call_with_same_id = decision.incarnation != self._call.ref.incarnation
+        if is_other_call_with_same_id or decision.is_question:  # a state query changes nothing
             return state
         self._is_cancelled |= is_cancellation(decision)
         # `evidence` is the payload of a result that reported an effect.
@@ -287,44 +292,19 @@ class RetryLoop:
             self._before_state = None if start is None else start.before
         self._snapshot = await self._call.ledger.read()
 
-    # ---- interruptible waits -----------------------------------------------------------------------------------------
-
-    async def _await_interruptibly(self, coroutine: Coroutine[Any, Any, Any], until_s: float) -> Any:
-        """Return the coroutine's result, or None if `until_s` passes or a local attempt finishes first."""
-        running = self._services.open_calls.runs.get(self.run.call_id)
-        task = None if running is None or not running.is_running else running.task
-        if task is not None:
-            task.add_done_callback(self._wake)
-        try:
-            async with timeout_at(until_s) as self._wait_timeout:
-                return await coroutine
-        except TimeoutError:
-            return None
-        finally:
-            self._wait_timeout = None
-            if task is not None:
-                task.remove_done_callback(self._wake)
-
-    def _wake(self, _: object = None) -> None:
-        """Interrupt the current wait. The unused argument lets this serve as a done callback."""
-        if self._wait_timeout is not None and not self._wait_timeout.expired():
-            self._wait_timeout.reschedule(self._loop.time())
-
     # ---- actions -----------------------------------------------------------------------------------------------------
 
     async def _run_lookup(self) -> None:
         """Run the tool's `lookup` once, and report the result or definite failure that it finds."""
-        overdue_in_s = self.run.deadline_s + self._call.tool.settle_ms / 1000 - self._loop.time()
-        # Look up a running attempt only once it has exceeded `timeout + settle`.
-        if self._is_attempt_running and overdue_in_s > 0:
-            self._lookups.schedule_at(self._call.call_log.now_ms() + math.ceil(overdue_in_s * 1000))
+        lookup_delay_s = self.run.deadline_s + self._call.tool.settle_ms / 1000 - self._loop.time()
+        # Look up a running attempt only once its backend can no longer act: `settle_ms` after its deadline.
+        if self._is_attempt_running and lookup_delay_s > 0:
+            self._lookups.schedule_at(self._call.call_log.now_ms() + math.ceil(lookup_delay_s * 1000))
             return
         running = self._build_running_call(self._snapshot.attempts.started_count)
         effect = build_lookup_effect(running, self._before_state, self._request.labels)
         try:
-            result = await self._await_interruptibly(
-                self._lookups.run(effect, running.attempt), self._caller_deadline_s
-            )
+            result = await self._waiter.wait_for(self._lookups.run(effect, running.attempt), self._caller_deadline_s)
         except NoEffect as refusal:
             await report_refusal(self._services, self._call, running, refusal)
         except Exception:  # noqa: BLE001 - a failed lookup leaves the call in doubt
@@ -334,11 +314,11 @@ class RetryLoop:
                 self._has_result = True
                 await self._call.send_success(result, FinishedBy.LOOKUP)
 
-    async def _start_attempt(self, *, is_retry: bool) -> None:
+    async def _try_start_attempt(self, *, is_retry: bool) -> None:
         """Acquire a thread and the lease, and start, unless a rollback or a conflicting later call prevents it."""
         slot = self._retry_slot = self._retry_slot or self._services.request_slot(self._request, is_retry=True)
         if slot is not None and not slot.is_held:
-            slot.granted.add_done_callback(self._wake)  # the loop then checks whether a retry is still safe
+            slot.granted.add_done_callback(self._waiter.wake)  # the loop then checks whether a retry is still safe
             return
         if not await self._prerequisites.prepare_retry(self.run):
             self._wants_retries = False
@@ -434,6 +414,11 @@ class RetryLoop:
         return RunningCall(
             ref.call_id, tool_call.tool, tool_call.arguments, token, key, new_id(), deadline_s, attempt_number, self.run
         )
+
+
+def _is_final(state: RunOutcome) -> bool:
+    """Whether neither the tool nor its undo has work left, or the log has accepted a success or a failure."""
+    return is_settled(state) or isinstance(state, Committed | Failed)
 
 
 def _as_under_way(state: RunOutcome) -> RunOutcome:

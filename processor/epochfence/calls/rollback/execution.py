@@ -37,7 +37,7 @@ from epochfence.calls.call_log import (
 from epochfence.calls.cancellation import abort_call
 from epochfence.calls.identity import build_run_id
 from epochfence.calls.open_calls import OpenCalls
-from epochfence.calls.resources import Resources
+from epochfence.calls.resource_conflicts import ResourceConflicts
 from epochfence.calls.rollback import holding, plan
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.calls.rollback.nested_failures import build_parent_error, is_failure
@@ -108,7 +108,7 @@ class RollbackExecutor:
         self._agent = agent
         self._open_calls = open_calls
         self._has_tool = has_tool
-        self._resources = Resources(call_log)
+        self._conflicts = ResourceConflicts(call_log)
         self._targets_by_undo_id: dict[str, SuccessfulCall] = {}
         """Cached while this process waits for the undo."""
 
@@ -174,7 +174,7 @@ class RollbackExecutor:
         nested = [loaded for loaded in to_undo if PARENT_LABEL in loaded.call.labels]
         if any(loaded.call.labels[PARENT_LABEL] not in exempt_ids for loaded in nested):
             with_resources = [to_call_ref(loaded.state) for loaded in nested if _locks_resources(loaded.call)]
-            await run_in_batches(with_resources, lambda ref: self._resources.wait_for_parents(ref, exempt_ids))
+            await run_in_batches(with_resources, lambda ref: self._conflicts.wait_for_parents(ref, exempt_ids))
 
     async def _read_wait_limits_s(self, parent: RollbackParent, steps: Sequence[UndoStep]) -> dict[str, float]:
         """Return timeouts, by call_id, for the undos that could deadlock with `parent`. Most plans need no I/O.
@@ -185,11 +185,11 @@ class RollbackExecutor:
         older = find_possibly_older_calls(parent, steps)
         if not older:
             return {}
-        locked_resources = await self._resources.fetch_own_and_ancestor_resources(parent.ref)
+        locked_resources = await self._conflicts.fetch_own_and_ancestor_resources(parent.ref)
         if not locked_resources:
             return {}
         refs = [to_call_ref(loaded.state) for loaded in older]
-        claims = {ref.call_id: await self._resources.fetch_claim_positions(ref) for ref in refs}
+        claims = {ref.call_id: await self._conflicts.fetch_claim_positions(ref) for ref in refs}
         return compute_wait_limits_s(parent, steps, locked_resources, claims)
 
     async def _abort_retrying_calls(self, steps: Sequence[UndoStep]) -> None:
@@ -502,7 +502,7 @@ class RollbackExecutor:
         to_undo = []
         if execution.parent is not None and loaded.call.call_id in execution.wait_limits_s:
             to_undo = [execution.parent.ref.call_id, *execution.wait_limits_s]  # the undo will wait for these
-        return not await self._resources.has_undo_conflict(to_call_ref(loaded.state), to_undo)
+        return not await self._conflicts.has_undo_conflict(to_call_ref(loaded.state), to_undo)
 
     async def _retry_undo(self, undo: Escalated) -> None:
         with suppress(NothingToResolveError):

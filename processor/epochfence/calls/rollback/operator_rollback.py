@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog, CallState, has_no_effect, is_settled, to_call_ref
 from epochfence.calls.open_calls import OpenCalls
-from epochfence.calls.resources import RESOURCE_CHANGED_REASON
+from epochfence.calls.resource_conflicts import RESOURCE_CHANGED_REASON
 from epochfence.calls.rollback import plan
 from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.plan import CallListing, MissingCall, RollbackScope, ScopeKind

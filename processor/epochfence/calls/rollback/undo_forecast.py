@@ -9,7 +9,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog, CallState, has_no_effect, to_call_ref
-from epochfence.calls.resources import Resources
+from epochfence.calls.resource_conflicts import ResourceConflicts
 from epochfence.calls.rollback.plan import LoadedCall, UndoStep
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
@@ -59,7 +59,7 @@ class PreviewRow(NamedTuple):
 class UndoForecaster:
     def __init__(self, call_log: CallLog) -> None:
         self._call_log = call_log
-        self._resources = Resources(call_log)
+        self._conflicts = ResourceConflicts(call_log)
 
     async def build_rows(self, steps: list[UndoStep]) -> list[PreviewRow]:
         """Forecast the steps in the order in which they run: newest first, and nested calls before their parent."""
@@ -94,7 +94,7 @@ class UndoForecaster:
         elif has_no_undo(step.loaded.call):
             forecast = Forecast.NEEDS_RESOLVE if isinstance(undo, Escalated) else Forecast.BLOCKED
             return PreviewRow(step, forecast, Blocker(NotUndoneReason.NO_UNDO), undo)
-        elif await self._resources.has_undo_conflict(to_call_ref(step.loaded.state), ids_to_undo):
+        elif await self._conflicts.has_undo_conflict(to_call_ref(step.loaded.state), ids_to_undo):
             forecast = Forecast.RESOURCE_CHANGED
         elif isinstance(undo, Escalated):
             forecast = Forecast.UNDO_FAILING

@@ -32,6 +32,7 @@ from epochfence.calls.identity import advance_newest_run
 from epochfence.calls.open_calls import UnfinishedCall, compute_target
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.request import Services
+from epochfence.calls.resource_conflicts import ResourceConflicts
 from epochfence.calls.rollback import Rollbacks
 from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.calls.run_state import RunEvent, RunPhase
@@ -183,7 +184,9 @@ class CompensationAttempt:
 
     async def _claim_resources(self, start: StartEntry) -> None:
         undo_ref = CallRef(self._dispatch.call_id, self._dispatch.token.incarnation)
-        await self._services.resources.claim_for_undo(undo_ref, self._target.ref, start.claims, self._tool.quiet_ms)
+        await ResourceConflicts(self._services.call_log).claim_for_undo(
+            self._services.resources, undo_ref, self._target.ref, start.claims, self._tool.quiet_ms
+        )
         await _require_current_epoch(self._recovery, self._dispatch)
 
     def _opened_ms(self, call: UnfinishedCall) -> int:

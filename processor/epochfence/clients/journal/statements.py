@@ -16,7 +16,8 @@ Call ids and keys are stored as bytes: PostgreSQL text cannot contain NUL, and a
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from enum import Enum, auto
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from epochfence.clients.journal.interfaces import Done, Entry, RecordedAnswer, Start
 from epochfence.clients.token import FenceToken
@@ -103,6 +104,17 @@ class JournalStore(Protocol):
         """
 
 
+class _StartKind(Enum):
+    NEW = auto()
+    DUPLICATE = auto()
+    IN_DOUBT = auto()
+
+
+class _RecordedStart(NamedTuple):
+    kind: _StartKind
+    entry: Entry | None = None
+
+
 class SqlStartJournal:
     """One gateway's journal of tool starts. Creating it fences any earlier process with the same `owner`."""
 
@@ -149,46 +161,48 @@ class SqlStartJournal:
         return entries
 
     def begin(self, starts: Sequence[Start]) -> list[Entry | None]:
-        """Record starts, at most one per call and token. For each, return:
+        """Record starts, at most one per dispatch, which a call id and a `FenceToken` identify. For each, return:
 
         - None if it is new, so the tool may run;
         - the existing entry if it is a duplicate;
         - its own new entry if it is in doubt: it was dispatched before a failover, which may have lost an earlier one.
         """
         attempts = 0
-        in_doubt: dict[int, Entry] = {}
+        in_doubt: dict[int, _RecordedStart] = {}
 
-        def record(execute: Execute) -> list[Entry | None]:
+        def record(execute: Execute) -> list[_RecordedStart]:
             nonlocal attempts
             attempts += 1
-            existing: dict[int, Entry | None] = {}
+            by_index: dict[int, _RecordedStart] = {}
             # Insert in (call_id, token) order to avoid deadlocks between gateways.
             for index in sorted(range(len(starts)), key=lambda index: _start_key(starts[index])):
-                entry = self._record_start(execute, starts[index], is_retry=attempts > 1)
-                if entry is not None and _is_in_doubt(entry, starts[index]):
-                    in_doubt[index] = entry  # if the store retries `record`, this row would pass for a new start
-                existing[index] = entry or in_doubt.get(index)
-            return [existing[index] for index in range(len(starts))]
+                recorded = self._record_start(execute, starts[index], is_retry=attempts > 1)
+                if recorded.kind is _StartKind.IN_DOUBT:
+                    in_doubt[index] = recorded
+                elif recorded.kind is _StartKind.NEW and index in in_doubt:
+                    recorded = in_doubt[index]  # a retry has found our own row, which does not remove the doubt
+                by_index[index] = recorded
+            return [by_index[index] for index in range(len(starts))]
 
-        entries = self._run_as_owner(record)
-        for start, entry in zip(starts, entries, strict=True):
-            if entry is None or _is_in_doubt(entry, start):
-                self._unsettled[_start_key(start)] = start, None
-        return entries
+        recorded_starts = self._run_as_owner(record)
+        for start, recorded in zip(starts, recorded_starts, strict=True):
+            if recorded.kind is not _StartKind.DUPLICATE:
+                self._unsettled[_start_key(start)] = start, None  # no result yet
+        return [recorded.entry for recorded in recorded_starts]
 
-    def _record_start(self, execute: Execute, start: Start, *, is_retry: bool) -> Entry | None:
-        """Record one start. See `begin` for the return value."""
+    def _record_start(self, execute: Execute, start: Start, *, is_retry: bool) -> _RecordedStart:
         while not self._insert(execute, start):
-            # Its owner may have deleted the entry between the two statements. Then the insert is retried.
-            for row in execute(f"{_SELECT_ENTRY} WHERE {_MATCH_TOKEN}", self._start_params(start)).fetchall():
-                entry = _row_to_entry(row)
-                if is_retry and entry.owner == self._owner and entry.start.execution_id == start.execution_id:
-                    return None  # the previous attempt committed, but its acknowledgement was lost
-                return entry
+            rows = execute(f"{_SELECT_ENTRY} WHERE {_MATCH_TOKEN}", self._start_params(start)).fetchall()
+            if not rows:
+                continue  # its owner has deleted the entry between the two statements
+            entry = _row_to_entry(rows[0])
+            if is_retry and entry.owner == self._owner and entry.start.execution_id == start.execution_id:
+                return _RecordedStart(_StartKind.NEW)  # the previous attempt committed, but was not acknowledged
+            return _RecordedStart(_StartKind.DUPLICATE, entry)
         dispatched_at_ms = start.released_at_ms or 0
         if dispatched_at_ms < self._in_doubt_before_ms:
-            return Entry(start, self._owner, answer=None)
-        return None
+            return _RecordedStart(_StartKind.IN_DOUBT, Entry(start, self._owner, answer=None))
+        return _RecordedStart(_StartKind.NEW)
 
     def _insert(self, execute: Execute, start: Start) -> bool:
         """Insert a start. Returns False if its token has one already."""
@@ -413,11 +427,6 @@ class OffsetStore:
 
 def _start_key(start: Start) -> tuple[str, FenceToken]:
     return start.call_id, start.token
-
-
-def _is_in_doubt(entry: Entry, start: Start) -> bool:
-    """Whether `_record_start` built the entry from `start`. A duplicate's entry is read from the database instead."""
-    return entry.start is start
 
 
 def _row_to_entry(row: Sequence[Any]) -> Entry:

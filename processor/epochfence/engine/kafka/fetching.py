@@ -6,14 +6,14 @@ The worker's loop maintains these marks:
 
 1. `fetch` buffers records, and sets the mark on an end-of-partition (EOF) event. If the process stalled since the last
    fetch, any input may have new records, so it clears the marks and requests fresh EOF events.
-2. `check_ends` clears a mark if the high watermark shows later records. That end is now *suspect*: the records may be
-   about to arrive, or stuck behind another producer's open transaction. That must not halt the whole partition, so:
+2. `check_ends` clears a mark if the high watermark shows later records. These are *hidden*: they may be about
+   to arrive, or stuck behind another producer's open transaction. That must not halt the whole partition, so:
 
        after 0.1 s   the *reply* inputs (results and compensations) get their mark back, if the consumer has no backlog
        after 1 s     any input gets it back
-       after 60 s    `_raise_if_overdue` raises, unless an open transaction or an outage explains the delay
+       after 60 s    `_track_hidden_records` raises, unless an open transaction or an outage explains the delay
 
-   Only Timeouts, which must not overtake a stuck reply, then wait longer (engine/timeout_gate.py).
+   Only Timeouts, which must not overtake a hidden reply, then wait longer (engine/timeout_gate.py).
 3. `apply_backpressure` pauses the inputs whose buffers are full.
 """
 
@@ -35,8 +35,8 @@ from epochfence.logger import Logger
 
 log = Logger()
 
-SUSPECT_END_WAIT_S: Final = 1.0
-_SUSPECT_REPLY_WAIT_S: Final = 0.1
+_HIDDEN_RECORDS_WAIT_S: Final = 1.0
+_HIDDEN_REPLY_WAIT_S: Final = 0.1
 _RECORDS_OVERDUE_S: Final = 60.0
 PROCESS_STALL_S: Final = 1.0
 """A gap this long between two fetches invalidates all ends. It is far above any poll timeout."""
@@ -57,13 +57,13 @@ InputKey = tuple[int, int]
 
 
 @dataclass(slots=True)
-class _SuspectEnd:
+class _ClearedMark:
     position: int
     since_s: float
 
 
 class HiddenInput(NamedTuple):
-    """A suspect end, for monitoring: no record from `offset` on has arrived since `since_s`, in monotonic seconds."""
+    """For monitoring: no record from `offset` on has arrived since `since_s`, in monotonic seconds."""
 
     topic: str
     partition: int
@@ -128,9 +128,9 @@ class Fetcher:
         self._high_watermarks: dict[InputKey, int] = {}
         self._eof_requested_at_s: dict[InputKey, float] = {}
 
-        # Inputs whose high watermark shows records that do not arrive.
-        self._suspect_ends: dict[InputKey, _SuspectEnd] = {}  # times the return of a cleared mark
-        self._missing_since_s: dict[InputKey, float] = {}  # times the 60 s, also for an input that had no mark
+        # Inputs with hidden records.
+        self._cleared_marks: dict[InputKey, _ClearedMark] = {}  # for the 0.1 s and 1 s waits
+        self._hidden_since_s: dict[InputKey, float] = {}  # for the 60 s wait, also for an input that had no mark
         self._last_reported: dict[InputKey, HiddenInput] = {}  # by `find_hidden_inputs`
 
         self._no_backlog_at_s = 0.0
@@ -206,7 +206,7 @@ class Fetcher:
                         continue
                     self._eof_offsets[input_index, partition] = message.offset() or 0
                     self._eof_requested_at_s.pop((input_index, partition), None)
-                    self._missing_since_s.pop((input_index, partition), None)
+                    self._hidden_since_s.pop((input_index, partition), None)
                     task.merge.mark_end(input_index)
             elif task is not None:
                 input_index = self._index_by_topic[message.topic() or ""]
@@ -221,14 +221,16 @@ class Fetcher:
             return set()
         if task is None or not isinstance(fault, PartitionFaultError):
             raise fault
-        input_key = self._index_by_topic[message.topic() or ""], task.partition_id
+        # The batch seems damaged. If a new consumer can read it, the broker's copy is intact.
+        input_index = self._index_by_topic[message.topic() or ""]
+        input_key = input_index, task.partition_id
         position = self._to_topic_partition(input_key)
-        position.offset = task.merge.get_position(input_key[0])
+        position.offset = task.merge.get_position(input_index)
         if not probe_readable(self._reader_config, position):
             raise fault
         log.warning("fetching a batch again that was damaged on its way", why=str(fault))
         self._consumer.seek(position)
-        task.merge.clear_end(input_key[0])
+        task.merge.clear_end(input_index)
         return {input_key}
 
     # ---- end-of-input tracking ---------------------------------------------------------------------------------------
@@ -245,7 +247,7 @@ class Fetcher:
         for input_index in range(len(self._topics)):
             input_key = (input_index, task.partition_id)
             if task.merge.get_records(input_index):
-                self._missing_since_s.pop(input_key, None)
+                self._hidden_since_s.pop(input_key, None)
                 if not task.merge.is_end_marked(input_index):
                     continue  # it is working through a backlog, so there is no mark to check
             is_awaiting_eof = now_s - self._eof_requested_at_s.get(input_key, _LONG_AGO_S) < _EOF_WAIT_S
@@ -254,11 +256,11 @@ class Fetcher:
             high_watermark = self._update_high_watermark(input_key)
             fetched_to = self._get_fetched_offset(task, input_index)
             if high_watermark > fetched_to:
-                self._raise_if_overdue(input_key, fetched_to, now_s)
+                self._track_hidden_records(input_key, fetched_to, now_s)
                 self._clear_or_restore_mark(task, input_key, now_s)
             else:
-                self._missing_since_s.pop(input_key, None)
-                self._suspect_ends.pop(input_key, None)
+                self._hidden_since_s.pop(input_key, None)
+                self._cleared_marks.pop(input_key, None)
                 if task.merge.get_position(input_index) == high_watermark:
                     task.merge.mark_end(input_index)  # the last record has arrived, so do not wait for the EOF event
             if has_timeouts and input_index in REPLY_INPUTS and task.merge.is_end_marked(input_index):
@@ -275,32 +277,36 @@ class Fetcher:
         return highest
 
     def _clear_or_restore_mark(self, task: PartitionTask, input_key: InputKey, now_s: float) -> None:
-        """The merge waits only once per position."""
+        """Clear the mark when hidden records are first seen, and restore it once the wait for them is over.
+
+        The `_ClearedMark` then stays until a record arrives. Otherwise the next check would start the same wait again.
+        """
         input_index = input_key[0]
-        suspect = self._get_suspect_end(task, input_key)
-        if suspect is not None:
+        cleared = self._get_cleared_mark(task, input_key)
+        if cleared is not None:
             # The short wait counts only up to the last fetch that emptied the consumer's queue. Since then, the records
             # may just be queued behind others.
-            waited_s = self._no_backlog_at_s - suspect.since_s
-            is_stuck_reply = input_index in REPLY_INPUTS and waited_s > _SUSPECT_REPLY_WAIT_S
-            if is_stuck_reply or now_s - suspect.since_s > SUSPECT_END_WAIT_S:
+            waited_s = self._no_backlog_at_s - cleared.since_s
+            is_reply_wait_over = input_index in REPLY_INPUTS and waited_s > _HIDDEN_REPLY_WAIT_S
+            if is_reply_wait_over or now_s - cleared.since_s > _HIDDEN_RECORDS_WAIT_S:
                 task.merge.mark_end(input_index)
         elif task.merge.is_end_marked(input_index):
-            self._suspect_ends[input_key] = _SuspectEnd(task.merge.get_position(input_index), now_s)
+            self._cleared_marks[input_key] = _ClearedMark(task.merge.get_position(input_index), now_s)
             task.merge.clear_end(input_index)
 
-    def _get_suspect_end(self, task: PartitionTask, input_key: InputKey) -> _SuspectEnd | None:
-        """Return the input's suspect end, unless a record has arrived since."""
-        suspect = self._suspect_ends.get(input_key)
-        return suspect if suspect is not None and suspect.position == task.merge.get_position(input_key[0]) else None
+    def _get_cleared_mark(self, task: PartitionTask, input_key: InputKey) -> _ClearedMark | None:
+        """Return where and when `check_ends` cleared the input's mark, unless a record has arrived since."""
+        cleared = self._cleared_marks.get(input_key)
+        input_index = input_key[0]
+        return cleared if cleared is not None and cleared.position == task.merge.get_position(input_index) else None
 
     def find_hidden_inputs(self, tasks: Tasks) -> list[HiddenInput]:
-        """Return the inputs with a suspect end. `since_s` is when this method first reported that offset."""
+        """Return the inputs with hidden records. `since_s` is when this method first reported that offset."""
         hidden: dict[InputKey, HiddenInput] = {}
-        for input_key in self._suspect_ends:
+        for input_key in self._cleared_marks:
             input_index, partition = input_key
             task = tasks[partition]
-            if self._get_suspect_end(task, input_key) is None:
+            if self._get_cleared_mark(task, input_key) is None:
                 continue
             offset = self._get_fetched_offset(task, input_index)
             current = HiddenInput(self._topics[input_index], task.partition_id, offset, time.monotonic())
@@ -309,14 +315,17 @@ class Fetcher:
         self._last_reported = hidden
         return list(hidden.values())
 
-    def _raise_if_overdue(self, input_key: InputKey, fetched_to: int, now_s: float) -> None:
-        """If committed records are overdue, raise ClusterError (a new consumer reads them) or PartitionFaultError."""
-        since_s = self._missing_since_s.setdefault(input_key, now_s)
+    def _track_hidden_records(self, input_key: InputKey, fetched_to: int, now_s: float) -> None:
+        """Time how long the input's records stay hidden, and look for the cause every `_RECORDS_OVERDUE_S`.
+
+        Raise ClusterError if a new consumer can read them, or PartitionFaultError if they are committed but unreadable.
+        """
+        since_s = self._hidden_since_s.setdefault(input_key, now_s)
         if now_s - since_s <= _RECORDS_OVERDUE_S:
             return
         position = self._to_topic_partition(input_key)
         topic, partition = position.topic, position.partition
-        self._missing_since_s.pop(input_key)
+        self._hidden_since_s.pop(input_key)
         try:
             # A read_committed consumer gets the last stable offset. Later records are in an open transaction and cannot
             # arrive yet. If the cluster does not answer, keep waiting.
@@ -337,7 +346,7 @@ class Fetcher:
 
     def _request_fresh_eofs(self, tasks: Tasks) -> None:
         """Seek each fully fetched input to its current position, which makes librdkafka report EOF again."""
-        self._missing_since_s.clear()
+        self._hidden_since_s.clear()
         self._connection_watch.on_process_suspended()
         log.info("the process stood still: asking for the ends of all inputs again")
         for task in tasks.values():
@@ -355,17 +364,18 @@ class Fetcher:
                     continue
                 task.merge.clear_end(input_index)
                 self._eof_requested_at_s[input_key] = self._fetched_at_s
-        self._suspect_ends.clear()
+        self._cleared_marks.clear()
 
     def _seems_fully_fetched(self, task: PartitionTask, input_key: InputKey) -> bool:
         """Whether the input has an end mark, or will get one without another fetch.
 
         Any other input has a backlog or was not fetched yet, and a seek would only discard its prefetched records.
         """
-        if task.merge.is_end_marked(input_key[0]) or self._get_suspect_end(task, input_key) is not None:
+        input_index = input_key[0]
+        if task.merge.is_end_marked(input_index) or self._get_cleared_mark(task, input_key) is not None:
             return True
         high_watermark = self._get_cached_high_watermark(input_key)
-        return task.merge.get_position(input_key[0]) == high_watermark
+        return task.merge.get_position(input_index) == high_watermark
 
     def get_decided_offsets(self, tasks: Tasks) -> dict[tuple[str, int], int]:
         """Return, by (topic, partition), the offset before which everything is decided and committed.
@@ -426,16 +436,16 @@ class Fetcher:
         if paused:
             self._consumer.resume([self._to_topic_partition(input_key) for input_key in paused])
             self._paused.difference_update(paused)
-        for state_by_input in (self._eof_offsets, self._suspect_ends, self._eof_requested_at_s, self._missing_since_s):
+        for state_by_input in (self._eof_offsets, self._cleared_marks, self._eof_requested_at_s, self._hidden_since_s):
             for input_key in [input_key for input_key in state_by_input if input_key[1] == partition]:
                 del state_by_input[input_key]
 
     def _reset_ends(self) -> None:
         self._eof_offsets.clear()
         self._high_watermarks.clear()
-        self._suspect_ends.clear()
+        self._cleared_marks.clear()
         self._eof_requested_at_s.clear()
-        self._missing_since_s.clear()
+        self._hidden_since_s.clear()
         self._fetched_at_s = time.monotonic()
 
     def stop_partition(self, partition: int) -> None:

@@ -17,7 +17,6 @@ import asyncio
 import json
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -30,8 +29,8 @@ from epochfence.clients.attention import with_all_clear
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
-from epochfence.mcp_proxy.config import Config, ToolConfig
-from epochfence.mcp_proxy.fence import model_messages, resources, runtime_mapping, takeover, unconfigured_tools
+from epochfence.mcp_proxy.config import Config
+from epochfence.mcp_proxy.fence import model_messages, resources, takeover, unconfigured_tools
 from epochfence.mcp_proxy.fence.account_keys import PerhapsRepeatedError
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.call_opener import CallOpener, find_key_problem
@@ -40,8 +39,8 @@ from epochfence.mcp_proxy.fence.client_retries import FinishingCoordinator
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ProxiedCall
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.outstanding_calls import OutstandingCall
-from epochfence.mcp_proxy.fence.runtime_mapping import PausingTool
 from epochfence.mcp_proxy.fence.task_recovery import RecoveredTask, recover_task
+from epochfence.mcp_proxy.fence.tool_registry import ToolRegistry
 from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer, UndoSessionProvider
 from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
 from epochfence.mcp_proxy.legacy.stored_state import LegacyCallJournal
@@ -105,12 +104,8 @@ class ProxyFence(SessionFence):
         self._get_undo_session = get_undo_session
         self._settings = settings
         self._daemon_name = files.get_or_create_name()
-
-        # Tools.
         self._undoer: McpUndoer | None = None
-        self._tools: dict[str, PausingTool] = {}
-        """The runtime's tool definitions, keyed by `<server>/<tool>`."""
-        self._unconfigured_tools = set(unconfigured_tools.load_names(files.other_tools))
+        self._tools = ToolRegistry(files, lambda: self._runtime, lambda: self._undoer, self._read_body)
 
         # Sessions and their calls.
         self._finishing = FinishingCoordinator(self._read_body)
@@ -153,11 +148,11 @@ class ProxyFence(SessionFence):
             body_store = self._body_store = await run_in_thread(BodyStore, self._files.bodies, max_body_bytes, log_id)
             if self._undoer is None:  # its in-memory state must survive a reconnect
                 self._undoer = McpUndoer(self._daemon_name, body_store, legacy_journal, self._get_undo_session)
-            self._tools |= self._build_tools(self.config)
+            self._tools.update(self.config)
             journal = FileJournal(self._files.directory / "undone.sqlite")
             runtime_context = Calls.open(
                 connection,
-                self._tools.values(),
+                self._tools.by_name.values(),
                 name=self._daemon_name,
                 agent=f"{server_name}/",
                 journal=journal,
@@ -215,20 +210,26 @@ class ProxyFence(SessionFence):
         last_written = None
         while not self._stopping.is_set():
             outstanding = self._collect_outstanding_calls()
+            self._prune_resolved_undos()
             if outstanding != last_written:
                 with suppress(OSError):
                     replace_file(self._files.pending_calls, json.dumps(outstanding))
                     last_written = outstanding
             await wait_for_event(self._stopping, _STATUS_INTERVAL_S)
 
+    def _prune_resolved_undos(self) -> None:
+        """Drop the waiting undos whose calls an operator has resolved."""
+        assert self._undoer is not None
+        for call_id in list(self._undoer.waiting):
+            if not self._is_unfinished(call_id):
+                del self._undoer.waiting[call_id]
+
     def _collect_outstanding_calls(self) -> list[OutstandingCall]:
-        """List unfinished calls and prune resolved undos. New calls are omitted, so that fast ones cost no write."""
+        """List unfinished calls. New calls are omitted, so that fast ones cost no write."""
         assert self._undoer is not None
         wait_reason_by_id = {}
         for call_id, waiting in list(self._undoer.waiting.items()):
             wait_reason_by_id[call_id] = wait_reason_by_id[to_undo_id(call_id)] = waiting.reason
-            if not self._is_unfinished(call_id):
-                del self._undoer.waiting[call_id]  # an operator has resolved it
         cutoff_ms = self._runtime.log.now_ms() - _STATUS_INTERVAL_S * 1000
         outstanding = []
         for call in self._runtime.unfinished.calls.values():
@@ -276,47 +277,15 @@ class ProxyFence(SessionFence):
                 return
             timeout_s = max(timeout_s, 1)
 
-    # ---- tool registration -------------------------------------------------------------------------------------------
-
     def apply_config(self, config: Config) -> None:
         """Use this config for new calls, and to undo all open calls."""
         self.config = config
         self._alert.command = config.server.on_attention
         self._all_clear.command = config.server.on_attention if config.server.all_clear else None
         if self._ready.is_set():
-            self._tools |= self._build_tools(config)
-            for tool in self._tools.values():
+            self._tools.update(config)
+            for tool in self._tools.by_name.values():
                 self._runtime.register(tool)
-
-    def _build_tools(self, config: Config) -> dict[str, PausingTool]:
-        tool_configs = dict.fromkeys(self._unconfigured_tools, config.default_table) | config.tools
-        tools = [self._build_tool(config, name, tool_config) for name, tool_config in tool_configs.items()]
-        return {tool.name: tool for tool in tools}
-
-    def _build_tool(self, config: Config, name: str, tool_config: ToolConfig) -> PausingTool:
-        undoer = self._undoer
-        assert undoer is not None, "the log is connected"
-        return PausingTool(
-            f"{config.server.name}/{name}",
-            partial(undoer.undo, tool_config) if tool_config.has_undo else None,
-            lookup=partial(undoer.lookup, config.server, tool_config) if tool_config.lookup else None,
-            target=lambda arguments: runtime_mapping.compute_target(name, tool_config, self._read_body(arguments)),
-            can_undo=lambda effect, call_id: undoer.can_undo(self._runtime, config.server, effect, call_id),
-            target_scope=config.server.name,
-            **runtime_mapping.build_tool_options(config.server, tool_config),
-        )
-
-    def _register_if_new(self, call: ProxiedCall) -> PausingTool:
-        qualified_name = f"{self.config.server.name}/{call.name}"
-        if call.name not in self.config.tools and call.name not in self._unconfigured_tools:
-            unconfigured_tools.store_name(self._files.other_tools, call.name)
-            self._unconfigured_tools.add(call.name)
-            # Drop any stale definition from a previous config.
-            self._tools.pop(qualified_name, None)
-        if qualified_name not in self._tools:
-            self._tools[qualified_name] = self._build_tool(self.config, call.name, call.tool)
-            self._runtime.register(self._tools[qualified_name])
-        return self._tools[qualified_name]
 
     # ---- SessionFence interface --------------------------------------------------------------------------------------
 
@@ -432,7 +401,7 @@ class ProxyFence(SessionFence):
             self._prepared_sessions.add(session)
 
     def _record_write(self, call: ProxiedCall) -> None:
-        """In create, delete, create, the last call is no retry of the first. So `_finishing` must see every write."""
+        """Report a write to the detection of repeats: in create, delete, create, the last call is a new request."""
         if call.name in self.config.tools or unconfigured_tools.may_have_effect(call.session, call.name):
             # The empty digest matches no call, so this write differs from all of them.
             self._finishing.recipients.record_write(call.session, digest="", running=self._finishing.running)
@@ -458,7 +427,7 @@ class ProxyFence(SessionFence):
     async def _run_in_runtime(self, call: ProxiedCall) -> Ended:
         await self._ready.wait()
         self._in_flight.add(call)
-        return await self._opener.run(call, self._register_if_new(call), self.config.server)
+        return await self._opener.run(call, self._tools.register_if_new(self.config, call), self.config.server)
 
     def _on_tool_done(self, call: ProxiedCall) -> None:
         """Called by `CallOpener`. A conclusive late response corrects an outcome already set, such as "unknown"."""
@@ -479,6 +448,7 @@ class ProxyFence(SessionFence):
         handler_task.add_done_callback(lambda _: timer.cancel())
 
     async def _reject_if_blocked(self, call: ProxiedCall, handler_task: asyncio.Task[None]) -> None:
+        """Reject a call that is still unsent. A "finish" call gets more time as a repeat, or behind an awaited call."""
         if isinstance(call, FinishingCall):
             is_blocker_awaited = any(not other.reply.done() for other in self._find_running_conflicts(call))
             if call.is_repeat or is_blocker_awaited:
@@ -510,7 +480,7 @@ class ProxyFence(SessionFence):
         if call.runtime_call is not None and call.runtime_call.call_id is not None:
             call_ids.append(call.runtime_call.call_id)
         call_ids += await resources.fetch_latest_claimants(self._runtime, call.resources)
-        tool = self._tools[f"{self.config.server.name}/{call.name}"]
+        tool = self._tools.by_name[f"{self.config.server.name}/{call.name}"]
         for target in [*call.undo_digests, tool.target(call.bodies[0])]:  # the first body is the arguments
             if target is not None:
                 call_ids += self._runtime.unfinished.find_by_target(hash_target(tool, target))

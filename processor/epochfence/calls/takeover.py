@@ -1,0 +1,93 @@
+"""Win the right to rerun an idempotent tool whose process seems to have died. Used by `SingleAttempt.join`.
+
+A running attempt shows that it is alive by renewing a *lease* in the `AttemptLedger`, a record that all processes share
+through the log. Say process A runs a tool with an 8 s timeout, and process B gets the same request:
+
+    0 s     A starts attempt 1, with a 2 s lease, and dies before renewing it.
+    2 s     The lease expires. B starts attempt 2, which gets a full timeout of its own.
+    8 s     The deadline if nobody had taken over.
+    10 s    The deadline of attempt 2.
+"""
+
+import asyncio
+
+from epochfence.calls.finishing import rules
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot
+from epochfence.calls.finishing.lease import AttemptLease
+from epochfence.calls.prerequisites import Prerequisites
+from epochfence.calls.request import Request, Services
+from epochfence.calls.run_state import Run
+from epochfence.clients.cluster_retries import retry
+from epochfence.errors import ClusterError
+from epochfence.protocol.events import ToolCall
+
+
+class Takeover:
+    """`tool_call` is the event that opened the call, and `run` is the in-process state of the waiting request."""
+
+    def __init__(
+        self,
+        services: Services,
+        request: Request,
+        prerequisites: Prerequisites,
+        tool_call: ToolCall,
+        run: Run,
+        ledger: AttemptLedger,
+    ) -> None:
+        self._services = services
+        self._call_log = services.call_log
+        self._request = request
+        self._prerequisites = prerequisites
+        self._tool_call = tool_call
+        self._run = run
+        self._ledger = ledger
+        self.deadline_s = 0.0
+        """If a third process wins, its attempt's deadline, and otherwise in the past. `acquire_lease` updates it."""
+
+    async def acquire_lease(self) -> AttemptSnapshot | None:
+        """Compete for the next attempt whenever a lease expires. Return None if this request cannot take over.
+
+        `acquire_next` is a compare-and-set, so at most one process wins. The others then wait for the winner's lease.
+        """
+        while (expired := await self._wait_for_lease_expiry()) is not None:
+            acquired = None
+            thread_slot = self._services.request_slot(self._request, is_retry=True)
+            self._run.assign_slot(thread_slot)
+            try:
+                if thread_slot is not None:
+                    await thread_slot.wait()
+                if not await self._prepare_retry():
+                    return None
+                acquired = await AttemptLease(self._call_log, self._ledger, self._run).acquire_next(expired)
+            except ClusterError:
+                return None
+            finally:
+                if acquired is None:
+                    self._run.release_slot()
+            if acquired is not None:
+                return acquired
+        return None
+
+    async def _prepare_retry(self) -> bool:
+        """Return False if this call or a parent has ended, or a rollback or a conflicting call forbids a retry."""
+        return not self._run.rejects_nested_calls and await self._prerequisites.prepare_retry(self._run)
+
+    async def _wait_for_lease_expiry(self) -> AttemptSnapshot | None:
+        """Return the recorded attempts once the lease has expired, or None if this request cannot take over."""
+        while True:
+            snapshot = await retry(self._ledger.read)
+            age_ms = self._call_log.now_ms() - self._tool_call.occurred_at_ms
+            expires_ms = rules.takeover_ms(snapshot.attempts, age_ms=age_ms)
+            if expires_ms is None:
+                return None  # an outcome is recorded, or the backend may have forgotten the idempotency key
+            if self._run.call_id in self._services.open_calls.runs:
+                return None  # the tool is running in this very process
+            if not self._call_log.has_ledgers:
+                return None  # an upgrade is under way, and the processor cannot store leases yet
+            remaining_ms = rules.deadline_ms(snapshot.attempts, self._run.tool.settle_ms) - self._call_log.now_ms()
+            self.deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
+            if not self._run.tool.has_attempt_after(snapshot.attempts.started_count):
+                return None  # `max_attempts` is reached
+            if self._call_log.now_ms() >= expires_ms:
+                return snapshot
+            await asyncio.sleep((expires_ms - self._call_log.now_ms() + 1) / 1000)
