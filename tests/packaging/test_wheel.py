@@ -72,6 +72,7 @@ OF_AN_EXTRA = {
     "agents.history.openai_agents_missing": "agents",
     "mcp_proxy.transport.listen": "starlette",
     "mcp_proxy.transport.listen_connection": "starlette",
+    "mcp_proxy.transport.listen_responses": "starlette",
     "mcp_proxy.transport.listen_sessionless": "starlette",
     "mcp_proxy.transport.listen_sessions": "starlette",
     "mcp_proxy.transport.listen_users": "starlette",

@@ -80,6 +80,20 @@ class _ServedCall:
     is_nested: bool
     nested_counts: Counter[str] = field(default_factory=Counter)
 
+    def add_child(self, call: ModelCall, server: object, *, has_key: bool) -> "_ServedCall":
+        """Count a call made during this one. Give it an identity of its own, unless it is this call being forwarded."""
+        digest = _hash_call(call)
+        occurrence = self.nested_counts[digest]
+        self.nested_counts[digest] += 1
+        if occurrence == 0 and _is_forwarded_client_call(call, server, parent=self):
+            return _ServedCall(self.request_handle, server, call, is_nested=False)
+        nested_call = _to_nested_call(call, self.call, digest, occurrence, has_key)
+        return _ServedCall(self.request_handle, server, nested_call, is_nested=True)
+
+    def remove_child(self, call: ModelCall) -> None:
+        """Stop counting a call that had no effect, so that its retry gets the same identity."""
+        self.nested_counts[_hash_call(call)] -= 1
+
 
 _CURRENT_CALL: ContextVar[_ServedCall | None] = ContextVar("epochfence_fastmcp_call", default=None)
 
@@ -108,22 +122,17 @@ class FenceMiddleware(Middleware):
         if is_client_request and request.has_idempotency_key and fastmcp_context is not None:
             await self._reject_keyless_task(params.name, fastmcp_context)
         server = None if fastmcp_context is None else fastmcp_context.fastmcp
-        is_nested = False
-        if parent is not None:
-            digest = _hash_call(call)
-            occurrence = parent.nested_counts[digest]
-            parent.nested_counts[digest] += 1
-            is_nested = occurrence != 0 or not _is_forwarded_client_call(call, server, parent)
-            if is_nested:
-                call = _to_nested_call(call, parent.call, digest, occurrence, request.has_idempotency_key)
-        token = _CURRENT_CALL.set(_ServedCall(request_handle, server, call, is_nested))
+        if parent is None:
+            served = _ServedCall(request_handle, server, call, is_nested=False)
+        else:
+            served = parent.add_child(call, server, has_key=request.has_idempotency_key)
+        token = _CURRENT_CALL.set(served)
         try:
-            result: Any = await request.run_fenced(call, lambda: call_next(context))
+            result: Any = await request.run_fenced(served.call, lambda: call_next(context))
         except NotDone as error:
             if error.is_without_effect and error.__cause__ is not None:
                 if parent is not None:
-                    # Undo the count, so that a retry gets the same identity.
-                    parent.nested_counts[_hash_call(call)] -= 1
+                    parent.remove_child(served.call)
                 raise ToolError(str(error)) from error.__cause__  # RetryMiddleware looks at the cause
             result = ToolResult(str(error), is_error=True)
         finally:

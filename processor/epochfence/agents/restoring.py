@@ -21,7 +21,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
-from typing import Any, Literal, get_args
+from typing import Any, Literal, NamedTuple, get_args
 
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import matching, notice_lines, restored_ids
@@ -215,7 +215,7 @@ def _prepare_turn_start(fence: Fence, history: History) -> Callable[[], Any] | N
     turn_log = _create_turn_log(fence, history, history.bookmark)
     if turn_log is None or turn is None or not turn.is_declared:
         return None
-    exclusive_run = turn.run
+    exclusive_run = turn.run  # set if a newer run of the conversation supersedes this one
     if exclusive_run is not None:
         exclusive_run.raise_if_superseded()
     is_new_run = exclusive_run is not None and exclusive_run.conversation is None  # set when it begins
@@ -363,6 +363,12 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
     return _repeat_for_resent_message(builder.build(), missed.of_earlier_tries, history, restore)
 
 
+class _NoticeLine(NamedTuple):
+    text: str
+    tool_call_id: str | None = None
+    """The call in the history that the text is about."""
+
+
 class _AdditionsBuilder:
     """Restores each call in the best form possible: a result filled in, else a whole call, else a notice line."""
 
@@ -375,20 +381,24 @@ class _AdditionsBuilder:
         self._used_ids: set[str] = set(history.tool_call_ids) if has_updates else set()
         self._unanswered = list(history.unanswered)
         self._additions = Restored(missed.bookmark, can_recall=RECALL_TOOL_NAME in (history.tools or ()))
-        self._lines: list[tuple[str | None, str]] = []  # of the notice: (tool_call_id that it refers to, text)
+        self._lines: list[_NoticeLine] = []
 
     def add_missing_call(self, call: MissedCall) -> None:
         history = self._history
-        has_other_result = call.is_closed  # such as "Stopped"
-        if _is_already_reported(call.note, self._history_text) or (has_other_result and _has_success(history, call)):
+        if _is_already_reported(call.note, self._history_text):
+            return
+        if _has_other_result(call) and _has_success(history, call):
             return
         model_call = next((candidate for candidate in self._unanswered if _is_same_call(candidate, call)), None)
+        existing_id = call.tool_call_id if _has_other_result(call) else None
         if model_call is not None and self._restores_calls and _is_callable_by_model(history, call):
             self._unanswered.remove(model_call)
             self._additions.in_place.append(call)
+        elif _was_restored_before(call, self._used_ids):
+            self._lines.append(_NoticeLine(_format_notice(call), existing_id))
         else:
             new_id = _choose_tool_call_id(call, self._used_ids, keeps_id=history.keeps_ids and not call.is_earlier)
-            self._add_call_or_notice(call, new_id, existing_id=call.tool_call_id if has_other_result else None)
+            self._add_call_or_notice(call, new_id, existing_id)
 
     def add_state_change(self, update: PendingUpdate) -> None:
         """Add a pending call that has now succeeded. Any other change, such as an undo, goes into the notice."""
@@ -400,31 +410,31 @@ class _AdditionsBuilder:
             return
         success = update.answered
         if success is None:
-            self._lines.append((existing_id, update.note))
+            self._lines.append(_NoticeLine(update.note, existing_id))
         elif not is_restored and not _has_success(self._history, success):
             self._add_call_or_notice(success, success_id, existing_id)
 
-    def _add_call_or_notice(self, call: MissedCall, new_id: str | None, existing_id: str | None) -> None:
-        is_from_earlier_turn, has_other_result = call.is_earlier, call.is_closed
-        if is_from_earlier_turn:
-            call = replace(call, note=notice_lines.format_earlier_turn_line(call.note))
-            new_id = new_id and restored_ids.to_earlier_turn_id(new_id)  # None if it was restored before
-        if new_id is None or not self._restores_calls or not _can_insert_call(self._history, call):
-            self._lines.append((existing_id, call.note))
+    def _add_call_or_notice(self, call: MissedCall, new_id: str, existing_id: str | None) -> None:
+        notice = _format_notice(call)
+        if not self._restores_calls or not _can_insert_call(self._history, call):
+            self._lines.append(_NoticeLine(notice, existing_id))
             return
+        is_from_earlier_turn = call.is_earlier
+        if is_from_earlier_turn:
+            new_id = restored_ids.to_earlier_turn_id(new_id)
         self._used_ids.add(new_id)
-        self._additions.calls.append(replace(call, tool_call_id=new_id))
-        if has_other_result:  # the history now has this call twice, so a notice links the two
-            self._lines.append((existing_id, call.note))
+        self._additions.calls.append(replace(call, tool_call_id=new_id, note=notice))
+        if _has_other_result(call):  # the history now has this call twice, so a notice links the two
+            self._lines.append(_NoticeLine(notice, existing_id))
         elif is_from_earlier_turn:  # it goes before the user's message, where trimming may drop it
-            self._lines.append((None, call.note))
+            self._lines.append(_NoticeLine(notice))
 
     def build(self) -> Restored:
         # Notices cite positions ("your last call of book"). Omit those that newly inserted calls would shift.
         shifted_tools = {call.name for call in self._additions.calls if call.is_earlier}
         visible_calls = self._history.list_calls() if self._lines else ()
         calls = [(tool_call_id, tool) for tool_call_id, tool in visible_calls if tool not in shifted_tools]
-        lines = [notice_lines.prefix_call_reference(tool_call_id, text, calls) for tool_call_id, text in self._lines]
+        lines = [notice_lines.prefix_call_reference(line.tool_call_id, line.text, calls) for line in self._lines]
         return self._additions.with_lines(lines)
 
 
@@ -445,6 +455,15 @@ def _repeat_for_resent_message(
             new_id = next(candidate for candidate in ids if candidate not in history.tool_call_ids)
             copies.append(replace(call, tool_call_id=new_id, note=lines[-1], is_closed=True))
     return replace(additions, calls=[*copies, *additions.calls]).with_lines(lines)
+
+
+def _has_other_result(call: MissedCall) -> bool:
+    """Whether the history already has this call, but with a result such as "Stopped" instead of the real one."""
+    return call.is_closed
+
+
+def _format_notice(call: MissedCall) -> str:
+    return notice_lines.format_earlier_turn_line(call.note) if call.is_earlier else call.note
 
 
 def _has_success(history: History, call: MissedCall) -> bool:
@@ -470,10 +489,11 @@ def _is_same_call(model_call: AskedCall, call: MissedCall) -> bool:
     return matching.is_same_call(model_call, AskedCall(call.tool_call_id, call.name, call.arguments))
 
 
-def _choose_tool_call_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -> str | None:
-    """Return an unused tool_call_id, or None if an id derived from its call_id shows that it was restored before."""
-    if any(new_id in used_ids for new_id in restored_ids.list_restored_ids(call.call_id)):
-        return None
+def _was_restored_before(call: MissedCall, used_ids: Collection[str]) -> bool:
+    return any(restored_id in used_ids for restored_id in restored_ids.list_restored_ids(call.call_id))
+
+
+def _choose_tool_call_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -> str:
     if keeps_id and call.tool_call_id and call.tool_call_id not in used_ids:
         return call.tool_call_id
     if call.error is None:

@@ -5,7 +5,8 @@ the *start right*, and that one runs the tool. The other *joins*: it waits for t
 times out and is undone. A later request should book again, but the call_id is used up. So a call is a series of *runs*,
 each with its own call_id, and a new run starts only if the earlier ones left no effect.
 
-`runtime.py` creates a `Call` per request and awaits `Call.run`, whose five steps are the sections of this file.
+`runtime.py` creates a `Call` per request and awaits `Call.run`, whose first four steps are the sections of this file.
+A *finishing* call (`in_doubt="finish"`) takes the same steps, but after a timeout it is completed instead of undone.
 
 The states of a run in the log:
 
@@ -25,7 +26,7 @@ from typing import NamedTuple
 from epochfence.calls import repetition_rules, used_keys
 from epochfence.calls.admission import EarlierCallWait
 from epochfence.calls.advice.inputs import load_request_inputs
-from epochfence.calls.advice.rules import NOT_DONE, AbortedState, AdviceInputs, ReportedEffect, classify_effect
+from epochfence.calls.advice.rules import AbortedState, AdviceInputs
 from epochfence.calls.call_log import (
     CallState,
     OpenedState,
@@ -43,6 +44,7 @@ from epochfence.calls.identity import Identity, advance_newest_run, fetch_newest
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, find_conflict
 from epochfence.calls.nested_calls import pause_deadlines
 from epochfence.calls.opening_event import build_opening_event
+from epochfence.calls.outcome_recorder import OutcomeRecorder
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.repetition_rules import TAKEN_BACK, CompletedRun, RunAction, RunOutcome
 from epochfence.calls.request import Ended, OuterCallEndedError, Request, Services
@@ -52,23 +54,11 @@ from epochfence.calls.run_state import Lineage, Run, RunPhase
 from epochfence.calls.single_attempt import SingleAttempt
 from epochfence.calls.step_progress import has_later_effect
 from epochfence.clients.call_state import CallHistory
-from epochfence.clients.outcomes import (
-    Cancelled,
-    Committed,
-    Compensated,
-    Compensating,
-    Escalated,
-    Failed,
-    Kept,
-    KeptAnswer,
-    Permit,
-)
+from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Failed, Kept, Permit
 from epochfence.clients.planner_call import CallDriver
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import is_finishing
-from epochfence.protocol.conventions.ledgers import CallReported, CallUnreported
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.relations import TRANSACTION, to_undo_id
 from epochfence.protocol.events import ToolCall
@@ -124,7 +114,7 @@ class Call:
         # Which run is current. `_select_next_run` advances these.
         self._identity = request.identity
         """Supplies the call_ids: from a key, from the position in an agent's step, or at random. A key is either a
-        business key like `order-42`, or a transaction's."""
+        *business key*, which names a tool's effect (`order-42`), or a transaction's key."""
         self._run_number = 0
         self._inherits_from: Lineage | None = None
 
@@ -132,7 +122,7 @@ class Call:
         self._subscription: CallHistory | None = None
         self._supervised_call_id: str | None = None
         self._retry_loop: RetryLoop | None = None
-        """Drives a *finishing* call (`in_doubt="finish"`), which after a timeout is completed instead of undone."""
+        """Set only for a finishing call."""
 
     def _new_wait_deadline_s(self) -> float:
         return asyncio.get_running_loop().time() + self._services.wait_timeout_ms / 1000
@@ -174,7 +164,8 @@ class Call:
             outcome, run = call_result
             if isinstance(outcome, AbortedState) and parse_call_kind(outcome.call_id) != TRANSACTION:
                 self.advice_inputs = await load_request_inputs(self._services, self.request, outcome, run)
-            await self._record_delivery(call_result)
+            if _should_record(outcome):
+                await self._create_recorder().record(call_result)
             return call_result
         raise UsageError(f"{self.request.tool.name} was run {_MAX_RUNS:,} times for one call, without an effect")
 
@@ -190,7 +181,11 @@ class Call:
         """Let a finishing call continue without its cancelled caller. A later duplicate request gets its result."""
         if self._retry_loop is not None and self.call_id is not None:
             self._retry_loop.stop_retrying()
-            self._services.spawn(self._append_to_conversation(self._build_unreported_entry(self.call_id)))
+            recorder = self._create_recorder()
+            self._services.spawn(recorder.append(recorder.build_unreported_entry(self.call_id)))
+
+    def _create_recorder(self) -> OutcomeRecorder:
+        return OutcomeRecorder(self._services, self.request, self.advice_inputs, self.is_cancelled)
 
     def stop_waiting(self) -> None:
         """Make the request return now and leave its finishing call in progress, as at `max_timeout`."""
@@ -211,7 +206,7 @@ class Call:
         identity = self._identity
         is_first_run = self._run_number == 0
         self.conflict = None
-        free_resources = None
+        free_resources = None  # stays None while earlier calls block this one
         while True:
             async with identity.choosing() if is_first_run else nullcontext():
                 if is_first_run:
@@ -226,14 +221,20 @@ class Call:
                 else:
                     response = await self._send_tool_call(call_id, free_resources)
                 if response is not None:
-                    if is_first_run:
-                        if response.may_be_other_call and not await self._matches_request(response.state):
-                            continue
-                        identity.opened(self.request.tool.name, is_new=response.has_start_right)
+                    if is_first_run and not await self._try_adopt_id(response):
+                        continue
                     return response
+            # The run does not exist, and this request may not open it now.
             if has_parent_ended:
                 raise OuterCallEndedError
             free_resources = await self._wait_for_admission(call_id)
+
+    async def _try_adopt_id(self, response: _OpenResponse) -> bool:
+        """Keep the candidate call_id for good, unless a different call already has it."""
+        if response.may_be_other_call and not await self._matches_request(response.state):
+            return False
+        self._identity.opened(self.request.tool.name, is_new=response.has_start_right)
+        return True
 
     async def _find_run(self, call_id: str) -> _OpenResponse | None:
         state = await self._call_log.fetch_state(call_id, with_reason=True)
@@ -454,12 +455,7 @@ class Call:
     # ---- 4. reuse the outcome, or move to another run ----------------------------------------------------------------
 
     async def _claim_own_outcome(self, response: _OpenResponse, call_result: Ended) -> bool:
-        """Return whether this request produced the outcome and can return it unchanged.
-
-        All requests with a key share its success, so one caller's rollback must not undo what another relies on. Each
-        request but the one that opened the run therefore acquires a *hold*, as in reference counting. One that started
-        the tool late may not be the opener, so it needs a hold too.
-        """
+        """Return whether this request produced the outcome and can return it unchanged."""
         outcome, run = call_result
         has_started = run is not None and run.phase is not RunPhase.NOT_STARTED
         if run is None or not repetition_rules.is_own_outcome(outcome, has_started=has_started):
@@ -467,10 +463,19 @@ class Call:
         if not isinstance(outcome, Committed):
             may_rerun = self._identity.is_key or self.request.tool.finishes
             self._record_permanent_failure(CompletedRun(outcome, may_rerun=may_rerun))
-        is_opener = response.has_start_right and not response.is_delayed
-        if not is_opener and self._identity.is_key and isinstance(outcome, Committed):
-            return await self._services.rollback.acquire_hold(outcome, self.request.conversation, self.request.outer)
-        return True
+            return True
+        is_opener = response.has_start_right and not response.is_delayed  # a late start may be of another's run
+        if is_opener or not self._identity.is_key:
+            return True
+        return await self._try_acquire_hold(outcome)
+
+    async def _try_acquire_hold(self, success: Committed) -> bool:
+        """Register as a user of a keyed success. Return False if its rollback has already started.
+
+        All requests with a key share its success, so one caller's rollback must not undo what another relies on. Each
+        therefore has a *hold*, as in reference counting. The request that opened the run has one from the start.
+        """
+        return await self._services.rollback.acquire_hold(success, self.request.conversation, self.request.outer)
 
     def _record_permanent_failure(self, completed: CompletedRun) -> None:
         """Flag this call on its parent if every retry of the parent's tool would get the same failure."""
@@ -503,11 +508,11 @@ class Call:
         return CompletedRun(outcome, may_rerun=can_rerun(finish_options(self.request.tool), attempt_outcome))
 
     async def _hold_or_wait_for_undo_call(self, success: Committed) -> None:
-        """Acquire a hold on a keyed success. That fails if a rollback has started: then wait for its undo call to open.
+        """Acquire a hold, or else wait for the rollback's undo call to open.
 
         Raise TakenBackInPartError if none opens, because the result can then be neither reused nor produced again.
         """
-        if await self._services.rollback.acquire_hold(success, self.request.conversation, self.request.outer):
+        if await self._try_acquire_hold(success):
             return
         if await self._call_log.fetch_with_undo(success) != (success, None):
             return  # the undo call exists already, or the call has expired
@@ -597,49 +602,12 @@ class Call:
             next_id = self._identity.run_id(self._run_number + 1)
             await used_keys.forward_idempotency_key(self._call_log, to_call_ref(outcome), next_id)
 
-    # ---- 5. record the delivery --------------------------------------------------------------------------------------
 
-    async def _record_delivery(self, call_result: Ended) -> None:
-        """Record in the conversation what the caller receives, so that the model gets each outcome exactly once.
-
-        After an interim outcome, such as "being undone", `CallUnreported` says that the final one is still owed. The
-        request that delivers it cancels this with `CallReported`.
-        """
-        outcome = call_result.outcome
-        if isinstance(outcome, Cancelled) or parse_call_kind(outcome.call_id) == TRANSACTION:
-            return
-        if not isinstance(outcome, Committed | Failed) and outcome.reason == TAKEN_BACK:
-            return  # a rollback writes its own conversation entry
-        if not repetition_rules.is_final(outcome):
-            await self._append_to_conversation(self._build_unreported_entry(outcome.call_id, outcome))
-        elif not self.is_cancelled and self._may_follow_interim_outcome(call_result):
-            await self._append_to_conversation(CallReported(outcome.call_id, self._services.agent, self.request.note))
-
-    def _may_follow_interim_outcome(self, call_result: Ended) -> bool:
-        """Whether an earlier request may have left with one. That happens only to aborted and finishing calls."""
-        is_aborted = not isinstance(call_result.outcome, Committed | Failed)
-        is_joined_or_kept = call_result.run is None or isinstance(call_result.outcome, KeptAnswer | Kept)
-        return is_joined_or_kept and (is_aborted or self.request.tool.finishes)
-
-    def _build_unreported_entry(self, call_id: str, outcome: RunOutcome | None = None) -> CallUnreported:
-        """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""
-        request = self.request
-        parent_id = None if request.outer is None else request.outer.lineage.call_id
-        effect = classify_effect(outcome, self.advice_inputs) if isinstance(outcome, AbortedState) else None
-        return CallUnreported(
-            call_id,
-            request.tool.name,
-            self._services.agent,
-            parent_id,
-            request.note,
-            expects_escalation=effect in (ReportedEffect.UNKNOWN, ReportedEffect.ESCALATED),
-            expects_undo=effect in NOT_DONE and not self.is_cancelled,
-        )
-
-    async def _append_to_conversation(self, entry: CallUnreported | CallReported) -> None:
-        if self.request.conversation is not None:
-            conversation = self._call_log.ledger(ledgers.conversation(self.request.conversation))
-            await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)
+def _should_record(outcome: RunOutcome) -> bool:
+    if isinstance(outcome, Cancelled) or parse_call_kind(outcome.call_id) == TRANSACTION:
+        return False
+    is_rolled_back = not isinstance(outcome, Committed | Failed) and outcome.reason == TAKEN_BACK
+    return not is_rolled_back  # a rollback writes its own conversation entry
 
 
 def _is_opened(state: CallState | None) -> bool:

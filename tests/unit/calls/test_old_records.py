@@ -7,17 +7,12 @@ import pytest
 
 from epochfence.calls import Key
 from epochfence.calls.rollback import NotUndoneReason
-from epochfence.calls.rollback.plan import CallListing, MissingCall, RollbackScope, ScopeKind
 from epochfence.calls.rollback.plan_loader import PlanLoader
+from epochfence.calls.rollback.plan_types import CallListing, MissingCall, RollbackScope, ScopeKind
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.relations import to_undo_id
 from tests.support.logs.raw_ledgers import raw_ledger
-from tests.support.logs.scripted_calls import (
-    HANGS,
-    Reply,
-    delete_opening,
-    scenario,
-)
+from tests.support.logs.scripted_calls import HANGS, Reply, delete_opening, scenario
 
 DAY_S = 24 * 3600
 

@@ -6,8 +6,8 @@ import pytest
 
 from epochfence.calls import Key
 from epochfence.calls.call_log import to_call_ref
-from epochfence.calls.rollback.plan import CallListing, MissingCall, RollbackScope, ScopeKind
 from epochfence.calls.rollback.plan_loader import PlanLoader
+from epochfence.calls.rollback.plan_types import CallListing, MissingCall, RollbackScope, ScopeKind
 from epochfence.calls.rollback.retention import PlanRetention
 from tests.support.logs.raw_ledgers import raw_ledger
 from tests.support.logs.scripted_calls import HANGS, REFUSES, Reply, scenario

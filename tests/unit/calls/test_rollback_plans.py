@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.calls.rollback.plan import (
+from epochfence.calls.rollback.plan import build_plan, build_replaced_steps, find_retained_shared_calls
+from epochfence.calls.rollback.plan_types import (
     CallListing,
     LoadedCall,
     MissingCall,
@@ -13,9 +14,6 @@ from epochfence.calls.rollback.plan import (
     RollbackScope,
     ScopeKind,
     UndoStep,
-    build_plan,
-    build_replaced_steps,
-    find_retained_shared_calls,
 )
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_limits_s, find_possibly_older_calls
@@ -48,7 +46,7 @@ def facts_of(*calls, **facts):
     usual = {
         "calls": {found.call.call_id: found for found in calls},
         "nested_calls": {found.lineage: [] for found in calls},
-        "is_closed": {found.lineage: False for found in calls},
+        "has_undo_started": {found.lineage: False for found in calls},
     }
     return PlanInputs(**facts | {name: values | facts.get(name, {}) for name, values in usual.items()})
 
@@ -154,7 +152,7 @@ def test_the_state_of_an_outer_call_decides_about_its_inner_calls(outer, facts, 
     ("scope", "facts", "expected"),
     [
         (rollback(i=1), {}, {"i": PART_OF_K}),
-        *((rollback(i=1), {"is_closed": {lineage: True}}, {"i": None}) for lineage in ("i@1", "o@1", "k@1")),
+        *((rollback(i=1), {"has_undo_started": {lineage: True}}, {"i": None}) for lineage in ("i@1", "o@1", "k@1")),
         *((rollback(i=1)._replace(requester_ids=[asking]), {}, {"i": None}) for asking in "ok"),
         (rollback(i=1), {"calls": {"k": MissingCall.EXPIRED}}, {"i": FORGOTTEN}),
         (one_call("i"), {"calls": {"k": MissingCall.EXPIRED}}, {"i": None}),
@@ -179,7 +177,7 @@ def test_a_keyed_call_keeps_the_calls_within_it_while_it_stands(scope, facts, ex
     ("scope", "facts", "pending"),
     [
         (rollback(i=1), {"calls": {"k": None}}, PendingIO(calls={"k": CallListing("k")})),
-        (rollback(i=1), {"is_closed": {"k@1": None}}, PendingIO(ledgers_to_read={"k@1": None})),
+        (rollback(i=1), {"has_undo_started": {"k@1": None}}, PendingIO(ledgers_to_read={"k@1": None})),
         (
             rollback(k=1, i=2),
             {"calls": {"k": None}},
@@ -201,7 +199,7 @@ def test_no_call_goes_before_its_facts_are_read(scope, facts, pending):
 
 
 @pytest.mark.parametrize(
-    ("holder", "fact", "is_closed", "is_released"),
+    ("holder", "fact", "has_undo_started", "is_released"),
     [
         (HOLDER, call("h"), False, False),
         (HOLDER, call("h"), None, False),
@@ -213,17 +211,20 @@ def test_no_call_goes_before_its_facts_are_read(scope, facts, pending):
         (Holder("h"), MissingCall.EXPIRED, True, False),
     ],
 )
-def test_any_plan_releases_a_hold_that_is_certainly_not_needed(holder, fact, is_closed, is_released):
+def test_any_plan_releases_a_hold_that_is_certainly_not_needed(holder, fact, has_undo_started, is_released):
     facts = facts_of(
-        call("k", key="k"), calls={"h": fact}, is_closed={"h@1": is_closed}, holds={"k": HoldState({holder})}
+        call("k", key="k"),
+        calls={"h": fact},
+        has_undo_started={"h@1": has_undo_started},
+        holds={"k": HoldState({holder})},
     )
     assert build_plan(rollback(k=1), facts).pending.releases == ({"k": [holder]} if is_released else {})
 
 
-@pytest.mark.parametrize(("is_closed", "obstacle"), [(False, Blocker(NotUndoneReason.HELD, "h")), (True, None)])
-def test_a_holder_keeps_a_call_unless_its_undo_has_begun(is_closed, obstacle):
+@pytest.mark.parametrize(("has_undo_started", "obstacle"), [(False, Blocker(NotUndoneReason.HELD, "h")), (True, None)])
+def test_a_holder_keeps_a_call_unless_its_undo_has_begun(has_undo_started, obstacle):
     holds = {"k": HoldState({HOLDER, Holder("unread")})}
-    facts = facts_of(call("k", key="k"), call("h"), is_closed={"k@1": is_closed}, holds=holds)
+    facts = facts_of(call("k", key="k"), call("h"), has_undo_started={"k@1": has_undo_started}, holds=holds)
     assert obstacles_of(rollback(k=1), facts) == {"k": obstacle}
 
 

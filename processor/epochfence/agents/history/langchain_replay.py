@@ -57,6 +57,9 @@ with extra("langchain"):
 
 
 _MAX_AGENTS = 1024
+
+# Keys of the metadata that a replay message stores about each of its calls.
+_NOTICE = "note"
 _HAS_OTHER_RESULT = "closed"
 
 # The kinds of a replay message and its results. A turn begins with a user message.
@@ -70,6 +73,7 @@ They are held here because their results must not enter the graph state before t
 """
 
 _REPLAYED_IDS_BY_EXCLUSIVE_RUN: "WeakKeyDictionary[ExclusiveRun, set[str]]" = WeakKeyDictionary()
+"""An *exclusive run* is one that is stopped when a newer run of its conversation starts."""
 _GRAPH_RUNS_WITH_REPLY: "WeakSet[object]" = WeakSet()
 
 
@@ -135,7 +139,7 @@ class ModelNodeRun:
         user_and_tool_text = "\n".join(self.history.said) if notices else ""
         due = [notice for notice in notices if notice not in user_and_tool_text]
         from_this_turn = _list_replay_metadata(self._filter_since_last_reply(_REPLAYED_FROM_THIS_TURN))
-        return due + [metadata["note"] for metadata in from_this_turn if metadata.get(_HAS_OTHER_RESULT)]
+        return due + [metadata[_NOTICE] for metadata in from_this_turn if metadata.get(_HAS_OTHER_RESULT)]
 
     def _filter_since_last_reply(self, *kinds: MessageKind) -> list[BaseMessage]:
         tail = ordering.get_tail(wrap_messages(self._recent))
@@ -145,20 +149,13 @@ class ModelNodeRun:
         return hide_from_message_stream(HumanMessage(text) if role == "user" else AIMessage(text), self._config)
 
     def start_replay(self, return_direct_tools: Collection[str] = ()) -> AIMessage | None:
-        """Step 1: return the replay message, or None if there is nothing to replay.
-
-        Each call is replayed at most once. If that yields no result, or if its tool would end the run, the model gets a
-        description of the call instead of the result.
-        """
+        """Step 1: return the replay message, or None if there is nothing to replay."""
         pending = self._pending_replays.get(self._agent_key, {})
         exclusive_run = find_exclusive_run(self._config)
         replayed_ids = self._find_replayed_ids(pending, exclusive_run)
-        missing = [*self.additions.in_place, *self.additions.calls]
-        not_replayed = [call for call in missing if call.tool_call_id not in replayed_ids]
-        calls = [call for call in not_replayed if call.error is None and call.name not in return_direct_tools]
+        calls = _select_calls_to_replay(self.additions, replayed_ids, return_direct_tools)
         if not calls:
             return None
-        calls = _group_by_turn(calls)[0]  # the next execution of the node replays the other group
         self._pending_replays[self._agent_key] = pending | {call.tool_call_id: call for call in calls}
         if exclusive_run is not None:
             _REPLAYED_IDS_BY_EXCLUSIVE_RUN.setdefault(exclusive_run, set()).update(call.tool_call_id for call in calls)
@@ -167,9 +164,8 @@ class ModelNodeRun:
     def _find_replayed_ids(self, pending: dict[str, MissedCall], exclusive_run: ExclusiveRun | None) -> Collection[str]:
         """Return the tool_call_ids that have had their one replay. Normally these are all the pending ones.
 
-        With an `exclusive_run`, a conversation's newer run supersedes the older one, which may stop between steps 1 and
-        2. Its replay must then be repeated. So a replay counts only if this run started it, or if its result is among
-        the last stored messages, as after a LangGraph interrupt.
+        An older exclusive run may have been stopped between steps 1 and 2, and its replay must then be repeated. So a
+        replay counts only if this run started it, or if its result ends the history, as after a LangGraph interrupt.
         """
         if exclusive_run is None:
             return pending
@@ -282,6 +278,20 @@ def find_replayed_call(fence: Fence, config: RunnableConfig, tool_call_id: str |
     return _PENDING_REPLAYS.get(fence, BoundedDict(0)).get(get_agent_key(config), {}).get(tool_call_id or "")
 
 
+def _select_calls_to_replay(
+    additions: Restored, replayed_ids: Collection[str], return_direct_tools: Collection[str]
+) -> list[MissedCall]:
+    """Select the successful calls for one replay message. The node's next execution replays any other group.
+
+    Each call is replayed at most once, and never if its tool would end the graph run. Whatever is still missing in
+    step 3 gets `_build_fallback_result`.
+    """
+    missing = [*additions.in_place, *additions.calls]
+    not_replayed = [call for call in missing if call.tool_call_id not in replayed_ids]
+    replayable = [call for call in not_replayed if call.error is None and call.name not in return_direct_tools]
+    return _group_by_turn(replayable)[0] if replayable else []
+
+
 def _group_by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
     """Split earlier-turn from current-turn calls, which go on opposite sides of the user message."""
     earlier = [call for call in calls if call.is_earlier]
@@ -298,7 +308,7 @@ def _list_replay_metadata(replayed: Sequence[BaseMessage]) -> list[dict[str, Any
 
 
 def _collect_notices(replayed: Sequence[BaseMessage]) -> list[str]:
-    return [metadata["note"] for metadata in _list_replay_metadata(replayed)]
+    return [metadata[_NOTICE] for metadata in _list_replay_metadata(replayed)]
 
 
 def _build_replay_message(calls: Sequence[MissedCall], in_place: Sequence[MissedCall]) -> AIMessage:
@@ -308,7 +318,7 @@ def _build_replay_message(calls: Sequence[MissedCall], in_place: Sequence[Missed
     for call in calls:
         success = call.call_id if call.error is None else None
         replay_metadata[call.tool_call_id] = {
-            "note": call.note,
+            _NOTICE: call.note,
             "in_place": call.tool_call_id in in_place_ids,
             "success": success,
             _HAS_OTHER_RESULT: call.is_closed,

@@ -11,15 +11,10 @@ from itertools import islice
 from typing import Any
 
 from epochfence.agents.history import rules
-from epochfence.agents.history.langchain_messages import (
-    REPLAY_KEY,
-    WrappedMessage,
-    get_messages,
-    to_messages,
-)
+from epochfence.agents.history.langchain_messages import REPLAY_KEY, WrappedMessage, get_messages, to_messages
 from epochfence.agents.history.langgraph_runs import find_exclusive_run
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind
-from epochfence.agents.history.text_turns import build_text_turn
+from epochfence.agents.history.turn_digests import build_text_turn
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.errors import extra
 

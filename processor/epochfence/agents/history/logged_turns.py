@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from epochfence.agents.history.text_turns import Exchange, TextTurn, digests_conflict
+from epochfence.agents.history.turn_digests import Exchange, TextTurn, digests_conflict
 from epochfence.protocol.conventions.ledgers import TurnReceipt
 
 ToolCallKey = tuple[str, str]

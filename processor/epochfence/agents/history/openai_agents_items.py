@@ -26,7 +26,7 @@ from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.openai_agents_missing import FILLER, Item, build_missing_items
 from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
 from epochfence.agents.history.rules import MessageKind
-from epochfence.agents.history.text_turns import TextTurn
+from epochfence.agents.history.turn_digests import TextTurn
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import History, Restore, Restored
 from epochfence.agents.scope.call_sites import current_model_call

@@ -34,7 +34,7 @@ from epochfence.agents.history.logged_turns import (
 )
 from epochfence.agents.history.restored_ids import list_restored_ids
 from epochfence.agents.history.rules import Message, MessageKind
-from epochfence.agents.history.text_turns import Exchange, TextTurn
+from epochfence.agents.history.turn_digests import Exchange, TextTurn
 
 _TOOL_RESULT = MessageKind.ANSWER
 _DIALOGUE_KINDS = (MessageKind.USER, MessageKind.MODEL, _TOOL_RESULT, MessageKind.RESTORED)

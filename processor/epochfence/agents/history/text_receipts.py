@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import cached_property
 
 from epochfence.agents.history import text_turns
-from epochfence.agents.history.text_turns import TextTurn
+from epochfence.agents.history.turn_digests import TextTurn
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.conversations import Seen, count_seen_entries

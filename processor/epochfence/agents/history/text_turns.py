@@ -8,7 +8,8 @@ To tell these cases apart, each finished turn leaves a *receipt* in the log (`Te
 the turn's messages, and a *bookmark*: the position in the conversation's list of calls up to which the model has seen
 them. The receipt is written before the application saves the turn, so it does not prove that the turn was saved.
 
-Before a model request, `build_text_turn` hashes the history. `TextReceipts` then calls, as needed:
+A `TextTurn` is the hashed history, with one `Exchange` per turn. An exchange's `key` hashes all user messages up to it.
+A turn's `base` is the last answered exchange before it. Before a model request, `TextReceipts` calls, as needed:
 
 1. `find_matching_receipt`, unless the history carries a bookmark itself. It finds the history's latest saved turn,
    whose bookmark says which calls need not be added back. `directly_follows` is a shortcut for the usual case.
@@ -20,170 +21,12 @@ Without clear evidence, a call is added back as part of an earlier turn. The mod
 take it for the answer to a new request.
 """
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
-from functools import cache
-from hashlib import sha256
-from itertools import pairwise
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from dataclasses import replace
 
-from epochfence.agents.history.attachments import hash_attachments
-from epochfence.agents.history.rules import NOTICE_HEADER, ContentReader, Item, Message, MessageKind
+from epochfence.agents.history.turn_digests import Exchange, TextTurn, digests_conflict
 from epochfence.protocol.conventions.ledgers import TurnReceipt
-from epochfence.protocol.conventions.request_metadata import RequestMetadata, build_digest_metadata
-
-
-class Exchange(NamedTuple):
-    """Digests of one user message and the model's response. A missing part has an empty digest."""
-
-    key: str
-    """Identifies the turn: a hash chain of all user messages up to this one."""
-    text: str
-    """This user message alone."""
-    reply: str = ""
-    """The model's last text."""
-    tool_call: str = ""
-    """The id of the last tool call that has a result."""
-    attachments: str = ""
-    """Compared only if both sides have one, because applications may store messages without attachments."""
-    message_id: str = ""
-    """The framework's id of the user's message."""
-
-
-@dataclass(frozen=True)
-class TextTurn:
-    """Digests of a history's current turn. Apply `with_salt` before storing them or comparing them with the log."""
-
-    request: Exchange
-    answered: Sequence[Exchange]
-    """The earlier exchanges that have a model reply, oldest first."""
-    is_unanswered: bool
-    """Whether the model has yet to reply to `request`."""
-    previous: Exchange | None = None
-    """The exchange before `request`, with or without a reply."""
-
-    def with_reply(self, text: str) -> "TextTurn":
-        return replace(self, request=self.request._replace(reply=_digest_or_empty(text)))
-
-    def with_salt(self, conversation: str) -> "TextTurn":
-        """Return a copy with shortened digests that are specific to this conversation."""
-
-        def salt(digest: str) -> str:
-            return digest and _digest(f"{conversation}\n{digest}")[:8]
-
-        request, *answered = (Exchange(*map(salt, exchange)) for exchange in (self.request, *self.answered))
-        previous = self.previous and Exchange(*map(salt, self.previous))
-        return TextTurn(request, answered, self.is_unanswered, previous)
-
-    def trim_to_base(self) -> "TextTurn":
-        """Keep only the last answered exchange, which is all that a receipt needs."""
-        return replace(self, answered=self.answered[-1:])
-
-    def to_fields(self) -> dict[str, str]:
-        """Return the digests to log with each call of this turn."""
-        return build_digest_metadata(self.request.key, self.request.message_id, self.request.attachments)
-
-    def to_receipt(self, bookmark: str | None) -> TurnReceipt:
-        """Build the turn's receipt. `bookmark` comes from its last model request."""
-        return TurnReceipt(
-            turn=self.request.key,
-            text=self.request.text,
-            base=self.base.key,
-            bookmark=bookmark,
-            reply=self.request.reply,
-            tool_call=self.request.tool_call,
-            base_reply=self.base.reply,
-            attachments=self.request.attachments,
-            message=self.request.message_id,
-        )
-
-    @property
-    def base(self) -> Exchange:
-        """The last answered exchange before the request: where the history ended when this turn started."""
-        return self.answered[-1] if self.answered else Exchange("", "")
-
-    @property
-    def last_retained(self) -> Exchange:
-        """The last exchange to keep when rolling back to this history. An unanswered request will be rerun."""
-        if self.is_unanswered:
-            return self.previous or self.base
-        return self.request
-
-
-class _LazyExchanges(Sequence[Exchange]):
-    """Hashes exchanges on access. Normally only the most recent ones are read."""
-
-    def __init__(self, starts: Sequence[int], exchange_at: Callable[[int], Exchange]) -> None:
-        self._starts = starts
-        self._exchange_at = exchange_at
-
-    def __len__(self) -> int:
-        return len(self._starts)
-
-    def __getitem__(self, index: int | slice) -> Any:
-        if isinstance(index, slice):
-            return [self._exchange_at(start) for start in self._starts[index]]
-        return self._exchange_at(self._starts[index])
-
-
-def build_text_turn(messages: Sequence[Message[Item]], content: ContentReader[Item]) -> TextTurn | None:
-    """Return the digests of the current turn, or None if there is no user message."""
-    kinds = [message.kind for message in messages]
-    starts = [index for index, kind in enumerate(kinds) if kind is MessageKind.USER]
-    if not starts:
-        return None
-    ends = dict(pairwise([*starts, len(messages)]))
-    text_digests = {start: _digest_user_text(content.text(messages[start].item)) for start in starts}
-
-    def attachments_at(start: int) -> str:
-        return hash_attachments(content.attachments(messages[start].item))
-
-    def has_reply(start: int) -> bool:
-        return MessageKind.MODEL in kinds[start : ends[start]]
-
-    def is_resend(prior_start: int, start: int) -> bool:
-        repeats_unanswered = text_digests[prior_start] == text_digests[start] and not has_reply(prior_start)
-        return repeats_unanswered and not digests_conflict(attachments_at(prior_start), attachments_at(start))
-
-    keys = {starts[0]: text_digests[starts[0]]}
-    previous_turn_start = None
-    for prior_start, start in pairwise(starts):
-        if is_resend(prior_start, start):  # still the same turn
-            keys[start] = keys[prior_start]
-        else:
-            keys[start] = _digest(keys[prior_start] + text_digests[start])
-            previous_turn_start = prior_start
-
-    @cache
-    def exchange_at(start: int) -> Exchange:
-        reply, tool_call_id = _find_response(messages[start + 1 : ends[start]])
-        return Exchange(
-            key=keys[start],
-            text=text_digests[start],
-            reply="" if reply is None else _digest_or_empty(content.text(reply.item)),
-            message_id=content.id(messages[start].item) or "",
-            tool_call=_digest_or_empty(tool_call_id),
-            attachments=attachments_at(start),
-        )
-
-    return TextTurn(
-        request=exchange_at(starts[-1]),
-        answered=_LazyExchanges(list(filter(has_reply, starts[:-1])), exchange_at),
-        is_unanswered=not has_reply(starts[-1]),
-        previous=None if previous_turn_start is None else exchange_at(previous_turn_start),
-    )
-
-
-def _find_response(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | None, str | None]:
-    """Return the model's last message and the tool_call_id of the last result."""
-    reply = None
-    tool_call_id = None
-    for message in messages:
-        if message.kind is MessageKind.MODEL:
-            reply = message
-        elif message.kind is MessageKind.ANSWER:  # a tool result
-            tool_call_id = message.answers
-    return reply, tool_call_id
+from epochfence.protocol.conventions.request_metadata import RequestMetadata
 
 
 def find_matching_receipt(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -> TurnReceipt | None:
@@ -301,21 +144,3 @@ def is_from_earlier_turn(
     has_same_id = entry.message_digest == turn.request.message_id
     is_replay = has_older_bookmark or has_same_id
     return has_turn_ended and not is_replay
-
-
-def digests_conflict(first: str, second: str) -> bool:
-    return bool(first and second) and first != second
-
-
-def _digest(text: str) -> str:
-    return sha256(text.encode(errors="replace")).hexdigest()
-
-
-def _digest_user_text(text: str) -> str:
-    without_notice, _, _ = text.partition(NOTICE_HEADER)  # epochfence may have appended a notice
-    return _digest(without_notice.strip())
-
-
-def _digest_or_empty(text: object) -> str:
-    """Return "" for blank text, or for the None that a message with only tool calls may have."""
-    return _digest(text.strip()) if isinstance(text, str) and text.strip() else ""

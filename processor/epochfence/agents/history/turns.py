@@ -15,7 +15,7 @@ from functools import cache, partial
 from typing import Any, Self
 
 from epochfence.agents.history.rules import ContentReader, Item, Message, MessageKind
-from epochfence.agents.history.text_turns import TextTurn, build_text_turn
+from epochfence.agents.history.turn_digests import TextTurn, build_text_turn
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.turn_order import TurnId, hash_turn_id, validate_turn_id
 from epochfence.errors import UsageError, require_type

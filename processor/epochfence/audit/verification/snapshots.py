@@ -4,7 +4,13 @@ A snapshot lists the sequence numbers (seqs) of the decisions about each unfinis
 of reading the whole partition, so if it omitted a booking's timeout, they would miss that its undo is due.
 
 For each transaction, `_apply` updates the expected list. If the transaction carries a snapshot, `_find_mismatch` checks
-that it omits nothing, and makes no finished call look open.
+that it omits nothing, and makes no finished call look unfinished.
+
+Each decision has a *mark*, which says whether a snapshot lists it:
+
+    seq    required
+    -seq   optional: a failed undo that went to an operator, of which there can be any number
+    0      not listed, because it changed nothing
 """
 
 from typing import Final
@@ -26,8 +32,8 @@ class SnapshotChecker:
 
     def __init__(self) -> None:
         self._expected: dict[int, SnapshotEntry] = {}
-        self._reported_at_ms: dict[int, int] = {}
-        """Closed calls that had a late effect, with no undo. They count as unfinished until they expire."""
+        self._late_effect_at_ms: dict[int, int] = {}
+        """Calls whose effect arrived after they finished, and gets no undo. They are listed again until they expire."""
         self._finished_seq: dict[int, int] = {}
         """The final seq of each call that finished since the last snapshot."""
         self._expiry_cutoff_ms = 0
@@ -55,7 +61,6 @@ class SnapshotChecker:
         return fault
 
     def _apply(self, decision: Decision, stream_time_ms: int) -> None:
-        # A mark is the seq if a snapshot must list it, -seq if it may (an escalating undo failure), or else 0.
         mark = to_snapshot_mark(decision)
         if not mark:
             return
@@ -64,24 +69,24 @@ class SnapshotChecker:
         finishes_call = decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not awaits_undo
         if finishes_call:
             self._expected.pop(incarnation, None)
-            self._reported_at_ms.pop(incarnation, None)
+            self._late_effect_at_ms.pop(incarnation, None)
             if len(self._finished_seq) < _MAX_TRACKED_CALLS:
                 self._finished_seq[incarnation] = decision.seq
         elif incarnation in self._expected:
             self._expected[incarnation].add(mark)
         elif len(self._expected) < _MAX_TRACKED_CALLS:
-            is_open = decision.status is not Status.COMMITTED or awaits_undo or decision.dispatch is not None
-            tracks_late_effects = decision.rules_version > 1
-            has_late_effect = not is_open and decision.orphaned_effect and tracks_late_effects
-            if is_open or has_late_effect:
+            has_work_left = decision.status is not Status.COMMITTED or awaits_undo or decision.dispatch is not None
+            tracks_late_effects = decision.rules_version > 1  # the protocol's first version did not list them
+            has_late_effect = not has_work_left and decision.orphaned_effect and tracks_late_effects
+            if has_work_left or has_late_effect:
                 self._expected[incarnation] = SnapshotEntry(decision.tool or "", incarnation, [mark])
             if has_late_effect:
-                self._reported_at_ms[incarnation] = stream_time_ms
+                self._late_effect_at_ms[incarnation] = stream_time_ms
 
     def _evict_expired(self) -> None:
-        for incarnation, reported_ms in list(self._reported_at_ms.items()):
-            if reported_ms < self._expiry_cutoff_ms:
-                del self._reported_at_ms[incarnation]
+        for incarnation, late_effect_ms in list(self._late_effect_at_ms.items()):
+            if late_effect_ms < self._expiry_cutoff_ms:
+                del self._late_effect_at_ms[incarnation]
                 del self._expected[incarnation]
 
     def _find_mismatch(self, snapshot: Snapshot) -> str | None:

@@ -10,6 +10,12 @@ tells other replicas that the attempt is alive. `run` calls `_run_tool`, and the
 - `_report_result`, if the tool returned or the lookup found its result;
 - `_report_no_effect`, if the tool raised `NoEffect` to declare that it did nothing;
 - `_report_error` otherwise.
+
+`choose_failure_action` decides what follows an error. Three of its actions matter here:
+
+    REPEAT         execute the tool again within this attempt
+    STOP_WAITING   return to the caller, and leave the call in doubt
+    DROP           stop trying to complete the call, so that it is undone or goes to an operator
 """
 
 import asyncio
@@ -55,6 +61,11 @@ class _ToolOutcome(NamedTuple):
     result: bytes | None = None
     error: BaseException | None = None
     action: FailureAction = FailureAction.CONTINUE
+
+
+class _RetrySchedule(NamedTuple):
+    can_wait_out_rate_limit: bool
+    can_repeat_during_read_lag: bool
 
 
 class FinishingAttempt:
@@ -121,7 +132,8 @@ class FinishingAttempt:
             result, error = await run_and_capture(self._request.execute, self._running)
             if error is None:
                 return _ToolOutcome(result)
-            failure = self._schedule_retry_and_classify(error, caller)
+            schedule = self._schedule_retry(error, caller)
+            failure = self._describe_failure(error, schedule)
             action = choose_failure_action(failure, has_lookup=has_lookup)
             is_giving_up = action in (FailureAction.DROP, FailureAction.STOP_WAITING)
             if is_giving_up and has_lookup:
@@ -152,8 +164,8 @@ class FinishingAttempt:
             )
         return None
 
-    def _schedule_retry_and_classify(self, error: BaseException, caller: WaitingCaller) -> FailedAttempt:
-        """Describe the error for `choose_failure_action`, and set three times on the log's clock:
+    def _schedule_retry(self, error: BaseException, caller: WaitingCaller) -> _RetrySchedule:
+        """Set three times on the log's clock, and return which delays the caller can afford.
 
         _retry_after_ends_ms   now + the backend's `Retry-After`, or 0 without one
         retry_at_ms            now + the retry delay, unless `Retry-After` is too long for the caller
@@ -168,6 +180,9 @@ class FinishingAttempt:
         self.retry_at_ms = now_ms + delay_ms if retry_after_ms is None or can_honor_retry_after else _UNSCHEDULED
         self._read_lag_ends_ms = self._read_lag_ends_ms or now_ms + self._call.tool.settle_ms
         can_repeat = self._call.tool.idempotent and now_ms < self._read_lag_ends_ms and caller.can_wait_ms(delay_ms)
+        return _RetrySchedule(can_honor_retry_after and classified.is_rate_limit, can_repeat)
+
+    def _describe_failure(self, error: BaseException, schedule: _RetrySchedule) -> FailedAttempt:
         return FailedAttempt(
             classify_attempt(
                 error,
@@ -177,8 +192,8 @@ class FinishingAttempt:
             ),
             is_retry=self._is_earlier_attempt_in_doubt,
             is_last=not self._call.tool.has_attempt_after(self._execution_count),
-            can_wait_out_rate_limit=can_honor_retry_after and classified.is_rate_limit,
-            can_wait_out_lag=can_repeat and may_be_lagging_read(error),
+            can_wait_out_rate_limit=schedule.can_wait_out_rate_limit,
+            can_wait_out_lag=schedule.can_repeat_during_read_lag and may_be_lagging_read(error),
             is_permanent=isinstance(error, NoBodyError) or is_caused_by(error, self._running.run.failed_nested_ids),
         )
 
@@ -257,7 +272,9 @@ async def report_refusal(services: Services, call: OpenedCall, running: RunningC
     """
     transition = partial(rules.mark_refused, attempt_number=running.attempt)
     attempts = await retry(partial(call.ledger.update, transition))
-    if attempts.outcome is AttemptOutcome.KEPT or attempts.started_count != running.attempt:
+    has_late_result = attempts.outcome is AttemptOutcome.KEPT
+    has_newer_attempt = attempts.started_count != running.attempt
+    if has_late_result or has_newer_attempt:
         return
     try:
         await retry(partial(roll_back_nested_calls, services, running.run, no_effect))

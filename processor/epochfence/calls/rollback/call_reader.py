@@ -13,7 +13,7 @@ If such a record may be lost, the call is reported as EXPIRED, rather than undon
 
 from epochfence.calls.call_log import CallLog, CallState, OpenedState, has_no_effect, require_known, to_call_ref
 from epochfence.calls.identity import build_run_id
-from epochfence.calls.rollback.plan import CallListing, LoadedCall, MissingCall
+from epochfence.calls.rollback.plan_types import CallListing, LoadedCall, MissingCall
 from epochfence.calls.rollback.retention import PlanRetention
 from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.errors import LogError

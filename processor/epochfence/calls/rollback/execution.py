@@ -41,8 +41,16 @@ from epochfence.calls.resource_conflicts import ResourceConflicts
 from epochfence.calls.rollback import holding, plan
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.calls.rollback.nested_failures import build_parent_error, is_failure
-from epochfence.calls.rollback.plan import CallListing, LoadedCall, MissingCall, RollbackScope, ScopeKind, UndoStep
 from epochfence.calls.rollback.plan_loader import PlanLoader
+from epochfence.calls.rollback.plan_types import (
+    UNORDERED,
+    CallListing,
+    LoadedCall,
+    MissingCall,
+    RollbackScope,
+    ScopeKind,
+    UndoStep,
+)
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, TakenBack, UndoResult, build_report
 from epochfence.calls.rollback.retention import mark_undo_opened, record_nested_outcome, run_in_batches
 from epochfence.calls.rollback.undo_progress import fetch_undo_lease, wait_for_pickup, wait_for_undo
@@ -264,7 +272,7 @@ class RollbackExecutor:
         could_deadlock = limit_s < math.inf
         if could_deadlock:
             # The next undo may start before this one ends, which an audit must not report as a wrong order.
-            step = step._replace(group=plan.UNORDERED)
+            step = step._replace(group=UNORDERED)
         with CallHistory(self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False) as history:
             try:
                 undo_state = await self._ensure_compensation(step, execution, history)

@@ -23,7 +23,7 @@ from collections.abc import Callable
 
 from epochfence.calls.call_log import CallLog, to_call_ref
 from epochfence.calls.resources import BusyError
-from epochfence.calls.rollback.plan import LoadedCall
+from epochfence.calls.rollback.plan_types import LoadedCall
 from epochfence.calls.rollback.retention import to_outcome_pointer
 from epochfence.calls.run_state import Run
 from epochfence.clients.outcomes import Committed

@@ -6,7 +6,7 @@ rollback form a tree: a step's `parent_lineage` equals the `lineage` of its pare
 
 from collections.abc import Sequence
 
-from epochfence.calls.rollback.plan import UndoStep
+from epochfence.calls.rollback.plan_types import UndoStep
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
 from epochfence.calls.tools import PersonNeeded
 from epochfence.protocol.conventions.reason_codes import ReasonCode

@@ -22,8 +22,8 @@ from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resource_conflicts import RESOURCE_CHANGED_REASON
 from epochfence.calls.rollback import plan
 from epochfence.calls.rollback.execution import RollbackExecutor
-from epochfence.calls.rollback.plan import CallListing, MissingCall, RollbackScope, ScopeKind
 from epochfence.calls.rollback.plan_loader import PlanLoader
+from epochfence.calls.rollback.plan_types import CallListing, MissingCall, PlanInputs, RollbackScope, ScopeKind
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, new_rollback_id
 from epochfence.calls.rollback.undo_forecast import Forecast, PreviewRow, UndoForecaster
@@ -162,7 +162,7 @@ class OperatorRollback:
         rows += await self._forecaster.build_rows(plan.build_replaced_steps(self._scope, steps))
         return [_describe_forecast(row) for row in rows]
 
-    def _preview_single_call(self, rows: list[PreviewRow], inputs: plan.PlanInputs) -> list[UndoStatusLine]:
+    def _preview_single_call(self, rows: list[PreviewRow], inputs: PlanInputs) -> list[UndoStatusLine]:
         """Return one line for the selected call with its nested calls, and one for each exception among them."""
         selected = self._row_by_id.get(self._scope.listed[0].call_id)
         if selected is None:
@@ -282,12 +282,12 @@ class OperatorRollback:
         return await self._call_log.ledger(ledgers.nested_calls(row.step.loaded.lineage)).is_closed()
 
 
-def _was_undone_since_preview(previewed: PreviewRow, planned_ids: Collection[str], inputs: plan.PlanInputs) -> bool:
+def _was_undone_since_preview(previewed: PreviewRow, planned_ids: Collection[str], inputs: PlanInputs) -> bool:
     call_id = previewed.step.listed.call_id
     return call_id not in planned_ids and inputs.calls.get(call_id) is MissingCall.NO_EFFECT
 
 
-def _build_single_call_line(selected: PreviewRow, rows: list[PreviewRow], inputs: plan.PlanInputs) -> UndoStatusLine:
+def _build_single_call_line(selected: PreviewRow, rows: list[PreviewRow], inputs: PlanInputs) -> UndoStatusLine:
     """Build the selected call's line, warning if a nested call will stay or if others still need the call."""
     if selected.forecast is Forecast.NESTED_CALL_BLOCKED:
         nested = next(_describe_forecast(row) for row in rows if row.is_blocked and not row.is_held)

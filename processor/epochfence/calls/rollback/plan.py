@@ -13,6 +13,9 @@ call (A, its *opener*) has one, and so has each parent call that reused it (B, a
    calls are undone only with it, or at the request of its own running tool.
 4. Calls are undone newest first.
 
+The log lists each parent's nested calls in a *ledger*. The ledger's id, the parent's *lineage*, also identifies its
+holds. Undoing a parent starts by closing that ledger.
+
 `PlanLoader` drives the planning in a loop:
 
 - It calls `build_plan` with the user's selection (`RollbackScope`) and with what it has read so far (`PlanInputs`).
@@ -25,138 +28,36 @@ two processes at once.
 """
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
 from enum import Enum, auto
 from itertools import chain, takewhile
 from typing import NamedTuple
 
-from epochfence.calls.call_log import TRANSACTION, OpenedState, parse_call_kind, to_call_ref
+from epochfence.calls.rollback.plan_types import (
+    UNORDERED,
+    CallListing,
+    LoadedCall,
+    MissingCall,
+    PendingIO,
+    PlanInputs,
+    RollbackScope,
+    ScopeKind,
+    UndoPlan,
+    UndoStep,
+)
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
-from epochfence.clients.outcomes import Committed, Failed, Kept
+from epochfence.clients.outcomes import Committed, Kept
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.holds import OPENER, Holder, HoldState
-from epochfence.protocol.conventions.ledgers import to_label
-from epochfence.protocol.conventions.relations import KEY_LABEL, LINEAGE_LABEL, PARENT_LABEL, Order
-from epochfence.protocol.events import ToolCall
+from epochfence.protocol.conventions.relations import PARENT_LABEL
 
-UNORDERED = ""
-"""The `group` of a step whose undo may run out of order."""
 _NO_REUSER = ""
 """A lineage that matches no holder. None would match the holders whose lineage is unknown."""
 
-# ---- inputs ----------------------------------------------------------------------------------------------------------
 
-
-class CallListing(NamedTuple):
-    """An entry in a *ledger*: the append-only list, stored in the log, of a conversation's or a parent's calls."""
-
-    call_id: str
-    tool: str = ""
-    at_ms: int | None = None
-    is_owned: Callable[[ToolCall], bool] = lambda _: True
-    """Tests whether that conversation or parent opened the call, as opposed to reusing its result."""
-    entry_number: int = 0
-    may_have_undo_call: bool = True
-    """False if the conversation shows that no rollback of this call has started."""
-
-
-class LoadedCall(NamedTuple):
-    """A call that may have left something to undo: its current state, and the event that opened it."""
-
-    state: OpenedState
-    call: ToolCall
-
-    @property
-    def lineage(self) -> str:
-        """The id of the ledger that lists this call's nested calls. Parents and holders go by this id.
-
-        Undoing the call begins by closing that ledger, so that no nested call can be added behind the plan's back.
-        """
-        return self.call.labels.get(LINEAGE_LABEL) or to_label(str(to_call_ref(self.state)))
-
-    @property
-    def is_suspended(self) -> bool:
-        """Whether the tool stopped to ask for user input. It has no effect itself, but its nested calls may.
-
-        A later call resumes it and inherits its lineage. The log records a suspension as a failure. The loader turns
-        every other failure into NO_EFFECT, unless it is `unsettled`, which means that a late effect awaits its undo.
-        """
-        return isinstance(self.state, Failed) and not self.state.unsettled
-
-    @property
-    def is_keyed(self) -> bool:
-        # A keyed transaction is not shared: a repeat reruns its block, and each nested call is deduplicated separately.
-        return KEY_LABEL in self.call.labels and parse_call_kind(self.call.call_id) != TRANSACTION
-
-
-class MissingCall(Enum):
-    """Why there is no `LoadedCall` for a call_id."""
-
-    NO_EFFECT = auto()
-    EXPIRED = auto()  # the log no longer retains enough to undo it
-
-
-@dataclass
-class PlanInputs:
-    """What has been read from the log so far."""
-
-    calls: dict[str, LoadedCall | MissingCall] = field(default_factory=dict)
-    resumed_by: dict[str, LoadedCall] = field(default_factory=dict)
-    """By lineage: the call that resumed a suspended one."""
-    nested_calls: dict[str, Sequence[CallListing]] = field(default_factory=dict)
-    """By lineage: the calls in a closed ledger, oldest first."""
-    is_closed: dict[str, bool] = field(default_factory=dict)
-    """By lineage: whether the undo of the call has begun."""
-    holds: dict[str, HoldState] = field(default_factory=dict)
-    """The holds of each keyed call, by call_id. `should_undo` means that all were released or overridden."""
-    last_released: Sequence[CallListing] | None = ()
-    """Calls whose last hold this plan has released, or None if that list must be read from the log.
-
-    It matters only if a holder is already undone, so it starts empty. The loader sets None when a call is missing.
-    """
-
-
-class ScopeKind(Enum):
-    ROLLBACK = auto()  # of a conversation's calls
-    NESTED_CALLS = auto()  # of one parent
-    ONE_CALL = auto()
-    """Undo a call by id, overriding any holds on it."""
-
-
-class RollbackScope(NamedTuple):
-    kind: ScopeKind
-    group: str = ""
-    """The plan's id, stored with its releases: the rollback's call_id, the parent's lineage, or "" for ONE_CALL."""
-    listed: Sequence[CallListing] = ()
-    """The selected calls, oldest first."""
-    requester_ids: Collection[str] = ()
-    """The running calls whose tools requested the rollback."""
-    earlier_rollbacks: Sequence[str] = ()
-    """For the loader: earlier rollbacks of the conversation, which saved where to find calls that expired since."""
-    replaced: Sequence[CallListing] = ()
-    """Selected calls that have expired, and whose ids now belong to newer calls."""
-
-
-# ---- the plan -------------------------------------------------------------------------------------------------------
-
-
-class UndoStep(NamedTuple):
-    """A call to undo, or one that cannot be undone because of `blocker`. `loaded` is None if it has expired."""
-
-    listed: CallListing
-    loaded: LoadedCall | None
-    blocker: Blocker | None = None
-    parent_lineage: str | None = None
-    """Set if the parent call is being undone too."""
-    group: str = UNORDERED
-    """The rollback (call_id) or parent (lineage) whose calls the audit expects to be undone newest first."""
-
-    @property
-    def order(self) -> Order:
-        """The value of the undo call's ORDER label."""
-        assert self.loaded is not None, "a forgotten call is not undone"
-        return Order(self.loaded.state.incarnation, self.listed.entry_number if self.group else 0, self.group)
+def build_plan(scope: RollbackScope, inputs: PlanInputs) -> UndoPlan:
+    """Plan as far as `inputs` allow. The steps are final only if nothing is pending."""
+    return _PlanBuilder(scope, inputs).build()
 
 
 def build_replaced_steps(scope: RollbackScope, steps: Sequence[UndoStep]) -> list[UndoStep]:
@@ -164,35 +65,6 @@ def build_replaced_steps(scope: RollbackScope, steps: Sequence[UndoStep]) -> lis
     expired_ids = {step.listed.call_id for step in steps if step.loaded is None}
     expired = Blocker(NotUndoneReason.EXPIRED)
     return [UndoStep(listed, None, expired) for listed in reversed(scope.replaced) if listed.call_id not in expired_ids]
-
-
-@dataclass
-class PendingIO:
-    """The reads and writes that must be performed before a plan is final."""
-
-    calls: dict[str, CallListing] = field(default_factory=dict)
-    ledgers_to_read: dict[str, None] = field(default_factory=dict)
-    ledgers_to_close: dict[str, None] = field(default_factory=dict)
-    """Both are ordered sets of lineages."""
-    releases: dict[str, list[Holder]] = field(default_factory=dict)
-    """By call_id: the holders to release. An empty list only reads the holds."""
-    override_call_id: str | None = None
-    needs_last_released: bool = False
-
-    def __bool__(self) -> bool:
-        return any(vars(self).values())
-
-
-class UndoPlan(NamedTuple):
-    """The steps, newest call first. Calls without an effect are omitted."""
-
-    steps: list[UndoStep]
-    pending: PendingIO
-
-
-def build_plan(scope: RollbackScope, inputs: PlanInputs) -> UndoPlan:
-    """Plan as far as `inputs` allow. The steps are final only if nothing is pending."""
-    return _PlanBuilder(scope, inputs).build()
 
 
 def find_retained_shared_calls(steps: Sequence[UndoStep], inputs: PlanInputs) -> list[UndoResult]:
@@ -230,6 +102,7 @@ class _Candidate(NamedTuple):
     listed: CallListing
     position: _EntryOrder
     group: str
+    """The rollback or parent within which rule 4 is promised, or UNORDERED."""
     parent_lineage: str | None = None
 
     @property
@@ -294,7 +167,8 @@ class _PlanBuilder:
 
     def _roll_back_as_opener(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         if loaded.is_suspended:
-            # Only its nested calls can have effects. Once it is resumed, they belong to the call that resumed it.
+            # The tool stopped to ask for user input, so only its nested calls can have effects. Once a later call
+            # resumes it, they belong to that call.
             if loaded.lineage not in self._inputs.resumed_by:
                 self._roll_back_nested_calls(loaded.lineage, candidate.position, is_ordered=candidate.is_ordered)
         elif (blocker := _find_permanent_blocker(loaded)) is not None:
@@ -383,14 +257,17 @@ class _PlanBuilder:
             return holds
         holders = sorted(holds.holders, key=str)
         to_release = [holder for holder in holders if holder == opener or holder.lineage == reuser]
-        if not to_release and OPENER not in holds.holders:
-            # One live hold is enough to keep the call, and there may be thousands. So look for stale ones only after
-            # the opener has let go, and stop at the first live one.
-            to_release = list(takewhile(self._check_holder_is_stale, holders))
+        to_release = to_release or self._find_stale_holders(holders)
         if not to_release:
             return holds
         self._pending.releases.setdefault(call_id, []).extend(to_release)
         return None
+
+    def _find_stale_holders(self, holders: Sequence[Holder]) -> list[Holder]:
+        """One live hold is enough to keep the call, and there may be thousands. So stop at the first live one."""
+        if OPENER in holders:
+            return []
+        return list(takewhile(self._check_holder_is_stale, holders))
 
     def _check_holder_is_stale(self, holder: Holder) -> bool:
         """Whether the holder has no effect or its undo has started. An expired holder may still be live.
@@ -482,10 +359,10 @@ class _PlanBuilder:
 
     def _get_or_request_undo_started(self, lineage: str) -> bool | None:
         """Return whether a call's undo has started, which shows in its ledger being closed."""
-        is_closed = self._inputs.is_closed.get(lineage)
-        if is_closed is None:
+        has_undo_started = self._inputs.has_undo_started.get(lineage)
+        if has_undo_started is None:
             self._pending.ledgers_to_read[lineage] = None
-        return is_closed
+        return has_undo_started
 
     def _resolve_candidate(self, candidate: _Candidate) -> LoadedCall | None:
         """Return the call if it is loaded and may have an effect. Add a blocked step if it has expired."""

@@ -22,7 +22,15 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import holding, plan
 from epochfence.calls.rollback.call_reader import CallReader
 from epochfence.calls.rollback.holding import HoldsLedger, HoldsUpdate
-from epochfence.calls.rollback.plan import CallListing, LoadedCall, MissingCall, PendingIO, RollbackScope, UndoStep
+from epochfence.calls.rollback.plan_types import (
+    CallListing,
+    LoadedCall,
+    MissingCall,
+    PendingIO,
+    PlanInputs,
+    RollbackScope,
+    UndoStep,
+)
 from epochfence.calls.rollback.retention import PlanRetention, run_in_batches
 from epochfence.protocol.conventions import holds, ledgers
 from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS
@@ -43,7 +51,7 @@ class PlanLoader:
         self._legacy_nested_ids = local_call_ids
         self._holds_ledgers: dict[str, HoldsLedger] = {}
         self.scope = scope
-        self.inputs = plan.PlanInputs()
+        self.inputs = PlanInputs()
         self.retention = PlanRetention(call_log, scope)
         self._reader = CallReader(call_log, self.retention, is_preview=is_preview)
 
@@ -105,7 +113,8 @@ class PlanLoader:
     # ---- nested calls ------------------------------------------------------------------------------------------------
 
     async def _read_is_closed(self, ledger_id: str) -> None:
-        self.inputs.is_closed[ledger_id] = await self._call_log.ledger(ledgers.nested_calls(ledger_id)).is_closed()
+        ledger = self._call_log.ledger(ledgers.nested_calls(ledger_id))
+        self.inputs.has_undo_started[ledger_id] = await ledger.is_closed()
 
     async def _close_nested_ledger(self, ledger_id: str) -> None:
         """Close a parent's ledger to new nested calls, and load the existing ones. A preview does not close it."""
@@ -120,7 +129,7 @@ class PlanLoader:
             if nested.result_seq is not None:
                 self._add_pointer(nested.call_id, nested.result_seq)
         self.inputs.nested_calls[ledger_id] = list(listed_by_id.values())
-        self.inputs.is_closed[ledger_id] = True
+        self.inputs.has_undo_started[ledger_id] = True
 
     # ---- shared calls ------------------------------------------------------------------------------------------------
     # If two trips call `buy_visa` with the same deduplication key, they share one call. Each has a *hold* on it, as in

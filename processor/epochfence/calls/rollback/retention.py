@@ -33,7 +33,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from epochfence.calls.call_log import CallLog, CallState, TypedLedger, has_no_effect, is_settled, to_call_ref
-from epochfence.calls.rollback.plan import LoadedCall, MissingCall, PlanInputs, RollbackScope, ScopeKind
+from epochfence.calls.rollback.plan_types import LoadedCall, MissingCall, PlanInputs, RollbackScope, ScopeKind
 from epochfence.calls.run_state import Run
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead

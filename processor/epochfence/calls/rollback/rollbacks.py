@@ -31,8 +31,9 @@ from epochfence.calls.call_log import ROLLBACK, CallLog, LedgerRecord, parse_jso
 from epochfence.calls.exclusive_runs import drop_superseded_requests, find_new_owner
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.rollback.execution import RollbackExecutor
-from epochfence.calls.rollback.plan import CallListing, RollbackScope, ScopeKind, UndoStep, build_replaced_steps
+from epochfence.calls.rollback.plan import build_replaced_steps
 from epochfence.calls.rollback.plan_loader import PlanLoader
+from epochfence.calls.rollback.plan_types import CallListing, RollbackScope, ScopeKind, UndoStep
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, TakenBack, UndoResult, build_report
 from epochfence.calls.rollback.reused_ids import find_rollbacks_with_reusable_outcomes, read_opening_records
 from epochfence.calls.tools import PersonNeeded

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog, CallState, has_no_effect, to_call_ref
 from epochfence.calls.resource_conflicts import ResourceConflicts
-from epochfence.calls.rollback.plan import LoadedCall, UndoStep
+from epochfence.calls.rollback.plan_types import LoadedCall, UndoStep
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
 from epochfence.protocol.conventions.failed_undos import has_no_undo

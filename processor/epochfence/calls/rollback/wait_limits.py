@@ -15,7 +15,7 @@ steps, because nothing waits for it to free a resource.
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from epochfence.calls.rollback.plan import LoadedCall, UndoStep
+from epochfence.calls.rollback.plan_types import LoadedCall, UndoStep
 from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
 from epochfence.protocol.conventions.relations import CLAIMS_LABEL, LINEAGE_LABEL
 

@@ -90,7 +90,7 @@ class UndoLease:
         delays_s = retry_delays_s()
         while not self.ran_final_stage:
             if undo is not None and not self._assume_empty_ledger:
-                await self._recovery.wait_until_current()  # a lagging replica must not take a claim or the lease
+                await self._recovery.wait_until_current()  # a lagging replica must not take the locks or the lease
             newest = await self._load_newest(self._recovery.require_due(self._run))
             call = self._recovery.require_due(self._run)  # the call may have changed during the read
             self.in_doubt_until_ms = newest.doubt_until_ms
@@ -120,7 +120,10 @@ class UndoLease:
     async def _run_stage(
         self, call: UnfinishedCall, free_lease: UndoLeaseEntry, stage: UndoStage, undo: StageFunction | None
     ) -> bool:
-        """Return False if the undo did not run and the ledger must be reread."""
+        """Run the undo under the lease. Return False if it did not run and the ledger must be reread.
+
+        `free_lease` is an entry with the progress so far and no holder. Every entry written is derived from it.
+        """
         if undo is None:
             return await self._compare_and_append(call, replace(free_lease, completed_stage=stage))
         if self._claim_resources is not None:
@@ -161,7 +164,8 @@ class UndoLease:
         margin_s = 0.0
         while True:
             await self._renew_and_verify(call, free_lease, margin_s)
-            if self._age_s - margin_s <= max(self._tool.settle_ms / 1000, _RENEW_AFTER_S):
+            can_finish_within_lease = self._age_s - margin_s <= max(self._tool.settle_ms / 1000, _RENEW_AFTER_S)
+            if can_finish_within_lease:
                 return
             # Limit the growth, so that a single long stall does not produce a huge lease.
             margin_s = min(2 * self._age_s, 2 * margin_s + self._lease_ms / 1000)
@@ -194,16 +198,20 @@ class UndoLease:
             async with timeout(hang_limit_ms / 1000):
                 await undo(partial(self._check_before_undo, call, free_lease))
         except Exception as error:
-            failure = free_lease
-            if not isinstance(error, NoAnswer):
-                failure = replace(free_lease, failed_attempt_seq=attempt_seq, failed_at_ms=self._call_log.now_ms())
-            if not isinstance(error, NotCompensated | NoAnswer):  # these two mean that the undo did nothing
-                started_ms = self._call_log.now_ms() - round(self._age_s * 1000)
-                failure = replace(failure, doubt_until_ms=started_ms + self._lease_ms)
+            failure = self._build_failure_entry(free_lease, error, attempt_seq)
             await retry(partial(self._compare_and_append, call, failure))
             if isinstance(error, PersonNeeded | NoAnswer):
                 raise
             raise UndoFailedError(error) from None
+
+    def _build_failure_entry(self, free_lease: UndoLeaseEntry, error: Exception, attempt_seq: int) -> UndoLeaseEntry:
+        if isinstance(error, NoAnswer):
+            return free_lease  # an abandoned attempt does not count as a failure
+        failure = replace(free_lease, failed_attempt_seq=attempt_seq, failed_at_ms=self._call_log.now_ms())
+        if isinstance(error, NotCompensated):
+            return failure  # the undo declared that it did nothing
+        started_ms = self._call_log.now_ms() - round(self._age_s * 1000)
+        return replace(failure, doubt_until_ms=started_ms + self._lease_ms)
 
     async def _release(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
         is_accepted = await retry(partial(self._compare_and_append, call, entry))
@@ -224,8 +232,9 @@ class UndoLease:
         """Return False if another process has written to the ledger meanwhile."""
         # `quiet_ms` is how long after a call's start its requests can still take effect.
         head = await self._ledger.append(entry, expect=self._last_seen_count, keep_ms=self._tool.quiet_ms)
-        if head is None:
-            call.lease = entry  # a processor on older rules has no ledgers, so keep the lease in memory
-        elif head.accepted:
+        if head is None:  # the processor has not been upgraded to support ledgers, so keep the lease in memory
+            call.lease = entry
+            return True
+        if head.accepted:
             self._last_seen_count = head.count
-        return head is None or head.accepted
+        return head.accepted

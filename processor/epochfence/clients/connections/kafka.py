@@ -28,13 +28,13 @@ from confluent_kafka.admin import OffsetSpec
 
 from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, LogConnection, OwnerLoop
+from epochfence.clients.connections.kafka_batches import build_batch, filter_by_tool, filter_in_chunks
 from epochfence.clients.connections.kafka_feed import FollowerFeed
-from epochfence.clients.connections.log_reader import BatchWithVoidTail
 from epochfence.clients.reading.epoch_table import read_table
 from epochfence.clients.reading.group_reader import KafkaGroupReader, OffsetLoader
 from epochfence.errors import AccessError, ClusterError, EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
-from epochfence.log.interface import CommittedRecord, get_lookback_offset
+from epochfence.log.interface import get_lookback_offset
 from epochfence.log.kafka.acls_by_role import TOPIC, Acl, find_missing_acls, format_missing_acls, raise_for_missing_acls
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, list_offsets, missing_acl_error
 from epochfence.log.kafka.archive_location import fetch_archive_directory
@@ -49,7 +49,7 @@ from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from epochfence.log.recent_records import RecentRecords
-from epochfence.log.sealed_records import SealedBatch, SealFilter
+from epochfence.log.sealed_records import SealFilter
 from epochfence.log.topics import Role, topic_name
 from epochfence.logger import Logger
 from epochfence.protocol.decisions import Checkpoint
@@ -60,8 +60,8 @@ from epochfence.settings import Settings
 from epochfence.system.abandoned_tasks import raise_if_abandoned
 from epochfence.system.thread_pool import ThreadPool
 from epochfence.system.threads import run_in_thread
-from epochfence.system.time_slices import map_chunks, map_items
-from epochfence.wire.codec import OutputDecoder, get_frame
+from epochfence.system.time_slices import map_items
+from epochfence.wire.codec import OutputDecoder
 
 log = Logger()
 
@@ -388,24 +388,25 @@ class KafkaConnection(LogConnection):
         """Like `read`, but omit most decisions about tools whose names do not start with `tool_prefix`."""
         self._require_open()
         first_offsets, end_offsets = await run_in_thread(self._read_bounds)
-        positions = {partition: start.get(partition, offset) for partition, offset in first_offsets.items()}
-        lagging = {partition for partition, offset in positions.items() if offset < end_offsets[partition]}
+        start_offsets = {partition: start.get(partition, offset) for partition, offset in first_offsets.items()}
+        lagging = {partition for partition, offset in start_offsets.items() if offset < end_offsets[partition]}
         decoder = OutputDecoder(self._schema_lookup)
         decode = partial(decode_committed, self._topic, decoder=decoder)
-        seal_filter = SealFilter(self._topic, decoder, positions)
+        seal_filter = SealFilter(self._topic, decoder, start_offsets)
         # A transaction is valid only if it continues the previous checkpoint, so start early enough to see that one.
-        read_from = {
-            partition: get_lookback_offset(offset, first_offsets[partition]) for partition, offset in positions.items()
+        lookback_offsets = {
+            partition: get_lookback_offset(offset, first_offsets[partition])
+            for partition, offset in start_offsets.items()
         }
-        fetches = self._stream_fetches(read_from, lambda: seal_filter.select_partitions_to_pause(positions))
+        fetches = self._stream_fetches(lookback_offsets, lambda: seal_filter.select_partitions_to_pause(start_offsets))
         async with aclosing(fetches):
             async for fetched in fetches:
                 self._require_open()
-                sealed = await _filter_in_chunks(seal_filter, fetched) if lagging else seal_filter.add_batch(fetched)
+                sealed = await filter_in_chunks(seal_filter, fetched) if lagging else seal_filter.add_batch(fetched)
                 delivered = sealed.delivered_offsets
                 lagging -= {partition for partition, offset in delivered.items() if offset >= end_offsets[partition]}
-                decisions = await map_items(decode, _filter_by_tool(sealed.records, tool_prefix))
-                yield _build_batch(decisions, sealed, caught_up=not lagging)
+                decisions = await map_items(decode, filter_by_tool(sealed.records, tool_prefix))
+                yield build_batch(decisions, sealed, caught_up=not lagging)
 
     async def _stream_fetches(
         self, start: dict[int, int], get_partitions_to_pause: Callable[[], set[int]]
@@ -550,55 +551,12 @@ class KafkaConnection(LogConnection):
         return await self._run_query(self._point_lookup.fetch_nearby_decisions, anchor, lookback)
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
-        """Read the calls that match the predicate `wanted` from the epoch table."""
+        """Read the calls that match the predicate `wanted` from the processor's table of call states."""
         return await run_in_thread(self._read_calls, wanted)
 
     def _read_calls(self, predicate: Callable[[CallRecord], bool]) -> list[CallRecord]:
         partitions = read_table(self._settings, self._bootstrap, predicate=predicate)
         return [record for partition in partitions for record in partition.calls()]
-
-
-async def _filter_in_chunks(seal_filter: SealFilter, fetched: FetchedBatch) -> SealedBatch:
-    """Pass a large fetch through the seal filter in chunks, so that the event loop stays responsive."""
-    parts = await map_chunks(lambda chunk: seal_filter.add_batch(FetchedBatch(chunk, {}, set())), fetched.records)
-    final_part = seal_filter.add_batch(fetched._replace(records=[]))  # the chunks carried no offsets
-    records: list[CommittedRecord] = []
-    next_offsets: dict[int, int] = {}
-    for part in (*parts, final_part):
-        records += part.records
-        next_offsets |= part.resume_offsets
-    return SealedBatch(records, next_offsets, final_part.delivered_offsets)
-
-
-def _filter_by_tool(records: list[CommittedRecord], tool_prefix: str) -> list[CommittedRecord]:
-    """Drop records that cannot be about a tool with this prefix, except the last one of each partition.
-
-    A substring test avoids decoding. It is valid only for the current schema, in which every decision about a call
-    contains the tool name. The last record is needed for its checkpoint, which shows which events have been decided.
-    """
-    if not tool_prefix:
-        return records
-    encoded_prefix = tool_prefix.encode()
-    schema_header = get_frame("decision")
-    last_by_partition = {record.partition: record for record in records}
-    return [
-        record
-        for record in records
-        if not record.value
-        or encoded_prefix in record.value
-        or not record.value.startswith(schema_header)
-        or record is last_by_partition[record.partition]
-    ]
-
-
-def _build_batch(decisions: list[CommittedDecision], sealed: SealedBatch, *, caught_up: bool) -> Batch:
-    """If the scan ended in unsealed decisions, a restart must resume before them, so the batch needs both offsets."""
-    resumes_where_scan_ended = sealed.delivered_offsets.items() <= sealed.resume_offsets.items()
-    if resumes_where_scan_ended:
-        return Batch(decisions, sealed.resume_offsets, caught_up)
-    batch = BatchWithVoidTail(decisions, sealed.resume_offsets, caught_up)
-    batch.scanned_to = sealed.delivered_offsets
-    return batch
 
 
 @asynccontextmanager

@@ -6,6 +6,9 @@ The counts overlap, as for this booking, whose late effects are configured to be
     it runs, times out and is being undone     open
     its success arrives late                   open, unsettled, unwanted effect
     the last undo attempt fails                escalated, unsettled, unwanted effect, needing an operator
+
+A call is *closed* once it has a final outcome and no undo is due. If its late effects are only reported, not undone, a
+closed call can still have an unwanted effect and need an operator. It is never open, unsettled or escalated.
 """
 
 from collections import Counter
@@ -32,9 +35,9 @@ class CallCounts:
         self._unsettled: set[str] = set()
         self._escalated: set[str] = set()
         self._tool_by_unwanted_call: dict[str, str] = {}
-        self._operator_call_ids: set[str] = set()
+        self._needing_operator: set[str] = set()
         """The calls with an unwanted effect that is not being undone."""
-        self._escalated_epochs: dict[str, int] = {}
+        self._last_escalation_epochs: dict[str, int] = {}
         """By call_id, the epoch of the last ESCALATE decision. After a restore, the live epoch is assumed."""
         self._seen_tools: set[str] = set()
         """Tools that ever had an unwanted effect. They keep being reported, as 0, so that alerts resolve."""
@@ -42,31 +45,32 @@ class CallCounts:
 
     def on_commit(self, table_changes: TableChanges, escalated: Iterable[tuple[str, int]] = ()) -> None:
         """Apply a committed transaction. `escalated` has the (call_id, epoch) of its ESCALATE decisions."""
-        self._escalated_epochs.update(escalated)
+        self._last_escalation_epochs.update(escalated)
         self._observe(table_changes.changed.values(), is_restored=False)
         for call_id in table_changes.expired:
             self._tool_by_unwanted_call.pop(call_id, None)  # a closed call is in no other count
-            self._operator_call_ids.discard(call_id)
-            self._escalated_epochs.pop(call_id, None)
+            self._needing_operator.discard(call_id)
+            self._last_escalation_epochs.pop(call_id, None)
 
     def _observe(self, records: Iterable[CallRecord], is_restored: bool) -> None:
         for record in records:
             call_id = record.call_id
-            # First, the counts by tool. Either flag means that an unwanted effect may exist, even in a closed call.
-            if record.may_stand or record.has_flagged_effect:
+            # First, the counts by tool.
+            has_unwanted_effect = record.may_stand or record.has_flagged_effect
+            if has_unwanted_effect:
                 self._tool_by_unwanted_call[call_id] = record.tool
                 if is_restored:
-                    self._escalated_epochs[call_id] = record.live_epoch
-                _set_membership(self._operator_call_ids, call_id, self._needs_operator(record))
+                    self._last_escalation_epochs[call_id] = record.live_epoch
+                _set_membership(self._needing_operator, call_id, self._needs_operator(record))
                 if len(self._seen_tools) < MAX_TOOL_LABELS:
                     self._seen_tools.add(record.tool)
             elif self._tool_by_unwanted_call and self._tool_by_unwanted_call.pop(call_id, None) is not None:
-                self._operator_call_ids.discard(call_id)
+                self._needing_operator.discard(call_id)
 
             # Then the open, unsettled and escalated calls.
             if record.closed_at_ms is not None and record.closed:  # the cheap test first
-                if self._escalated_epochs:
-                    self._escalated_epochs.pop(call_id, None)
+                if self._last_escalation_epochs:
+                    self._last_escalation_epochs.pop(call_id, None)
                 self._remove_closed(call_id)
                 continue
             if has_open_epoch(record):
@@ -79,7 +83,7 @@ class CallCounts:
     def _needs_operator(self, record: CallRecord) -> bool:
         # A clean-up undoes a late effect of a committed call. Its record looks the same whether the last attempt is
         # running or has failed, so only an ESCALATE decision in that epoch shows that an operator is needed.
-        if is_cleaning_up(record) and self._escalated_epochs.get(record.call_id) != record.live_epoch:
+        if is_cleaning_up(record) and self._last_escalation_epochs.get(record.call_id) != record.live_epoch:
             return False
         return state_of_record(record) is State.NEEDS_A_PERSON
 
@@ -111,7 +115,7 @@ class CallCounts:
 
     def count_needing_operator_by_tool(self) -> Counter[str]:
         counts = Counter(dict.fromkeys(self._seen_tools, 0))
-        counts.update(self._tool_by_unwanted_call[call_id] for call_id in self._operator_call_ids)
+        counts.update(self._tool_by_unwanted_call[call_id] for call_id in self._needing_operator)
         return counts
 
     def find_oldest_open_ms(self) -> int | None:

@@ -71,7 +71,6 @@ class RecordStore:
         self._pack_cache: BoundedDict[tuple[str, int, _Pack], list[Row]] = BoundedDict(_PACK_CACHE_SIZE)
         """An LRU cache of decoded packs, which are immutable."""
         self._recent_point_reads = deque[tuple[str, int, int]](maxlen=_POINT_READS_BEFORE_CACHING * _PACK_CACHE_SIZE)
-        """(topic, partition, pack end) of recent single-record reads, to detect packs worth caching."""
 
     @contextmanager
     def read_transaction(self) -> Iterator[None]:
@@ -146,11 +145,7 @@ class RecordStore:
                     loose_end = min(end, pack.start if pack else MAX_OFFSET)
                     in_range, start = self._read_loose(topic, partition, start, loose_end, condition)
                 else:
-                    pack, may_match = self._skip_to_candidate(topic, partition, pack, end, condition)
-                    only_offset = start if end == start + 1 else None
-                    rows = self._read_pack(topic, partition, pack, condition.keys, only_offset) if may_match else []
-                    in_range = rows[bisect_left(rows, start, key=_ROW_OFFSET) : bisect_left(rows, end, key=_ROW_OFFSET)]
-                    start = pack.end
+                    in_range, start = self._read_packed(topic, partition, pack, start, end, condition)
             if keys is None and substrings is None:
                 yield from in_range
             else:
@@ -212,6 +207,16 @@ class RecordStore:
         cursor.close()
         return rows, end
 
+    def _read_packed(
+        self, topic: str, partition: int, pack: _Pack, start: int, end: int, condition: "_SearchCondition"
+    ) -> tuple[list[Row], int]:
+        """Return the records of the next pack that may match, and the offset to continue from."""
+        pack, may_match = self._skip_to_candidate(topic, partition, pack, end, condition)
+        if not may_match:
+            return [], pack.end
+        rows = self._read_pack(topic, partition, pack, condition.keys, only_offset=start if end == start + 1 else None)
+        return rows[bisect_left(rows, start, key=_ROW_OFFSET) : bisect_left(rows, end, key=_ROW_OFFSET)], pack.end
+
     def _find_pack(self, topic: str, partition: int, offset: int) -> _Pack | None:
         """Return the pack that contains this offset, or else the next one."""
         if not self._is_packed(topic):
@@ -256,22 +261,30 @@ class RecordStore:
         """Return a pack's records. `keys` and `only_offset` are hints to decode less; callers must still filter."""
         rows = self._pack_cache.pop((topic, partition, pack), None)
         if rows is None:
-            if only_offset is not None:
-                self._recent_point_reads.append((topic, partition, pack.end))
-                if self._recent_point_reads.count(self._recent_point_reads[-1]) > _POINT_READS_BEFORE_CACHING:
-                    only_offset = None  # the pack is read often, so decode and cache all of it
-            is_partial = keys is not None or only_offset is not None
-            read_single_event = partial(self.read_referenced_event, partition)
-            read_event = read_single_event if is_partial else self._make_event_reader(partition)
-            try:
-                data = self._read_pack_data(topic, partition, pack)
-                rows = list(packs.decode_pack(data, read_event, keys, only_offset))
-            except (struct.error, IndexError):
-                raise _corrupt_pack_error(topic, partition, pack) from None
-            if is_partial:
-                return rows
+            if only_offset is not None and self._add_point_read(topic, partition, pack) > _POINT_READS_BEFORE_CACHING:
+                only_offset = None  # the pack is read often, so decode and cache all of it
+            rows = self._decode_pack(topic, partition, pack, keys, only_offset)
+            if keys is not None or only_offset is not None:
+                return rows  # only complete packs are cached
         self._pack_cache[topic, partition, pack] = rows
         return rows
+
+    def _add_point_read(self, topic: str, partition: int, pack: _Pack) -> int:
+        """Record a read of a single record, and return how many this pack has had recently."""
+        pack_id = (topic, partition, pack.end)
+        self._recent_point_reads.append(pack_id)
+        return self._recent_point_reads.count(pack_id)
+
+    def _decode_pack(
+        self, topic: str, partition: int, pack: _Pack, keys: set[bytes] | None, only_offset: int | None
+    ) -> list[Row]:
+        is_partial = keys is not None or only_offset is not None
+        read_single_event = partial(self.read_referenced_event, partition)
+        read_event = read_single_event if is_partial else self._make_event_reader(partition)
+        try:
+            return list(packs.decode_pack(self._read_pack_data(topic, partition, pack), read_event, keys, only_offset))
+        except (struct.error, IndexError):
+            raise _corrupt_pack_error(topic, partition, pack) from None
 
     def _make_event_reader(self, partition: int) -> Callable[[BackReference], bytes]:
         """Return a back-reference resolver for one batch, which decodes each event pack only once."""
@@ -305,20 +318,20 @@ class RecordStore:
                 return False
             decisions = []
             size = 0
-            ends = None
+            input_ends = None
             statement = f'SELECT * FROM "decisions-{partition}" WHERE "offset" >= ? ORDER BY 1'
             cursor = self._db.execute(statement, (self._packed_end_offset("decisions", partition),))
             for row in cursor:
                 decisions.append(row)
                 size += len(row[_VALUE] or b"")
-                if size >= PACK_BYTES and (ends := parse_input_offsets(row[_VALUE])) is not None:
+                if size >= PACK_BYTES and (input_ends := parse_input_offsets(row[_VALUE])) is not None:
                     break
             cursor.close()
-            if ends is None:
+            if input_ends is None:
                 return False
             events_by_topic = [
                 list(self.read_rows(topic, partition, self._packed_end_offset(topic, partition), end))
-                for topic, end in zip(INPUT_TOPICS, ends, strict=True)
+                for topic, end in zip(INPUT_TOPICS, input_ends, strict=True)
             ]
             self._write_batch(partition, decisions[-1][_OFFSET] + 1, decisions, events_by_topic)
             return True

@@ -19,18 +19,19 @@ drops its parts in `learned_keys` as it goes. `UndoTrial.run`:
 4. Undoes the first call, which must restore the initial state (`_clean_up`).
 """
 
-import secrets
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring import server_state
 from epochfence.mcp_proxy.authoring.config_mistakes import find_dropped_options, find_unrestored_option, is_write_back
 from epochfence.mcp_proxy.authoring.drafts import ToolTable
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
+from epochfence.mcp_proxy.authoring.not_found_detection import NotFoundFormat, detect_not_found_format
 from epochfence.mcp_proxy.authoring.server_state import ServerState, call_tool, describe_difference, read_state
+from epochfence.mcp_proxy.authoring.trial_arguments import build_undo_only_if, iter_string_variants, vary_content
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence import not_found_patterns, undo_plan
@@ -44,19 +45,12 @@ from epochfence.mcp_proxy.transport.tool_hints import CONTENT_PARAMETERS, Listed
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.text.toml_text import format_toml_lines
 
-_MODE_PARAMETERS = ("action", "method", "mode", "op", "operation")
-"""Parameters that select a tool's behavior, even if their schema has no `enum`."""
 _MAX_LIST_VARIANTS = 4
 _WRITE_BACK_KEYS = ("undo", "undo_arguments")
 _UNDO_NEW_KEYS = ("undo_new", "undo_new_arguments")
 
 Arguments = dict[str, Any]
 MakeCall = Callable[[Arguments], Awaitable[ServerResponse]]
-
-
-class _NotFoundFormat(NamedTuple):
-    pattern: str
-    samples: list[CallValues]
 
 
 class WrongUndoError(EpochfenceError):
@@ -143,7 +137,7 @@ class UndoTrial:
             self._drop_learned_keys(_WRITE_BACK_KEYS)
         if "undo" in self.learned_keys:
             self._learn_undo_covers(arguments)
-        if conditions := _build_undo_only_if(self._tools[self._tool_name], arguments, self.config):
+        if conditions := build_undo_only_if(self._tools[self._tool_name], arguments, self.config):
             self.learned_keys["undo_only_if"] = conditions
 
     def _find_undo_paths(self, root: str) -> list[str]:
@@ -172,40 +166,9 @@ class UndoTrial:
 
     # ---- preparation and safety checks -------------------------------------------------------------------------------
 
-    async def _detect_not_found_format(self, arguments: Arguments) -> _NotFoundFormat | None:
-        """Learn how the `before` tool reports a nonexistent object. Return None if that is inconclusive.
-
-        Each argument is randomized in turn, because a missing file and a missing sheet produce different messages. A
-        pattern is accepted only if two random names both produce it.
-        """
+    async def _detect_not_found_format(self, arguments: Arguments) -> NotFoundFormat | None:
         read_request = self._build_before_request(arguments)
-        if read_request is None:
-            return None
-        sample_by_pattern = {}
-        for name in read_request.arguments:
-            first = await self._read_nonexistent(read_request, name)
-            second = await self._read_nonexistent(read_request, name)
-            if first is not None and second is not None and first.pattern == second.pattern:
-                sample_by_pattern[first.pattern] = first.samples[0]
-        if not sample_by_pattern:
-            return None
-        return _NotFoundFormat("|".join(sample_by_pattern), list(sample_by_pattern.values()))
-
-    async def _read_nonexistent(self, read_request: ToolRequest, parameter: str) -> _NotFoundFormat | None:
-        """Read with a random value for `parameter`. Return None for an empty response or an unrelated error."""
-        fake_arguments = not_found_patterns.randomize_identifier(read_request.arguments, [parameter])
-        if fake_arguments is None:
-            return None
-        response = await call_tool(self._session, ToolRequest(read_request.tool, fake_arguments))
-        text = server_state.get_response_text(response)
-        if get_error_text(response) is not None:
-            # The next sentence often lists the existing objects, and so varies.
-            text = text.partition(". ")[0]
-        is_error = get_error_text(response) is not None or text.lower().startswith("error")
-        if not text.strip() or (is_error and not looks_like_not_found(text)):
-            return None
-        pattern = build_message_pattern(text, fake_arguments, any_number=False)
-        return _NotFoundFormat(pattern, [undo_plan.parse_before_response(response)])
+        return None if read_request is None else await detect_not_found_format(self._session, read_request)
 
     async def _validate_not_found_handling(self, arguments: Arguments) -> None:
         """Raise WrongUndoError if the undo would write the server's "not found" back as the old value.
@@ -333,9 +296,7 @@ class UndoTrial:
             raise self._build_call_error(error, effect=describe_difference(old_state, new_state))
         values["result"] = response.result
         self._require_only_new_objects(values, old_state, new_state)
-        if "needs_answer" in self.learned_keys:  # a regex that the result must match for the undo to run
-            text = server_state.get_response_text(response)
-            self.learned_keys["needs_answer"] = server_state.build_success_pattern(text, arguments)
+        self._learn_success_pattern(arguments, response)
         has_changed = new_state != old_state
         if has_changed:
             self.is_effect_observed = True
@@ -350,6 +311,12 @@ class UndoTrial:
             is_already_undone = has_changed and await read_state(self._session, reads) == old_state
             if not is_already_undone:
                 await self._clean_up(values, reads, old_state)
+
+    def _learn_success_pattern(self, arguments: Arguments, response: ServerResponse) -> None:
+        """If the guessed undo may run only after a success, learn the regex that recognizes one."""
+        if "needs_answer" in self.learned_keys:
+            text = server_state.get_response_text(response)
+            self.learned_keys["needs_answer"] = server_state.build_success_pattern(text, arguments)
 
     def _require_not_listed(self, values: CallValues, old_state: ServerState) -> None:
         """Creating an existing directory may succeed and change nothing. The undo would then delete the user's own."""
@@ -368,7 +335,7 @@ class UndoTrial:
     ) -> None:
         """Check that undoing further calls leaves the first call's object intact."""
         self._report_step("tries a thing that exists")
-        varied_arguments = _vary_content(arguments)
+        varied_arguments = vary_content(arguments)
         await self._call_and_undo(varied_arguments, reads, expected_state)
         if not uses_root(self.config.undo_arguments, "result"):
             return
@@ -382,7 +349,7 @@ class UndoTrial:
     async def _test_other_item(self, arguments: Arguments, reads: list[ToolRequest], expected: ServerState) -> None:
         self._report_step("tries another item, because the list in the answer may also have the old ones")
         successes = 0
-        for variant in list(_iter_string_variants(arguments))[-_MAX_LIST_VARIANTS:]:
+        for variant in list(iter_string_variants(arguments))[-_MAX_LIST_VARIANTS:]:
             successes += await self._call_and_undo(variant, reads, expected)
         if not successes:
             reason = f"{self._tool_name} takes no other item"
@@ -469,46 +436,3 @@ class UndoTrial:
         self._configured_keys["undo_arguments"] = undo_arguments  # so that the cleanup restores the right value
         line = format_toml_lines({"undo_arguments": undo_arguments})[0]
         raise WrongUndoError(f"the undo is WRONG: it would store more than the old value. Write {line}")
-
-
-def _vary_content(arguments: Arguments) -> Arguments:
-    """Extend non-JSON content arguments with characters that some servers escape in their responses."""
-    varied = dict(arguments)
-    for name, value in arguments.items():
-        if name in CONTENT_PARAMETERS and isinstance(value, str) and value[:1] not in "{[":
-            varied[name] = f'{value}\n"é" \\ 2'
-    return varied
-
-
-def _iter_string_variants(value: Any) -> Iterator[Any]:
-    """Yield copies of a JSON value, each with a random suffix on one string. Lists keep only their first item."""
-    if isinstance(value, str):
-        yield f"{value}probe{secrets.token_hex(3)}"
-    elif isinstance(value, list) and value:
-        for variant in _iter_string_variants(value[0]):
-            yield [variant]
-    elif isinstance(value, dict):
-        for name, child in value.items():
-            for variant in _iter_string_variants(child):
-                yield value | {name: variant}
-
-
-def _build_undo_only_if(tool: ListedTool, arguments: Arguments, config: ToolConfig) -> dict[str, Any]:
-    """Pin each boolean or enum parameter not forwarded to the undo: the proof holds only for the tested value."""
-    forwarded = {parse_path(path)[1:2] for path in iter_paths(config.templates) if uses_root(path, "arguments")}
-    conditions = {}
-    for name, schema in tool.parameters.items():
-        choices = [choice for choice in (schema, *schema.get("anyOf", [])) if isinstance(choice, dict)]
-        is_boolean = any(choice.get("type") == "boolean" for choice in choices)
-        is_choice = name in _MODE_PARAMETERS or any("enum" in choice or "$ref" in choice for choice in choices)
-        if (name,) in forwarded or not (is_boolean or is_choice):
-            continue
-        default = schema.get("default")
-        if default is None and is_boolean:
-            default = False
-        tested_value = arguments.get(name, default)
-        if isinstance(tested_value, str | int):
-            can_be_omitted = tested_value == default and name not in tool.input_schema.get("required", [])
-            key = f"{name}?" if can_be_omitted else name  # with "?", the condition also holds if it is omitted
-            conditions[key] = tested_value
-    return conditions

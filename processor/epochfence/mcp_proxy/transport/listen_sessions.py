@@ -28,7 +28,6 @@ from epochfence.errors import EpochfenceError, extra
 from epochfence.logger import Logger
 from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.client_presence import build_presence_notification, build_stream_notification
-from epochfence.mcp_proxy.transport.invalid_unicode import unmask_surrogates
 from epochfence.mcp_proxy.transport.listen_connection import (
     ChallengeRewriter,
     DaemonConnection,
@@ -36,8 +35,8 @@ from epochfence.mcp_proxy.transport.listen_connection import (
     HttpUser,
     Send,
     error_response,
-    to_upstream_http_error,
 )
+from epochfence.mcp_proxy.transport.listen_responses import wrap_send_with_header_delay, wrap_send_with_unmasking
 from epochfence.mcp_proxy.transport.messages import TRANSPORT_ERROR, RpcMessage, get_object
 from epochfence.mcp_proxy.transport.open_requests import (
     OpenRequests,
@@ -183,13 +182,13 @@ class _HttpSession:
         """The stream ids whose POST is being served, each with a future for the server's first message about it."""
         self._post_finished = asyncio.Condition()
 
-        # Whether the client is still there. It need not keep an HTTP connection open, so this is a guess: it counts as
-        # disconnected until its first message after `initialize`, and again from closing a GET until its next message.
-        self.is_disconnected = True
+        # A client need not keep an HTTP connection open, so its presence is a guess. It may have left if the last thing
+        # that it did was to send `initialize` or to close a GET stream.
+        self.may_have_left = True
         self._http_connection_count = 0
         self._reader_counts: Counter[str] = Counter()  # HTTP connections by stream id
         self._last_active_s = time.monotonic()
-        self._reported_away = False
+        self._reported_disconnected = False
 
     @property
     def idle_s(self) -> float:
@@ -244,14 +243,14 @@ class _HttpSession:
         self, request: Request, send: Send, body: RpcMessage, rewrite_challenge: ChallengeRewriter | None
     ) -> None:
         self._http_connection_count += 1
-        send = _wrap_send_with_unmasking(send)
+        send = wrap_send_with_unmasking(send)
         try:
             await self._report_presence()
             if self.close_reason is not None:
                 response = error_response(200, TRANSPORT_ERROR, self.close_reason, body.get("id"))
                 await response(request.scope, request.receive, send)
             elif _is_request(body):
-                self.is_disconnected = body["method"] == "initialize"
+                self.may_have_left = body["method"] == "initialize"
                 await self._serve_request(request, send, str(body["id"]), rewrite_challenge)
             elif request.method == "GET" and "last-event-id" in request.headers:
                 await self._resume_stream(request, send)
@@ -259,7 +258,7 @@ class _HttpSession:
                 await self.transport.handle_request(request.scope, request.receive, send)
                 may_be_shutting_down = body.get("method") == "notifications/cancelled"
                 if not may_be_shutting_down:
-                    self.is_disconnected = request.method == "GET"  # a GET gets here only once it has closed
+                    self.may_have_left = request.method == "GET"  # a GET gets here only once it has closed
         finally:
             self._http_connection_count -= 1
             self._last_active_s = time.monotonic()
@@ -267,10 +266,10 @@ class _HttpSession:
 
     async def _report_presence(self) -> None:
         """Tell the daemon when the client leaves or returns. Having no connection between two requests is normal."""
-        is_away = not self._http_connection_count and (self.is_disconnected or bool(self._open_requests))
-        if is_away != self._reported_away and self._daemon is not None:
-            self._reported_away = is_away
-            await self._daemon.send(build_presence_notification(is_disconnected=is_away))
+        is_disconnected = not self._http_connection_count and (self.may_have_left or bool(self._open_requests))
+        if is_disconnected != self._reported_disconnected and self._daemon is not None:
+            self._reported_disconnected = is_disconnected
+            await self._daemon.send(build_presence_notification(is_disconnected=is_disconnected))
 
     @asynccontextmanager
     async def _track_reader(self, stream_id: str) -> AsyncIterator[None]:
@@ -304,7 +303,7 @@ class _HttpSession:
             self._event_store.evict(stream_id)
             if rewrite_challenge is not None:
                 max_delay_s = _HEADER_DELAY_S if self._initialize_request else _INITIALIZE_TIMEOUT_S
-                send = _wrap_send_with_header_delay(request, send, first_message, rewrite_challenge, max_delay_s)
+                send = wrap_send_with_header_delay(request, send, first_message, rewrite_challenge, max_delay_s)
             async with self._track_reader(stream_id):
                 await self.transport.handle_request(request.scope, request.receive, send)
         finally:
@@ -331,7 +330,7 @@ class _HttpSession:
             requests = [*self._completed_requests, *self._open_requests]
             await self._report_stream_state(stream.stream_id, requests, is_open=True)
             await self.transport.handle_request({**request.scope, "headers": headers}, request.receive, send)
-        self.is_disconnected = not stream.is_finished
+        self.may_have_left = not stream.is_finished
 
     async def run(self) -> None:
         self._daemon = await self._connect(self.user)
@@ -482,43 +481,12 @@ async def _send_error(outgoing: Any, request_id: Any, code: int, message: str) -
     await outgoing.send(SessionMessage(error))
 
 
-def _wrap_send_with_unmasking(send: Send) -> Send:
-    """Wrap an ASGI `send` to restore the lone surrogates that were masked for the SDK (see `invalid_unicode`)."""
-
-    async def send_unmasked(event: Any) -> None:
-        if event["type"] == "http.response.body" and event.get("more_body"):
-            event = event | {"body": unmask_surrogates(event.get("body", b""))}
-        await send(event)
-
-    return send_unmasked
-
-
-def _wrap_send_with_header_delay(
-    request: Request,
-    send: Send,
-    first_message: "asyncio.Future[RpcMessage]",
-    rewrite_challenge: ChallengeRewriter,
-    max_delay_s: float,
-) -> Send:
-    """Wrap an ASGI `send` so that an upstream HTTP error, such as a 401, can replace the SDK's 200 response.
-
-    The SDK starts its response before the request goes upstream. Hold back the headers until `first_message` arrives,
-    for up to `max_delay_s`.
-    """
-    is_replaced = False
-
-    async def delayed_send(event: Any) -> None:
-        nonlocal is_replaced
-        if event["type"] == "http.response.start" and event["status"] == 200:
-            await asyncio.wait([first_message], timeout=max_delay_s)
-            message = first_message.result() if first_message.done() else {}
-            if (rejection := to_upstream_http_error(message, rewrite_challenge)) is not None:
-                is_replaced = True
-                await rejection(request.scope, request.receive, send)
-        if not is_replaced:
-            await send(event)
-
-    return delayed_send
+def _select_stale(sessions: list[_HttpSession], grace_s: float, expiry_s: float, max_idle: int) -> list[_HttpSession]:
+    """Select all sessions idle beyond `expiry_s`, and all but the `max_idle` freshest of those beyond `grace_s`."""
+    freshest_first = sorted(sessions, key=lambda session: session.idle_s)
+    past_grace = [session for session in freshest_first if session.idle_s > grace_s]
+    expired = [session for session in freshest_first if session.idle_s > expiry_s]
+    return past_grace[max_idle:] + expired
 
 
 class HttpSessionManager:
@@ -566,25 +534,14 @@ class HttpSessionManager:
         await session.handle(request, send, body, rewrite_challenge)
 
     def _find_sessions_to_terminate(self) -> set[_HttpSession]:
-        """Select the expired and surplus sessions. Each occupies a server, and many clients leave without a DELETE.
-
-        An idle session is safe at first, then competes for a limited number of places, and finally expires.
-        """
-        ready = (session for session in self._sessions.values() if session.ready.is_set())
-        disconnected: list[_HttpSession] = []
-        idle: list[_HttpSession] = []
-        expired = []
-        # Most recently active first, so that the limits cut off the longest idle.
-        for session in sorted(ready, key=lambda session: session.idle_s):
-            if session.is_disconnected:
-                competing, safe_s, expiry_s = disconnected, _RECONNECT_GRACE_S, DISCONNECTED_TIMEOUT_S
-            else:
-                competing, safe_s, expiry_s = idle, DISCONNECTED_TIMEOUT_S, IDLE_TIMEOUT_S
-            if session.idle_s > safe_s:
-                competing.append(session)
-            if session.idle_s > expiry_s:
-                expired.append(session)
-        return {*disconnected[MAX_DISCONNECTED_SESSIONS:], *idle[MAX_IDLE_SESSIONS:], *expired}
+        """Each session occupies a server, and many clients leave without a DELETE."""
+        ready = [session for session in self._sessions.values() if session.ready.is_set()]
+        departed = [session for session in ready if session.may_have_left]
+        present = [session for session in ready if not session.may_have_left]
+        return {
+            *_select_stale(departed, _RECONNECT_GRACE_S, DISCONNECTED_TIMEOUT_S, MAX_DISCONNECTED_SESSIONS),
+            *_select_stale(present, DISCONNECTED_TIMEOUT_S, IDLE_TIMEOUT_S, MAX_IDLE_SESSIONS),
+        }
 
     def _start_session(self, user: HttpUser | None) -> _HttpSession:
         """Create a session and run it in the background. Its `ready` event is set once it has started or failed."""
