@@ -348,7 +348,7 @@ class ToolLoop:
 def _index_calls_and_results(
     messages: list[Message[Any]], fallback_tool_by_id: dict[str, str]
 ) -> tuple[dict[str, str], Counter[_IdAndTool]]:
-    """Map call ids to tools, and count the results. The fallback covers calls that are stored only server-side."""
+    """Map tool_call_ids to tools, and count the results. The fallback covers calls stored only server-side."""
     tool_by_id: dict[str, str] = {}
     result_counts: Counter[_IdAndTool] = Counter()
     for message in messages:

@@ -215,7 +215,7 @@ def _prepare_turn_start(fence: Fence, history: History) -> Callable[[], Any] | N
     turn_log = _create_turn_log(fence, history, history.bookmark)
     if turn_log is None or turn is None or not turn.is_declared:
         return None
-    exclusive_run = turn.run  # set if a newer run of the conversation supersedes this one
+    exclusive_run = turn.run  # set if the application lets a newer run supersede this one
     if exclusive_run is not None:
         exclusive_run.raise_if_superseded()
     is_new_run = exclusive_run is not None and exclusive_run.conversation is None  # set when it begins
