@@ -179,16 +179,11 @@ class DuplicateDetector:
             return False
         if isinstance(state, Committed):  # succeeded
             is_abandoned = isinstance(state, KeptAnswer) or state.call_id in index.abandoned
-            return is_abandoned and await self._is_still_in_effect(state)
+            return is_abandoned and await self._call_log.is_still_in_effect(state)
         if isinstance(state, Compensating | Escalated):  # aborted, but not undone yet
             outcome = await read_attempt_outcome(self._call_log, to_call_ref(state))
             return effect_may_remain(finish_options(tool), outcome)
         return _is_in_flight(state)
-
-    async def _is_still_in_effect(self, success: Committed) -> bool:
-        """Whether the call has neither expired nor been rolled back."""
-        current, undo = await self._call_log.fetch_with_undo(success)
-        return current == success and undo is None
 
 
 def _is_in_flight(state: CallState | None) -> bool:
