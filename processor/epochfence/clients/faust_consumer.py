@@ -37,6 +37,7 @@ with extra("faust"):
 _READ_COMMITTED = "read_committed"
 _CRASH_POLL_S = 1.0
 _LOGGER = logging.getLogger("epochfence.clients.faust")  # the public module's name, for Faust's own messages
+_LOGGER.addHandler(logging.NullHandler())  # like all of Faust's loggers, silent until the app configures logging
 
 
 class _SealDecoder(Protocol):
