@@ -11,6 +11,7 @@ call in a log, and undoes the calls whose results did not arrive in time.
 
 Step 2 passes the ids to step 3 in a context variable. Its value, the *site*, describes what encloses the running code.
 The work is done by the call runtime (`Calls`) on one event loop. `RuntimeBridge` hands it over from any other thread.
+A *turn* is a user message and everything up to the model's final reply.
 """
 
 import asyncio
@@ -319,7 +320,7 @@ class Fence(LegacyRunMixin):
 
         A bookmark is a position in the conversation, as returned by `missed`. `after_turn` supports a chat UI's Edit
         and Regenerate. Pass the id of the last turn to keep, or None to keep none; an unknown id raises UsageError.
-        If an agent is running in the conversation with `exclusive=True`, it can then start no more tools.
+        An agent running in the conversation with its adapter's `exclusive=True` option can then start no more tools.
 
         Waits like `undo`, and any replica can complete the rollback. A tool that requests a rollback is not undone
         itself. Raises UnknownConversationError.
@@ -438,7 +439,7 @@ class Fence(LegacyRunMixin):
             raise self._bridge.run_blocking(describe_effects, call.name) from not_done.__cause__
 
     async def _enter_exclusive_run(self, site: call_sites.CallSite) -> None:
-        """Enforce `exclusive=True`, under which only the newest agent run in a conversation may start tools.
+        """Enforce the adapters' `exclusive=True` option: only a conversation's newest agent run may start tools.
 
         A run normally registers as the newest at its first model request. One that resumes after a user's approval
         calls a tool first, so it registers here.
@@ -461,9 +462,9 @@ class Fence(LegacyRunMixin):
 
         Pass the `bookmark` of the previous result to continue from there. A sub-agent gets only its own calls.
 
-        `is_known(tool_call_id, name)` reports whether the history contains a call's result. Without it, a call made in
-        a `step` counts as missing if a crash could have lost its result: that is, unless the result was just returned
-        by this process, or by one that has since closed its fence.
+        `is_known(tool_call_id, name)` reports whether the history contains a call's result. Without it, a result from
+        a `step` counts as known if this process returned it, or if the process that did has closed its fence cleanly.
+        Any other is reported as missing, because a crash may have lost it.
         """
         return await self._bridge.run(self._prepare_missed_query(conversation, bookmark, is_known), "the conversation")
 
@@ -514,6 +515,7 @@ class Fence(LegacyRunMixin):
             host_warnings.warn_if_never_closed(tool)
         instance = arguments.pop("self", UNSET)
         registered = self._instance_by_tool.get(tool.name, UNSET)
+        # A tool that runs outside its adapter's hooks, as in a FastMCP task, has no site. The adapter may supply one.
         with call_sites.enter_fallback_site(self):
             runtime_tool = self._runtime_tools[tool.name]
             return FencedCall(
@@ -535,9 +537,9 @@ class Fence(LegacyRunMixin):
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run a sync tool as a fenced call, and block until it ends.
 
-        A sync decorator around an `async def` may return either a result or a coroutine. If it is called on an event
-        loop, `call_wrapper` blocks until it shows which. It is treated as async from the start if it has returned a
-        coroutine before, or if the loop is the fence's own, where blocking would deadlock.
+        The exception is an `async def` under a sync decorator, called on an event loop, which may return a coroutine:
+        - If it has done so before, or if blocking would deadlock the fence's own loop, it runs as an async tool.
+        - Otherwise `call_wrapper` blocks until the decorator returns, and passes on a result or a coroutine.
         """
         loop = find_running_loop() if tool.wraps_coroutine_function else None
         if loop is not None and (loop is self._bridge.owner.loop or tool.returns_awaitable):

@@ -9,7 +9,8 @@ book again. But the log keeps its own list of the conversation's requests, the *
 3. `_follow_up_interim_results` reports the outcome of each call that the model last saw as, say, "in progress".
 4. `_collect_rolled_back` reports each success that is being undone: when the undo starts, and when it completes.
 
-Steps 2 to 4 fill the lists `lost`, `ends` and `taken_back` of the returned `Unseen`, with one `Seen` per call.
+Steps 2 to 4 fill the lists `lost`, `ends` and `taken_back` of the returned `Unseen`, with one `Seen` per call. A lost
+success that is already undone goes to `lost_and_undone`. `made_again` marks the `ends` that a retry has replaced.
 
 A call's state is a `Permit` while it is open, `Committed` after a success, and `Cancelled` if it never opened.
 """
@@ -72,6 +73,7 @@ _InterimRecord = LedgerRecord[CallUnreported]  # written when a caller gets only
 _RollbackRecord = LedgerRecord[CallRolledBack | CallUnreported]
 
 _OPEN_TIMEOUT_MS = 60_000
+"""How long an entry whose call has not opened is revisited. The shorter CALL_OPEN_TIMEOUT_S limits blocking on one."""
 _REQUERY_INTERVAL_S = 30
 _IN_PROGRESS_OUTCOMES = (None, AttemptOutcome.KEPT)
 """The call is still being retried (None), or its late result is being accepted (KEPT)."""
@@ -146,7 +148,10 @@ class _UpdateCollector:
         self._new_bookmark = Bookmark(head.count)
         self._updates = Unseen(bookmark=None)
         self._handled_ids: set[str] = set()
-        """The calls that `_collect_lost` has dealt with, which the later steps must not report again."""
+        """The lost calls that step 2 has dealt with or deferred, which steps 3 and 4 must not report again.
+
+        Step 2 adds every lost call, then removes those that it cannot load or the model knows from another request.
+        """
         self._undo_by_handled_id: dict[str, OpenedState | None] = {}
 
     async def collect(self, records: list[_Record], agent: str, is_missing: IsMissing) -> Unseen:
@@ -320,7 +325,7 @@ class _UpdateCollector:
     def _is_handled_as_lost(self, interim: _InterimRecord) -> bool:
         call_id = interim.entry.call_id
         if interim.number > self._old_bookmark.seen_count:
-            # The interim result is newer than the saved bookmark. If the call was lost, it was lost too.
+            # The interim result came after the bookmark was saved, so a history that lacks the call lacks it as well.
             return call_id in self._handled_ids
         # The history has the interim result, which needs an update unless the call is being reported anyway.
         return any(lost.call.call_id == call_id for lost in self._updates.lost)
@@ -334,6 +339,7 @@ class _UpdateCollector:
         if isinstance(state, Failed) and parse_no_effect_reason(state.payload).kind is NoEffectKind.DUPLICATE:
             # Not a real failure: the call was redirected to an earlier duplicate, which may have an effect.
             return
+        # Unlike `is_settled`, `is_final` accepts a success or failure while another attempt's effect is being undone.
         has_ended = not isinstance(state, Permit) and is_final(state)
         is_new_escalation = isinstance(state, Escalated) and not is_escalation_reported
         if has_ended or is_new_escalation:

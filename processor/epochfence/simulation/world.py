@@ -4,8 +4,8 @@ The *gateway* runs the tool, the *compensator* runs its undo, and both act on on
 step they could take next. A crash is modelled as not moving, so a dispatch may wait forever or be redelivered.
 
 Participants keep the *promises* in docs/protocol.md, the protocol's assumptions about them. One can be broken on
-purpose to show that it is needed. For example, with a *final* compensator the resource tracks the highest epoch (fence
-token) it has seen and rejects older writes.
+purpose to show that it is needed. For example, a compensator is *final* if no effect can land after its undo: the
+resource tracks the highest epoch (fence token) it has seen and rejects older writes.
 """
 
 from collections.abc import Iterator
@@ -48,7 +48,9 @@ PROMISE_DESCRIPTIONS = {
 @dataclass(frozen=True, slots=True)
 class ExplorationSettings:
     policy: Policy = Policy.COMPENSATE
+    """What follows a timeout: the undo (COMPENSATE), or another run of the tool in a new epoch (REPLAY)."""
     orphans: Orphans = Orphans.REPORT
+    """Whether an *orphan*, the effect of a rejected result, is only flagged (REPORT) or is undone (COMPENSATE)."""
     idempotent: bool = False
     """Whether the tool is declared idempotent, so that a dispatch may start it twice. REPLAY needs such a tool."""
     epochs: int = 3
@@ -81,6 +83,7 @@ class ExplorationSettings:
 
     @property
     def may_rerun(self) -> bool:
+        """Whether the protocol lets the tool run more than once, for the same dispatch or in a new epoch."""
         return self.idempotent or self.policy is Policy.REPLAY
 
 
@@ -167,8 +170,8 @@ def iter_moves(world: WorldState, settings: ExplorationSettings) -> Iterator[Par
 def _iter_gateway_moves(
     world: WorldState, call: DispatchedCall, settings: ExplorationSettings
 ) -> Iterator[ParticipantStep]:
-    may_restart = settings.idempotent or settings.broken is Promise.STARTED_ONCE
-    if not call.failed and len(call.runs) < (settings.deliveries if may_restart else 1):
+    may_start_dispatch_twice = settings.idempotent or settings.broken is Promise.STARTED_ONCE
+    if not call.failed and len(call.runs) < (settings.deliveries if may_start_dispatch_twice else 1):
         started = call._replace(runs=(*call.runs, ExecutionState.RUNNING))
         yield ParticipantStep("gateway", f"starts the call of epoch {call.epoch}", _with_call(world, started), ())
     for index in range(len(call.runs)):
@@ -209,6 +212,7 @@ class _Execution:
     def _iter_applied_moves(self) -> Iterator[ParticipantStep]:
         done = ExecutionState.DONE_WITH_EFFECT
         yield self._build_step("is answered", done, Outcome.SUCCESS)
+        # A gateway "forgot" if it knows that the tool started but has lost the result, as after a restart.
         yield self._build_step("is answered by a gateway that forgot", done, Outcome.UNKNOWN)
         if self.settings.duplicates:
             both = (Outcome.SUCCESS, Outcome.UNKNOWN)

@@ -84,7 +84,7 @@ class CallView(CallData):
         return self._transition_to(self._next_state(decision), decision.input.timestamp_ms)
 
     def take_tool_call(self, call: ToolCall) -> None:
-        """Apply the metadata that only the ToolCall event carries. Call this before `take`."""
+        """Apply the ToolCall event's metadata. `take` does this if given the event; otherwise call this first."""
         order = relations.parse_undo_order(call.labels)
         self.labels = call.labels
         self.holds_up_others = order is not None and bool(order.group)  # its undo is part of a sequence
@@ -187,7 +187,7 @@ class CallView(CallData):
         its epochs, or it was opened with `orphans = REPORT`, which leaves such effects to an operator.
         """
         self.is_reported = True
-        is_out_of_epochs = decision.unsettled
+        is_out_of_epochs = decision.unsettled  # the effect awaits an undo, so only the epoch limit prevented a dispatch
         if is_out_of_epochs:
             return
         self.reported_in_epoch = decision.live_epoch
@@ -216,6 +216,7 @@ class CallView(CallData):
             return False
         if not resolutions.is_sent_by_operator(decision):
             return self.state is State.UNDONE and self.closed_by is Closer.PERSON
+        # An operator's rejected OK parses as PERSON only if it says "undone by hand". A rejected "keep" parses as UNDO.
         confirms_undo = self.closed_by is Closer.UNDO and parse_resolution(decision).closed_by is Closer.PERSON
         return not confirms_undo
 

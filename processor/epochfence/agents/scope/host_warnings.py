@@ -1,10 +1,11 @@
-"""Warn when an undo would be missed or delayed.
+"""Warn when an undo would be missed or delayed, and close the fence when a Celery worker shuts down.
 
 If a `with fence.transaction(…)` block fails, the tool calls inside it are undone. A context variable tracks what is
 inside, and can be wrong. So each tool call runs `warn_if_scope_ambiguous`, in case:
 
 - The block runs `pool.submit(book)`. The thread inherits no context, so the booking would not be undone.
 - A generator yields inside the block. The code that iterates over it (*consumer* or *reader*) shares its context.
+  By default a transaction leaves out the consumer's calls, while a `fence.step` includes them. Both cases warn.
 """
 
 import signal
@@ -54,7 +55,8 @@ def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, site: CallS
         if not IS_IN_UNDO.get():
             _warn_if_context_was_lost(bridge, tool)
         return
-    # The call is in a block whose generator is paused. It may be the consumer's, and not belong there.
+    # The opposite case: the call has joined a paused generator's block, but may be the consumer's. That happens in a
+    # step, and in a transaction if the call comes from a task that cannot be traced to the consumer.
     block = site.blocks[-1].block if site.blocks else None
     if block is not None and not block.is_declared and block.is_suspended_at_yield():
         tool.warn_once(
@@ -65,10 +67,10 @@ def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, site: CallS
 
 def _warn_if_context_was_lost(bridge: RuntimeBridge, tool: FencedTool) -> None:
     # A transaction that fails lists these counts in its error.
-    open_transactions = list(bridge.unscoped_calls.values())
-    for calls_outside in open_transactions:
-        calls_outside[tool.name] += 1
-    if open_transactions:
+    open_transaction_counters = list(bridge.unscoped_calls.values())
+    for count_by_tool in open_transaction_counters:
+        count_by_tool[tool.name] += 1
+    if open_transaction_counters:
         tool.warn_once(
             "this tool is called outside of an open transaction, and is not undone with it", what_to_do=_CARRY_HINT
         )

@@ -1,1 +1,4 @@
-"""Stores the exceptions of tools, and rebuilds them on replay. `clients/tool_errors/` classifies them."""
+"""Stores the exceptions of tools (`stored_errors`), and rebuilds them on replay (`restored_errors`).
+
+`clients/tool_errors/` classifies them.
+"""

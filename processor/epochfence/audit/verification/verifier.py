@@ -16,6 +16,9 @@ At each checkpoint, `_check_transaction` checks that:
 
 5. The recomputed hash chain (`_ChainChecker`) and input offsets (`CheckpointChecker`) match.
 6. The epoch table (the stored state of each call) equals the replayed state, if it was written at this checkpoint.
+7. The snapshot (a list of unfinished calls for clients to start from), if any, is correct (`SnapshotChecker`).
+
+A decision's `call_seq` counts from 1 within its call. So 0 means that it belongs to no call, as for a ledger request.
 
 Finally `_check_undos` checks the order of undos across partitions. After a mismatch, a checker adopts the logged value
 or stops comparing that call, so that each fault is reported once.
@@ -374,6 +377,7 @@ class _ReplayChecker:
         self._min_call_incarnation = self._min_ledger_incarnation = 0
         """An *incarnation* is the `tool-calls` offset that created a call or ledger. Lower ones are unreplayable."""
         self._has_replayed_since_drop = False
+        """Only a replay adds ledgers. Without one since it last ran, `drop_all_ledgers` can skip its full scan."""
 
     def start_after(self, checkpoint: Checkpoint, next_offsets: list[int]) -> None:
         self.base_seq = self._table_base_seq = self.state.seq = checkpoint.seq
@@ -424,6 +428,7 @@ class _ReplayChecker:
         if is_about_call:
             self.unreplayable_calls.add_missing_input(decision.call_id, self.state.get_record(decision.call_id))
         elif is_ledger_decision(decision):
+            # A missing input makes a ledger of any age unreplayable, so `first_incarnation` is ignored.
             can_replay = self._unreplayable_ledgers.apply(decision, first_incarnation=0, is_input_missing=True)
             if not can_replay:
                 self._calls.drop_ledger(to_table_key(decision.call_id))

@@ -5,8 +5,9 @@
    that lands afterwards would stay. The replica that made the call repairs this in `_request_another_undo`.
 2. A stale result. Version 0.2.0 answers a repeated request from the call's record, even after a rollback. A rollback
    is logged as a separate *undo call*, and leaves that record unchanged. See `_check_repeated_call`.
-3. An unwanted undo. A call with `in_doubt="finish"` is to be completed, and a log entry (the *undo barrier*) forbids
-   undoing it. Version 0.2.0 ignores the entry, and 0.3.0 may start before it is written. See `_report_if_old_undo`.
+3. An unwanted undo. A call with `in_doubt="finish"` is to be completed, but 0.2.0 and 0.3.0 can only undo. So this
+   version logs an *undo barrier*, a never-expiring undo lease that blocks 0.3.0 replicas. Version 0.2.0 ignores it, and
+   0.3.0 may start before it is written. See `_report_if_old_undo`.
 
 The last two cannot be repaired, so every replica that detects one logs an error.
 """
@@ -98,7 +99,7 @@ class LegacyReplicaMonitor:
         await retry(lambda: call_log.connection.append(event))
 
     def _record_rollback_start(self, committed: CommittedDecision) -> None:
-        """A rollback starts by timing out its undo call, which makes the processor dispatch the undo."""
+        """The processor undoes only aborted calls, so a rollback opens an undo call, then aborts it with a Timeout."""
         call_id = committed.decision.call_id
         if committed.decision.verdict is Verdict.FENCE and is_undo(call_id) and call_id in self._open_calls.calls:
             self._rollback_ms_by_undo_id.setdefault(call_id, committed.timestamp_ms)
@@ -141,6 +142,7 @@ class LegacyReplicaMonitor:
 
 
 def _is_closed_by_undo(decision: Decision) -> bool:
+    # SETTLE and `unsettled` are unrelated to the settle time. SETTLE accepts an undo's OK for a committed call.
     if decision.verdict not in (Verdict.COMMIT, Verdict.SETTLE) or decision.unsettled:
         return False  # the event was not accepted, or a late effect still needs undoing
     return parse_resolution(decision).closed_by is Closer.UNDO  # not by an operator or the fence itself

@@ -5,7 +5,7 @@ request is stored in the log first, so any replica can complete it after a crash
 
 - `rollbacks`: selects a conversation's calls and stores the request.
 - `plan`: pure rules for which calls are undone, and in which order. `plan_types` has their inputs and outputs.
-- `plan_loader`: performs the log reads and writes that planning needs.
+- `plan_loader`: performs the log reads and writes that planning needs. `call_reader` reads each call for it.
 - `execution`: undoes the planned calls, newest first. It uses `undo_targets`, `undo_progress` and `nested_failures`.
 - `holding`: reference counting for calls that are shared through a key.
 - `retention`: keeps calls reachable beyond `retention_ms` while a rollback needs them.

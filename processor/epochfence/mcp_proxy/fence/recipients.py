@@ -1,8 +1,9 @@
 """Decides which client should receive the outcome of a call with `in_doubt = "finish"`, and whether it has.
 
-A client stops waiting for `send_email`, but the email goes out. Until the model learns that, the outcome (a `Delivery`)
-is *pending*, and an identical call may be a retry that must not send a second email. `FinishingCoordinator` sends the
-outcome in one of two ways, and then calls `record_sent`:
+Such a call is completed, not undone, when its client stops waiting. So `send_email` times out, but the email goes out.
+Until the model learns that, the outcome (a `Delivery`) is *pending*, and an identical call (one with the same `digest`)
+may be a retry that must not send a second email. `FinishingCoordinator` sends the outcome in one of two ways, and then
+calls `record_sent`:
 
     as                               if                    it stops being pending
     the reply to an identical call   `may_be_same_client`  at once
@@ -10,6 +11,7 @@ outcome in one of two ways, and then calls `record_sent`:
 
 A notice takes longer because a model sees no results until all calls in its message have finished, and one of those may
 still be the retry. If the client drops the response within 5 s, `set_reading` makes the outcome pending again.
+*Reading* means only that the client still listens for a response. A notice is *read* once the model should have it.
 """
 
 import asyncio
@@ -31,7 +33,7 @@ def may_be_same_client(session: Session, delivery: Delivery) -> bool:
     """Whether an identical call from this session could be a retry. A wrong "no" would repeat the effect."""
     if delivery.age_s > DELIVERY_RETENTION_S:
         return False
-    if _was_retry_rejected(session, delivery):  # the model insists, so it wants a new call
+    if _was_retry_rejected(session, delivery):  # a repeat despite that rejection is meant as a new call
         return False
     if delivery.has_client:  # the original client is still connected
         return delivery.client() is session
@@ -47,16 +49,17 @@ def is_recipient(session: Session, delivery: Delivery) -> bool:
 
 
 def _is_same_account(session: Session, delivery: Delivery) -> bool:
-    """Compare by `environment`, a digest of all of a client's credentials and settings."""
+    """Compare by `environment`, a hash of a client's credentials and settings. A match is certain."""
     return session.account.owns(delivery.environment)
 
 
 def _may_have_rotated_token(session: Session, delivery: Delivery) -> bool:
-    """Compare by a digest that leaves out the secrets. Version 0.4.0 stored none, so its calls always match."""
+    """Compare by `lasting`, the stored `stable_name`: an account hash without secrets. Version 0.4.0 stored None."""
     return delivery.lasting in (session.account.stable_name, None)
 
 
 def _was_retry_rejected(session: Session, delivery: Delivery) -> bool:
+    """A repeat that may or may not be a retry is rejected once. `refused_for` lists the accounts already rejected."""
     return session.account.environment in delivery.refused_for
 
 

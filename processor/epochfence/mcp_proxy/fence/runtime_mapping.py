@@ -27,18 +27,23 @@ _FINISH_PAUSE_MS = FINISH_TIMEOUT_S * 1000
 class PausingTool(Tool):
     """A tool whose timeout can be suspended, for example while the server waits for user input.
 
-    It builds on three durations of `Tool`, which `build_tool_options` sets:
+    A timeline from the call's start, with a 30 s timeout that progress notifications can extend to 60 s:
 
-        longest_ms  from a call's start to its latest deadline: the timeout plus `pause_ms`
-        settle_ms   how long after the deadline an unanswered request may still take effect
-        linger_ms   how long an undo waits for a late result
+          30 s  timeout_ms         the first deadline
+          70 s  quiet_ms           60 s + `settle_ms` (say 10 s), for which a timed-out request may still take effect
+          75 s                     `quiet_ms` + `linger_ms` (say 5 s), for which an undo waits for a late result
+        1860 s  longest_ms         the latest deadline, 60 s + `pause_ms`; this property returns `max_timeout_ms`
+        1860 s  timeout_in_log_ms  the later of the previous two
     """
 
     pause_ms: int = _INPUT_PAUSE_MS
 
     @property
     def quiet_ms(self) -> int:
-        """How long a call may take to have an effect. An aborted call without an undo keeps its locks this long."""
+        """How long after its start a call may still take effect.
+
+        A call locks the resources (named data) that it writes. If aborted without an undo, it keeps them this long.
+        """
         if self.in_doubt == "finish" and self.undo is None:
             return self.settle_ms  # the proxy has already waited for the call before aborting it
         unpaused_timeout_ms = self.longest_ms - self.pause_ms  # pauses are too rare to hold every lock for one
