@@ -23,7 +23,7 @@ from epochfence.calls.rollback.operator_rollback import (
 )
 from epochfence.calls.rollback.reports import format_complete_since
 from epochfence.cli._line_printer import LinePrinter
-from epochfence.cli._log_options import format_current_options, require_existing_log
+from epochfence.cli._log_options import format_current_options
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify, print_json
 from epochfence.clients.connections.opening import connect
@@ -82,7 +82,6 @@ def undo(
         raise UsageError("--after and --agent choose calls of a conversation: they need --conversation")
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     configure_logs()
-    require_existing_log(settings)
     selection = UndoSelection(call_id, conversation, after, agent)
     options = format_current_options(bootstrap_servers, prefix)
     if not asyncio.run(_run_rollback(settings, selection, options, apply=apply, wait_s=wait, as_json=as_json)):

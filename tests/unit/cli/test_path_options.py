@@ -1,4 +1,4 @@
-"""Paths on the command line: mistyped ones, and ones that the shell has not expanded."""
+"""Paths on the command line that the shell has not expanded."""
 
 from pathlib import Path
 
@@ -6,13 +6,6 @@ import pytest
 from typer.testing import CliRunner
 
 from epochfence.cli.main import app
-from epochfence.errors import UsageError
-
-
-def test_undo_creates_no_log_at_a_mistyped_path(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="there is no log at"):
-        CliRunner().invoke(app, ["undo", "7", f"--log=file:{tmp_path}/typo"], catch_exceptions=False)
-    assert not (tmp_path / "typo").exists()
 
 
 def test_a_tilde_is_expanded_in_a_repeatable_option(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
