@@ -35,7 +35,7 @@ _POLL_INTERVAL_S = 0.02
 class _QuietCompensator(Compensator):
     """A compensator that sends no alerts, because the demo already displays the late success."""
 
-    def _has_handler(self, tool: str) -> bool:
+    def _should_alert_for(self, tool: str) -> bool:
         return False
 
 

@@ -36,16 +36,20 @@ class AsyncCommittedReader:
         Raises the errors of `reader.raise_unless_transient`, or ClusterError if the thread cannot be started.
         """
         with translate_thread_start_error():
-            future = self._prefetch or self._executor.submit(self._fetch)
+            future = self._prefetch or self._executor.submit(self._fetch_translating_errors)
             self._prefetch = None
         batch = await asyncio.wrap_future(future)
-        self._prefetch = self._executor.submit(self._fetch)
+        self._prefetch = self._executor.submit(self._fetch_translating_errors)
         return batch
+
+    def _fetch_translating_errors(self) -> FetchedBatch:
+        # Outside `_fetch`, so that it also covers the errors of a subclass.
+        return call_kafka(f"read {self._topic}", self._fetch, f"READ on the topic {self._topic}")
 
     def _fetch(self) -> FetchedBatch:
         if self._closing.is_set():
             return FetchedBatch([], {}, set())
-        return call_kafka(f"read {self._topic}", self._reader.fetch, f"READ on the topic {self._topic}")
+        return self._reader.fetch()
 
     def pause(self, partitions: set[int]) -> None:
         """Pause exactly these partitions, and resume all others."""
