@@ -194,7 +194,7 @@ class Scenario:
         for number, turn in enumerate(self.plan.conversations[history.name]):
             await asyncio.sleep(turn.pause_s)
             may_repeat = await self._take_turn(history, str(number), turn)
-            if turn.retry_refused and turn.duplicate_after_s is None and may_repeat:
+            if turn.asks_again and turn.duplicate_after_s is None and may_repeat:
                 await self._take_turn(history, f"{number}r", Turn("step", 0, 1 - turn.replica, may_repeat), turn)
 
     async def _take_turn(self, history, step, turn, earlier=None):
