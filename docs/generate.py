@@ -4,7 +4,7 @@
 - docs/guides/simulator.md: the options that a promise needs.
 - docs/reference/settings.md: the settings.
 - docs/reference/kafka.md: the ACLs of each role from topics/*.yaml.
-- docs/reference/cli.md: the subcommands, from their help texts.
+- docs/reference/cli.md: the shared options, and a summary of each subcommand. docs/site.py adds the full help.
 
 python -m docs.generate            rewrites the pages
 python -m docs.generate --check    changes nothing; the exit code is 1 if a page is out of date
@@ -129,7 +129,7 @@ def pages() -> dict[Path, dict[str, str]]:
         SIMULATOR_PAGE: {"promises": promises()},
         SETTINGS_PAGE: {"settings": settings_table()},
         RIGHTS_PAGE: {"rights": rights()},
-        VERBS_PAGE: {"common options": verbs.common_options(), "verbs": verbs.verbs()},
+        VERBS_PAGE: {"common options": verbs.common_options(), "verbs": verbs.verbs(verbs.short_section)},
     }
 
 

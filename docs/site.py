@@ -3,7 +3,7 @@
     python -m docs.site FOLDER
 
 The pages keep their places in the repository, so their links work here as they do there. A linked file that is no
-page, such as an example, gets a page of its own. The menu is the README's table. A dead link fails the build.
+page, such as an example, gets a page of its own. The menu is docs/README.md. A dead link fails the build.
 """
 
 import json
@@ -15,6 +15,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from docs import generate, verbs
 from epochfence.public import PUBLIC_API
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -127,18 +128,22 @@ def write_api(folder: Path) -> list[dict[str, str]]:
     return [{module.removeprefix("epochfence."): f"api/{module}.md"} for module in PUBLIC_API]
 
 
-def menu(root: Path) -> dict[str, list[str | dict[str, list[str]]]]:
-    """The pages of each row of the README's table. A folder's README brings the other pages of its folder."""
-    rows = re.findall(r"^\| (\*\*.*?) \| (.*) \|$", (root / "README.md").read_text("utf-8"), re.MULTILINE)
+def write_commands(folder: Path) -> None:
+    """Replace the summaries of the subcommands in the copied page with their full help."""
+    page = folder / generate.VERBS_PAGE.relative_to(ROOT)
+    page.write_text(generate.rewritten(page.read_text("utf-8"), {"verbs": verbs.verbs(verbs.section)}), "utf-8")
 
-    def entry(link: str) -> str | dict[str, list[str]]:
-        if not link.endswith("/README.md"):
-            return link
-        place = (root / link).parent
-        others = sorted(str(page.relative_to(root)) for page in place.glob("*.md") if page.name != "README.md")
-        return {place.name.capitalize(): [link, *others]}
 
-    return {kind.replace("*", ""): list(map(entry, re.findall(r"\]\(([^)#]+\.md)\)", links))) for kind, links in rows}
+def menu(root: Path) -> dict[str, list[dict[str, str]]]:
+    """The title and path of each page that docs/README.md lists, by heading."""
+    groups = (root / "docs/README.md").read_text("utf-8").split("\n## ")[1:]
+    return {
+        group.partition("\n")[0]: [
+            {title: os.path.normpath(f"docs/{link}")}
+            for title, link in re.findall(r"^- \[(.*?)\]\((.*?)\)", group, re.MULTILINE)
+        ]
+        for group in groups
+    }
 
 
 def build(site: Path) -> int:
@@ -146,8 +151,9 @@ def build(site: Path) -> int:
     with tempfile.TemporaryDirectory() as scratch:
         pages, config = Path(scratch, "pages"), Path(scratch, "mkdocs.yml")
         copy_pages(ROOT, pages)
+        write_commands(pages)
         kinds = {**menu(ROOT), "Python API": write_api(pages)}
-        nav = ["README.md", *({kind: entries} for kind, entries in kinds.items())]
+        nav = [{"Home": "README.md"}, *({kind: entries} for kind, entries in kinds.items())]
         settings = _CONFIG | {"docs_dir": str(pages), "site_dir": str(site.resolve()), "nav": nav}
         config.write_text("".join(f"{key}: {json.dumps(value)}\n" for key, value in settings.items()) + _EXTENSIONS)
         return subprocess.call([sys.executable, "-m", "mkdocs", "build", "--strict", "--config-file", config])

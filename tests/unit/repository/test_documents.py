@@ -17,6 +17,7 @@ from epochfence.errors import EpochfenceError
 from epochfence.settings import Settings
 
 ROOT = Path(__file__).resolve().parents[3]
+COMMANDS = dict(verbs.commands())
 DOCUMENTS = [
     *(ROOT / name for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")),
     *(ROOT / folder / "README.md" for folder in ("topics", "tests/vectors", "tests/support/chaos")),
@@ -97,12 +98,11 @@ def test_every_verb_has_a_section() -> None:
     assert {words.split()[0] for words, _ in verbs.commands()} == set(GROUP_BY_COMMAND)
 
 
-@pytest.mark.parametrize("words", [words for words, _ in verbs.commands()])
+@pytest.mark.parametrize("words", COMMANDS)
 def test_help_says_what_the_page_says(words: str) -> None:
     """`--help` as a person sees it, on a terminal that breaks no line, beside the section of the page."""
     page = (ROOT / "docs/reference/cli.md").read_text("utf-8")
-    verbs_part = page.partition("<!-- verbs: begin -->")[2].partition("<!-- verbs: end -->")[0]
-    section = verbs_part.partition(f"\n### {words}\n")[2].partition("\n##")[0]
+    section = verbs.section(words, COMMANDS[words]).removeprefix(f"### {words}")
     ran = CliRunner().invoke(app, [*words.split(), "--help"], env={"COLUMNS": "2000"})
     shown = " ".join(ran.output.split())
     assert section, words

@@ -9,10 +9,17 @@ from epochfence import Fence
 
 
 def test_the_menu_has_each_page_of_the_manual_once():
-    entries = [entry for entries in site.menu(site.ROOT).values() for entry in entries]
-    listed = [page for entry in entries for page in ([entry] if isinstance(entry, str) else next(iter(entry.values())))]
+    listed = [page for entries in site.menu(site.ROOT).values() for entry in entries for page in entry.values()]
     there = [str(page.relative_to(site.ROOT)) for page in (site.ROOT / "docs").rglob("*.md")]
-    assert sorted(listed) == sorted([*there, "CHANGELOG.md"]), "the table of the README must name each page"
+    assert sorted([*listed, "docs/README.md"]) == sorted([*there, "CHANGELOG.md"]), "list each page in docs/README.md"
+
+
+def test_only_the_site_has_the_options_of_each_subcommand(tmp_path):
+    site.copy_pages(site.ROOT, tmp_path)
+    page = tmp_path / "docs/reference/cli.md"
+    assert "- `--webhook URL`" not in page.read_text()
+    site.write_commands(tmp_path)
+    assert "- `--webhook URL`" in page.read_text()
 
 
 def test_a_linked_file_or_folder_gets_a_page(tmp_path):
