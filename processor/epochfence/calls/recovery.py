@@ -60,6 +60,8 @@ SHUTDOWN_GRACE_MS = 60_000
 # An undo runs a last time once the tool's request can no longer take effect. Shutdown waits this long for that moment:
 _LOCAL_SHUTDOWN_GRACE_MS = SHUTDOWN_GRACE_MS - 5_000  # leaves time to run it
 _REMOTE_SHUTDOWN_GRACE_MS = 12_000
+SLOW_CLOSE_S = 10
+"""A close that waits this long looks like a hang, so a warning explains it."""
 _MIN_LOGGED_WAIT_S = 2
 _SWEEP_INTERVAL_S = 0.5
 _TIMER_SLACK_MS = 100
@@ -114,6 +116,9 @@ class CallRecovery(RecoveryPolicy):
         self._shutdown_deadline_ms = math.inf
         self._deferred_ids: set[str] = set()
         self._has_logged_shutdown_wait = False
+
+    def is_responsible_for(self, tool: str) -> bool:
+        return belongs_to_agent(tool, self._agent)
 
     def also_alerts_for(self, tool: str) -> bool:
         """Return whether this process has escalated a call because this tool is not registered."""
@@ -358,7 +363,8 @@ class CallRecovery(RecoveryPolicy):
         if not self._has_logged_shutdown_wait and remaining_s >= _MIN_LOGGED_WAIT_S:
             self._has_logged_shutdown_wait = True
             message = "the fence waits before it closes: a request of a given-up call may still land"
-            log.warning(message, call_id=call_id, seconds=remaining_s)
+            emit = log.warning if remaining_s >= SLOW_CLOSE_S else log.info
+            emit(message, call_id=call_id, seconds=remaining_s)
 
     # ---- shutdown ----------------------------------------------------------------------------------------------------
 

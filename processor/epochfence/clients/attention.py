@@ -183,7 +183,8 @@ class AlertNotifier:
         self._has_caught_up = True
         for call_id, tool in self._unlogged_tool_by_call_id.items():
             audit_command = format_command("audit timeline", call_id, log_options(self._connection))
-            log.error("a call needs a person", tool=tool, call_id=call_id, see=audit_command)
+            advice = "check its effect, then close it with `epochfence resolve`"
+            log.error("a call needs a person", tool=tool, call_id=call_id, what_to_do=advice, see=audit_command)
         self._unlogged_tool_by_call_id.clear()
         self._queue.start()
 

@@ -296,7 +296,7 @@ class Compensator(DispatchLoop):
         pending = Counter(undo.tool for undo in self._dispatches if self._has_handler(undo.tool))
         if pending:
             message = "the compensator undoes calls that were given up before it started"
-            log.warning(message, name=self.name, calls=dict(pending))
+            log.info(message, name=self.name, calls=dict(pending))
         self._policy.on_start([undo for undo in self._dispatches if not self._has_handler(undo.tool)])
 
     async def _close(self) -> None:
@@ -423,9 +423,13 @@ class Compensator(DispatchLoop):
         return self._done_journal.finish([done for done, _ in timestamped_entries], last_ms)
 
     def _warn_unknown_tool(self, tool: str) -> None:
-        if tool not in self._warned_tools:
+        if tool not in self._warned_tools and self._policy.is_responsible_for(tool):
             self._warned_tools.add(tool)
-            log.warning("this compensator has no function for the tool, and ignores its calls", tool=tool)
+            log.warning(
+                "this compensator has no function for the tool, and ignores its calls",
+                tool=tool,
+                what_to_do="add the tool and its undo, unless another process undoes it",
+            )
 
     async def _compensate(
         self, function: CompensationFunction, open_dispatch: OpenDispatch, dispatch: Dispatch

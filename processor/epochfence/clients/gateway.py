@@ -223,7 +223,12 @@ class ToolGateway(DispatchLoop):
     def _warn_unknown_tool(self, tool: str) -> None:
         if tool not in self._warned_tools:
             self._warned_tools.add(tool)
-            log.warning("this gateway does not have the tool, and ignores its calls", tool=tool, runner=self.runner)
+            log.warning(
+                "this gateway does not have the tool, and ignores its calls",
+                tool=tool,
+                runner=self.runner,
+                what_to_do="check the name, and add it to `tools` unless another gateway runs it",
+            )
 
     async def _claim_start(self, start: Start, open_dispatch: OpenDispatch) -> bool:
         """Journal the start. Return whether the tool may run: for the first time, or again if it is idempotent."""

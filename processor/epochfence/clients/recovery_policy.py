@@ -35,6 +35,10 @@ class RecoveryPolicy:
         """Return the delay before an attempt. `head_start_ms` lets the process that made the call go first."""
         return min(head_start_ms + default_backoff_ms, open_dispatch.timeout_ms)
 
+    def is_responsible_for(self, tool: str) -> bool:
+        """Whether a missing undo function for this tool deserves a warning. False for another agent's tool."""
+        return True
+
     def also_alerts_for(self, tool: str) -> bool:
         """Whether to send the alerts of a tool for which the compensator has no function."""
         return False

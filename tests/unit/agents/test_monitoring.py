@@ -65,9 +65,9 @@ async def test_a_late_call_shows_in_the_health_of_each_replica(shop):
         (
             {},
             6,
-            ["WARNING a call is given up", "INFO an attempt of a given-up call has ended", "INFO a call is undone"],
+            ["INFO a call is given up", "INFO an attempt of a given-up call has ended", "INFO a call is undone"],
         ),
-        ({"undo": None}, 6, ["WARNING a call is given up", "ERROR a call needs a person"]),
+        ({"undo": None}, 6, ["INFO a call is given up", "ERROR a call needs a person"]),
         ({"in_doubt": "finish"}, 4, ["INFO a call is finished"]),
         ({"in_doubt": "finish", "max_timeout": 3}, 6, ["WARNING a call is in doubt", "INFO a call is finished"]),
     ],
@@ -305,3 +305,29 @@ async def test_the_repeat_of_a_kept_call_does_not_count_as_escalated(shop):
     await shop.ask(fence, add, "a", lands=1, step=1)
     labels = {"agent": agent, "tool": "add", "outcome": "kept"}
     assert registry.get_sample_value("epochfence_agent_calls_total", labels) == 1
+
+
+@scene
+@pytest.mark.parametrize(("takes", "warnings"), [(6, []), (20, ["the fence closes, and waits for its open work"])])
+async def test_a_late_call_causes_a_warning_only_if_it_stalls_the_close(shop, lines, takes, warnings):
+    fence, add = await shop.replica()
+    assert isinstance(await shop.ask(fence, add, "a", takes=takes), NotDone)
+    await shop.stack.aclose()
+    assert [line.removeprefix("WARNING ") for line in lines() if not line.startswith("INFO")] == warnings
+
+
+@scene
+async def test_only_the_replica_that_made_a_call_warns_that_it_is_in_doubt(shop, lines):
+    await shop.replica(in_doubt="finish", max_timeout=3)
+    await shop.ask(*await shop.replica(in_doubt="finish", max_timeout=3), "a", takes=6)
+    await asyncio.sleep(60)
+    assert sorted(lines("is in doubt")) == ["INFO a call is in doubt", "WARNING a call is in doubt"]
+
+
+@scene
+@pytest.mark.parametrize(("options", "count"), [({"name": "other"}, 0), ({}, 1)])
+async def test_a_fence_warns_only_of_missing_undos_of_its_own_agent(shop, lines, options, count):
+    async with Fence.open([], connection=shop.cluster.connect(), **options):
+        await shop.ask(*await shop.replica(), "a", takes=20)
+        await asyncio.sleep(60)
+    assert len(lines("has no function for the tool")) == count

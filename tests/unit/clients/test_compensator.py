@@ -343,6 +343,7 @@ def test_a_gateway_warns_likewise(caplog: pytest.LogCaptureFixture, elsewhere: b
 
 
 def test_a_compensator_says_at_its_start_what_it_owes(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "epochfence")
     undone: list[str] = []
 
     async def undo(undo_run: CompensationRun) -> None:

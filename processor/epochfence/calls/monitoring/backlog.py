@@ -85,8 +85,8 @@ def _describe_transition(view: CallView, decision: Decision) -> BacklogChange | 
         if is_undo(view.call_id):
             return BacklogChange("a call is being rolled back")
         if decision.status is Status.COMMITTED:  # it had already ended, so this undo is for a late effect
-            return BacklogChange("a possible late effect is being undone", is_problem=True)
-        return BacklogChange("a call is given up", is_problem=True, reason=view.given_up_why)
+            return BacklogChange("a possible late effect is being undone")
+        return BacklogChange("a call is given up", reason=view.given_up_why)
     if view.closed_by is Closer.PERSON:
         return BacklogChange("an operator has resolved a call", reason=view.state.value)
     if view.state is State.UNDONE:

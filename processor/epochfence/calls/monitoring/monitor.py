@@ -8,9 +8,11 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 
 from epochfence.calls.monitoring.backlog import Backlog, BacklogChange
 from epochfence.calls.monitoring.log_probe import LogProbe
+from epochfence.calls.recovery import SLOW_CLOSE_S
 from epochfence.calls.runtime import Calls
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.connections.log_reader import as_log_reader
@@ -55,6 +57,7 @@ class Monitor:
         self._recovery = runtime.recovery
         self._probe = LogProbe(runtime.log.connection, self._recovery.compensator.until_current)
         self._closing_reason: str | None = None
+        self._slow_close_timer: asyncio.TimerHandle | None = None
         self._changed_since_start: set[str] | None = None
         """Ids of calls with a state change read since startup. Only tracked while earlier escalations are loading."""
 
@@ -70,9 +73,7 @@ class Monitor:
             yield
         finally:
             self._closing_reason = "the fence is closing"
-            if work := self._summarize_open_work():
-                emit = log.warning if "running_calls" in work else log.info
-                emit("the fence closes, and waits for its open work", **work)
+            self._log_open_work(is_overdue=False)
             self._probe.close()
             await cancel_and_wait(tasks)
 
@@ -142,12 +143,29 @@ class Monitor:
                 break
         return backlog
 
+    def _log_open_work(self, *, is_overdue: bool) -> None:
+        """Log what delays the close. Waiting for an aborted call's tool is routine, unless that tool seems to hang."""
+        work = self._summarize_open_work()
+        if not work:
+            return
+        message = "the fence closes, and waits for its open work"
+        running_ids = {call_id for _, call_id in self._runtime.running()}
+        aborted_ids = {run.call_id for run in self._runtime.unfinished.runs.values() if run.is_aborted}
+        if running_ids - aborted_ids or (running_ids and is_overdue):
+            log.warning(message, **work)
+        elif not is_overdue:
+            log.info(message, **work)
+            check_again = partial(self._log_open_work, is_overdue=True)
+            self._slow_close_timer = asyncio.get_running_loop().call_later(SLOW_CLOSE_S, check_again)
+
     def log_close_timeout(self) -> None:
         work = self._summarize_open_work()
         log.warning("close_timeout is over: open work is left to another replica or the next start", **work)
 
     def mark_closed(self) -> None:
         self._closing_reason = "the fence is closed"
+        if self._slow_close_timer is not None:
+            self._slow_close_timer.cancel()
 
     def _summarize_open_work(self) -> dict[str, object]:
         """Return log fields with the number of open calls per tool and a sample of their ids."""
