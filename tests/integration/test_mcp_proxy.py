@@ -388,7 +388,7 @@ def test_the_next_start_pays_what_a_killed_daemon_owes(own: Fence) -> None:
     until(lambda: own.held() == ["2"], "the seat to be taken")
     own.kill_daemon()
     assert client.leave() == 1
-    assert b"has ended: see" in client.errors
+    assert b"daemon exited unexpectedly" in client.errors
     assert own.held() == ["2"]
     with own.client():
         until(lambda: own.held() == [], "the seat to be free")

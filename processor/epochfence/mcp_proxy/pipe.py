@@ -15,6 +15,7 @@ import select
 import socket
 import sys
 import threading
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -50,7 +51,7 @@ def run_pipe(config_path: Path, *, observe: bool = False) -> int:
     if len(trailer) > 1:
         return int(trailer[1:])
     log_glob = f"{files.shared_directory}*/{files.log.name}"
-    print(f"epochfence: the process that holds the fence has ended: see {log_glob}", file=sys.stderr)
+    print(f"epochfence: the proxy daemon exited unexpectedly. Restart the client, and see {log_glob}", file=sys.stderr)
     return 1
 
 
@@ -105,11 +106,23 @@ def _forward_stdin(daemon_socket: socket.socket) -> None:
 
 def _exit_when_stdout_closes() -> None:
     """Exit as soon as the client closes our stdout, so the daemon learns that nobody is waiting for its calls."""
+    # macOS reports nothing for an empty event mask, and a POLLHUP mask watches only the read side. That can miss a
+    # hangup, or report one for a half-closed socket that is still being read. So POLLHUP wakes us, and POLLOUT decides.
+    while True:
+        was_woken = _poll_stdout(select.POLLHUP, timeout_ms=1000)
+        events = _poll_stdout(select.POLLOUT, timeout_ms=0)
+        if events & (select.POLLERR | select.POLLHUP):
+            os._exit(0)
+        if events & select.POLLNVAL:  # macOS cannot poll devices
+            return
+        if was_woken:
+            time.sleep(0.1)  # a false wake-up would repeat immediately
+
+
+def _poll_stdout(mask: int, timeout_ms: int) -> int:
     poll = select.poll()
-    # An empty event mask still reports errors and hangups.
-    poll.register(1, 0)
-    if any(event & (select.POLLERR | select.POLLHUP) for _, event in poll.poll()):
-        os._exit(0)
+    poll.register(1, mask)
+    return dict(poll.poll(timeout_ms)).get(1, 0)
 
 
 def _connect_or_start_daemon(config_path: Path, files: DaemonFiles) -> socket.socket:
@@ -124,7 +137,7 @@ def _connect_or_start_daemon(config_path: Path, files: DaemonFiles) -> socket.so
         daemon_socket = socket.socket(socket.AF_UNIX)
         if daemon_socket.connect_ex(daemon_info.socket):
             daemon_socket.close()
-            raise EpochfenceError(f"the daemon does not answer: see {files.log}")
+            raise EpochfenceError(f"cannot connect to the proxy daemon: see {files.log}")
     return daemon_socket
 
 
@@ -141,5 +154,5 @@ def _start_daemon(config_path: Path, files: DaemonFiles, environment: dict[str, 
         status = status_pipe.read()
     daemon_info = files.read_info()
     if status != b"ready" or daemon_info is None:
-        raise EpochfenceError(status.decode("utf-8", "replace") or f"the fence could not be started: see {files.log}")
+        raise EpochfenceError(status.decode("utf-8", "replace") or f"the proxy daemon failed to start: see {files.log}")
     return daemon_info

@@ -1,5 +1,6 @@
-"""The stdio shim separates the daemon's exit code from the server's output."""
+"""The stdio shim separates the daemon's exit code from the server's output, and notices a dead client."""
 
+import select
 from unittest.mock import Mock
 
 import pytest
@@ -17,3 +18,36 @@ def test_exit_code_is_read_wherever_the_stream_is_split(split, tmp_path, monkeyp
 
     assert pipe.run_pipe(tmp_path / "fence.toml") == 0
     assert capfd.readouterr() == ("{}\n", "")
+
+
+class MacosPoll:
+    """Reports a hangup only for the direction that the mask names. The client dies after ten polls."""
+
+    def __init__(self, is_read_side_closed):
+        self.is_read_side_closed = is_read_side_closed
+        self.polls_until_death = 10
+
+    def register(self, descriptor, mask):
+        self.mask = mask
+
+    def poll(self, timeout_ms=None):
+        self.polls_until_death -= 1
+        assert self.polls_until_death > -10, "the dead client was not noticed"
+        if self.mask & (select.POLLIN | select.POLLHUP) and self.is_read_side_closed:
+            return [(1, select.POLLHUP)]
+        if self.mask & select.POLLOUT:
+            return [(1, select.POLLOUT if self.polls_until_death > 0 else select.POLLHUP)]
+        assert timeout_ms is not None, "this poll would block forever"
+        return []
+
+
+@pytest.mark.parametrize("is_read_side_closed", [False, True])
+def test_pipe_exits_when_the_client_dies_on_macos_and_no_earlier(is_read_side_closed, monkeypatch):
+    poll = MacosPoll(is_read_side_closed)
+    flags = {name: value for name, value in vars(select).items() if name.startswith("POLL")}
+    monkeypatch.setattr(pipe, "select", Mock(poll=lambda: poll, **flags))
+    monkeypatch.setattr(pipe, "os", Mock(_exit=Mock(side_effect=SystemExit)))
+
+    with pytest.raises(SystemExit):
+        pipe._exit_when_stdout_closes()
+    assert poll.polls_until_death <= 0
