@@ -20,6 +20,7 @@ from epochfence.calls.key_conflicts import find_differing_keys
 from epochfence.clients import Cancelled, call_ids
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.fence.ledger_warnings import with_warnings
 from epochfence.mcp_proxy.fence.undo_plan import CallValues
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tool_hints import Schema, get_properties
@@ -91,7 +92,7 @@ class AccountKey(Key):
 
     async def _register_account(self, call_log: CallLog) -> list[AccountEntry]:
         """Add this account to the key's ledger (a list in the log), and return each other account's latest entry."""
-        ledger = call_log.ledger(accounts_ledger(self._build_call_id(account="", run_number=0)))
+        ledger = call_log.ledger(with_warnings(accounts_ledger(self._build_call_id(account="", run_number=0))))
         head = await ledger.append(self._own_entry, expect=0, keep_ms=_LEDGER_RETENTION_MS)
         if head is None or head.accepted:  # the processor's rules predate ledgers, or this is the first entry
             return []

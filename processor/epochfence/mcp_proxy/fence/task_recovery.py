@@ -24,6 +24,7 @@ from epochfence.errors import ClusterError
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence import model_messages
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
+from epochfence.mcp_proxy.fence.ledger_warnings import with_warnings
 from epochfence.mcp_proxy.fence.runtime_mapping import strip_server_name
 from epochfence.mcp_proxy.transport.messages import RpcMessage
 from epochfence.mcp_proxy.transport.session import Session, SignInNeededError
@@ -79,7 +80,7 @@ async def recover_task(
 
     Raises ClusterError or ServerGoneError.
     """
-    ledger = runtime.log.ledger(task_ledger(server.name, short_digest(task_id)))
+    ledger = runtime.log.ledger(with_warnings(task_ledger(server.name, short_digest(task_id))))
     head = await ledger.fetch_head()
     records = [] if head is None else await ledger.read_records(head, max(head.count - _MAX_ENTRIES_CHECKED, 0))
     possibly_own = [record.entry for record in records if _may_belong_to_client(record.entry, session, server)]
