@@ -68,8 +68,8 @@ def test_an_effect_that_the_probe_could_not_undo_is_told(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("arguments", "why"),
     [
-        (["mail", "{}"], b"nothing undoes 'mail', so the probe could not undo its call"),
-        (["read", "{}"], b"does not fence 'read': it has book, mail"),
+        (["mail", "{}"], b"nothing undoes 'mail'. Set `undo` in [tools.mail] first"),
+        (["read", "{}"], b"does not fence 'read'. Add [tools.read], or name a fenced tool. Available: book, mail"),
         (["write", '{"name": "new", "text": "x"}'], b"$.before.text has no value, so the probe could not undo"),
         (["book", "[1]"], b"the arguments must be a JSON object"),
     ],

@@ -69,7 +69,7 @@ undo = "unsend"
 def test_a_server_that_ends_is_told_in_a_line(tmp_path: Path) -> None:
     checked = mcp(tmp_path, "check", "none.toml", "--", sys.executable, "-c", "")
     assert checked.returncode == 1
-    assert checked.stderr.startswith("epochfence: the server has ended without an answer: ")
+    assert checked.stderr.startswith("epochfence: the server disconnected without responding. Run its command")
 
 
 def test_a_config_is_written_only_for_a_server_that_answers(tmp_path: Path) -> None:

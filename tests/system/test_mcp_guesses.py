@@ -121,7 +121,7 @@ def test_a_proven_write_back_stores_the_old_value_or_deletes(
 
 def test_a_write_back_that_cannot_delete_is_not_tried_on_a_new_thing(tmp_path: Path) -> None:
     store = Store(tmp_path, "no-delete")
-    with pytest.raises(UsageError, match="Name another thing: one that exists"):
+    with pytest.raises(UsageError, match="Probe another object: one that exists"):
         store.probe("put", key="new", value="v")
     proven = store.probe("put", key="old", value="v")
     with pytest.raises(NeedsPersonError, match="nothing to write back"):
@@ -156,7 +156,7 @@ def test_a_proven_undo_by_position_takes_the_count_and_needs_the_success(tmp_pat
 
 def test_a_guess_that_is_wrong_for_an_existing_thing_stays_a_comment(tmp_path: Path) -> None:
     store = Store(tmp_path)
-    with pytest.raises(EpochfenceError, match="WRONG for a thing that existed before the call: list_rows"):
+    with pytest.raises(EpochfenceError, match="WRONG for an object that existed before the call: list_rows"):
         store.probe("lock_table")
     assert store.state == STORE
     assert not store.check()["lock_table"].has_undo
@@ -190,7 +190,7 @@ def test_without_a_tool_that_reads_a_guess_is_not_tried(tmp_path: Path) -> None:
             "overwrites",
             '[tools.create_note]\nundo = "delete_note"\nundo_arguments = { path = "$.arguments.path" }\n',
             ("create_note", {"path": "new"}),
-            "WRONG for a thing that existed",
+            "WRONG for an object that existed",
         ),
     ],
 )
@@ -213,10 +213,10 @@ def test_serve_warns_once_of_an_older_guess_and_always_of_a_mistake(tmp_path: Pa
             errors.append(client.errors.decode())
     assert ["[tools.put]: put is called with arguments that may be a guess" in one for one in errors] == [True, False]
     assert (
-        "[tools.create_ntoe]: the server has no such tool, so this table fences nothing. It has 'create_note'"
+        "[tools.create_ntoe]: the server has no such tool, so this table fences nothing. Did you mean 'create_note'?"
         in errors[1]
     )
-    assert "'result.path' is sent as this very text" in errors[1]
+    assert "'result.path' is sent as literal text" in errors[1]
 
 
 def test_an_undo_from_the_answer_is_active_only_after_its_probe_and_for_its_switches(tmp_path: Path) -> None:

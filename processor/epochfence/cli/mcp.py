@@ -9,6 +9,8 @@ import asyncio
 import json
 import os
 import shlex
+from collections.abc import Iterable
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -16,7 +18,7 @@ import typer
 from typer.core import TyperGroup
 
 from epochfence.cli._streams import print_json
-from epochfence.errors import ClusterError, UsageError
+from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.text.printable import printable
 
 if TYPE_CHECKING:
@@ -37,7 +39,46 @@ class _ServeByDefault(TyperGroup):
             args = ["serve", *args]
         if args[:1] == ["serve"]:
             args, ctx.meta[_SERVER_META_KEY] = _split_server_args(args)
+        if args[:1] in (["serve"], ["check"]) and not ctx.resilient_parsing:
+            self._require_separator(ctx, *args)
         return super().parse_args(ctx, args)
+
+    def _require_separator(self, ctx: Any, subcommand: str, *args: str) -> None:
+        """Explain a server command without `--`, or a misspelled subcommand. Click would blame a later argument."""
+        parameters = self.commands[subcommand].get_params(ctx)
+        options = {
+            "--",
+            *ctx.help_option_names,
+            *(name for option in parameters for name in option.opts if "-" in name),
+        }
+        words = list(takewhile(lambda arg: arg.partition("=")[0] not in options, args))
+        if len(words) < 2 or words[0].startswith("-"):
+            return
+        if subcommand == "serve" and not _is_config_path(words[0]):
+            raise UsageError(_explain_unknown_word(words[0], self.commands))
+        starts_with_command = not (_is_config_path(words[0]) and words[1].startswith("-"))
+        if (
+            subcommand == "check"
+            and starts_with_command
+            and any(word.startswith("-") and word != "-" for word in words)
+        ):
+            raise UsageError(
+                "put a config file and -- before the server's command: epochfence mcp check FILE -- COMMAND"
+            )
+
+
+def _explain_unknown_word(word: str, subcommands: Iterable[str]) -> str:
+    from difflib import get_close_matches
+
+    cause = f"{word!r} is not a subcommand or a config file"
+    if matches := get_close_matches(word, subcommands, n=1, cutoff=0.75):
+        return f"{cause}. Did you mean `epochfence mcp {matches[0]}`? A server's command goes after --"
+    return f"{cause}. Put -- before the server's command: epochfence mcp -- {word} ..."
+
+
+def _explain_missing_config(file: Path) -> str:
+    command = f"epochfence mcp check {shlex.quote(str(file))} --apply -- COMMAND"
+    return f"cannot read {file}: no such file. Check the path, or draft a config with `{command}`"
 
 
 def _split_server_args(args: list[str]) -> tuple[list[str], list[str]]:
@@ -58,7 +99,15 @@ def _is_config_path(arg: str) -> bool:
     return arg.endswith(".toml") or (os.path.isfile(arg) and not os.access(arg, os.X_OK))  # noqa: PTH113
 
 
-mcp = typer.Typer(cls=_ServeByDefault, no_args_is_help=True, help="Fence the tools of an MCP server.")
+_HELP = """Fence the tools of an MCP server.
+
+In your MCP client's settings, replace the server's command with one of these:
+
+- `epochfence mcp -- COMMAND` fences a local server, without a config.
+- `epochfence mcp URL` fences a remote server.
+- `epochfence mcp FILE` uses a config, which can add undos.
+"""
+mcp = typer.Typer(cls=_ServeByDefault, no_args_is_help=True, help=_HELP)
 
 ConfigArgument = Annotated[Path, typer.Argument(metavar="FILE", help="Names the server and its fenced tools.")]
 TargetArgument = Annotated[
@@ -82,7 +131,7 @@ def serve(
     observe: Annotated[
         bool,
         typer.Option(
-            "--observe", help="Do not fence calls. Watch their answers, so that `mcp check` can suggest an undo."
+            "--observe", help="Do not fence calls. Record their results, so that `mcp check` can suggest an undo."
         ),
     ] = False,
     listen: Annotated[
@@ -102,16 +151,16 @@ def serve(
     An MCP client starts this command in place of the server. Standard input and output belong to the protocol. Calls of
     fenced tools go through the log; every other message passes through unchanged.
 
-    Without a config, each call of a tool with an effect is finished: if the client gives up, the model reads the call's
-    end in its next answer, and a repeated call does not run twice.
+    Without a config, every call that may write runs to completion. If the client stops waiting, the model gets the
+    outcome with its next tool result, and a repeated call does not run twice.
 
     With --listen, set the variable EPOCHFENCE_MCP_TOKEN if other machines can reach the address. Then every client
     needs its value as the bearer token. Without it, a server behind a URL gets each client's own token.
 
     Exit codes:
 
-    - 0: the client has left.
-    - 1: FILE is wrong, the server could not be started, or the daemon has ended.
+    - 0: the client disconnected.
+    - 1: FILE is invalid, the server could not be started, or the daemon exited.
     """
     file = _resolve_config(file, context.meta.get(_SERVER_META_KEY, []), observe=observe)
     if listen is not None:
@@ -123,6 +172,13 @@ def serve(
         return
     if public_url is not None or allow_origin:
         raise UsageError("--public-url and --allow-origin need --listen")
+    if not os.path.exists(file):  # noqa: PTH110
+        is_word = not file.suffix and len(file.parts) == 1
+        subcommands = getattr(context.parent and context.parent.command, "commands", ())
+        # Not a UsageError: a config that cannot be read exits with 1.
+        raise EpochfenceError(
+            _explain_unknown_word(file.name, subcommands) if is_word else _explain_missing_config(file.absolute())
+        )
     from epochfence.mcp_proxy.pipe import run_pipe
 
     raise typer.Exit(run_pipe(file, observe=observe))
@@ -131,13 +187,13 @@ def serve(
 def _resolve_config(file: Path | None, server: list[str], *, observe: bool) -> Path:
     """Return the user's config, or generate one for the server's command line or URL. Raises UsageError."""
     if file is not None and server:
-        raise UsageError(f"{file} names its server: leave out either the file, or the words after it")
+        raise UsageError(f"pass either the config {file} or a server command after --, not both")
     if file is not None:
         return file
     if not server:
         raise UsageError("name a config, a URL, or the server's command line after --")
     if observe:
-        raise UsageError("--observe is for a config: write one with `epochfence mcp check FILE --apply -- COMMAND`")
+        raise UsageError("--observe needs a config: write one with `epochfence mcp check FILE --apply -- COMMAND`")
     from epochfence.mcp_proxy.authoring.generated_config import write_default_config
 
     return write_default_config(server)
@@ -160,9 +216,11 @@ def check(
 
     Exit codes:
 
-    - 0: the config fits the server.
+    - 0: the config matches the server.
     - 1: there are warnings.
     """
+    from shutil import which
+
     from epochfence.mcp_proxy.authoring import check as checking
     from epochfence.mcp_proxy.authoring.drafts import format_new_config
 
@@ -170,6 +228,11 @@ def check(
     if file.exists():
         checking.require_same_server(file, config_header)
         config_header = ""
+    elif not server:
+        raise UsageError(_explain_missing_config(file))
+    elif which(file):
+        advice = "If it is the server, write: epochfence mcp check fence.toml -- COMMAND"
+        typer.echo(f"epochfence: using {str(file)!r} as the name of the config file. {advice}", err=True)
     assessments = asyncio.run(checking.assess_tools(file, config_header))
     if apply:
         checking.apply_draft(file, config_header, assessments)
@@ -250,7 +313,7 @@ def probe(
     ] = None,
     ignore: Annotated[
         list[str] | None,
-        typer.Option(metavar="TOOL", help="Do not compare this tool's answers, for instance sizes of files."),
+        typer.Option(metavar="TOOL", help="Do not compare this tool's results, such as file sizes."),
     ] = None,
 ) -> None:
     """Try a tool's undo on your own server: make a late call without the fence and with it.
@@ -302,9 +365,9 @@ def parse_tool_arguments(text: str) -> dict[str, Any]:
     try:
         value = json.loads(text)
     except ValueError as error:
-        raise UsageError(f"the arguments are not JSON: {error}") from None
+        raise UsageError(f"""the arguments are not JSON: {error}. Quote them like '{{"seat": "12"}}'""") from None
     if not isinstance(value, dict):
-        raise UsageError('the arguments must be a JSON object, as \'{"seat": "12"}\'')
+        raise UsageError('the arguments must be a JSON object, such as \'{"seat": "12"}\'')
     return value
 
 

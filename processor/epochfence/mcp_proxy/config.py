@@ -15,8 +15,6 @@ import json
 import os
 import re
 import tomllib
-from collections.abc import Iterator
-from difflib import get_close_matches
 from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -36,6 +34,7 @@ from pydantic import (
 
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.client_environment import MASK, SERVER_VARIABLE
+from epochfence.mcp_proxy.config_errors import format_syntax_error, format_validation_error
 from epochfence.mcp_proxy.json_paths import IN, MATCH, PathError, is_path, iter_nodes, iter_paths, parse_path, uses_root
 from epochfence.text.input import read_file
 
@@ -47,13 +46,13 @@ def _validate_pattern(text: str) -> str:
     try:
         re.compile(text)
     except (re.error, OverflowError, RecursionError) as error:
-        raise ValueError(f"is not a regular expression: {error}") from None
+        raise ValueError(f"is not a regular expression: {error}. Escape special characters, as in '\\('") from None
     return text
 
 
 def _validate_path(text: str) -> str:
     if not is_path(text):
-        raise ValueError("must be a path, as $.arguments.order")
+        raise ValueError('must be a path, such as "$.arguments.order"')
     _validate_template({"": text})
     return text
 
@@ -82,7 +81,7 @@ def _validate_template(template: Any) -> Any:
         if isinstance(node, dict) and IN in node:
             pattern = node.get(MATCH)
             if not isinstance(pattern, str) or not re.compile(_validate_pattern(pattern)).groups:
-                raise ValueError(f"`{IN}` needs `{MATCH}`, a pattern with a group in brackets, as 'id: (\\w+)'")
+                raise ValueError(f"`{IN}` needs `{MATCH}`, a pattern with a capture group, such as 'id: (\\w+)'")
     return template
 
 
@@ -153,7 +152,7 @@ class ToolConfig(_TomlTable):
     def _reject_paths_to_unlogged_arguments(self) -> "ToolConfig":
         for path in iter_paths(self.templates):
             if any(parse_path(path)[:2] in (("arguments",), ("arguments", name)) for name in self.unlogged or ()):
-                raise ValueError(f"{path} needs an argument that `unlogged` keeps out of the log")
+                raise ValueError(f"{path} needs an argument that `unlogged` keeps out of the log. Change one of them")
         return self
 
     @model_validator(mode="after")
@@ -175,16 +174,18 @@ class ToolConfig(_TomlTable):
         }
         for name, dependency in dependencies.items():
             if getattr(self, name) and getattr(self, dependency) is None:
-                raise ValueError(f"`{name}` needs `{dependency}`")
+                raise ValueError(f"`{name}` needs `{dependency}`. Add `{dependency}`, or remove `{name}`")
         if uses_root(self.undo_arguments, "before") and self.before is None:
-            raise ValueError("`undo_arguments` needs $.before, but `before` names no tool that reads it")
+            raise ValueError("`undo_arguments` uses $.before, but `before` names no tool. Set it to a read tool")
         if self.max_timeout_s is not None and self.max_timeout_s < self.timeout_s:
-            raise ValueError("`max_timeout_s` must not be shorter than `timeout_s`")
+            raise ValueError(f"`max_timeout_s` must be at least `timeout_s`, which is {self.timeout_s:g}")
         if uses_root(self.lookup_arguments, "result"):
-            raise ValueError("`lookup` is for a call without an answer, so `lookup_arguments` cannot use $.result")
+            raise ValueError(
+                "`lookup_arguments` cannot use $.result, which is lost when a lookup runs. Use $.arguments"
+            )
         for name in ("key", "resource", "before_arguments"):
             if uses_root(getattr(self, name), "result") or uses_root(getattr(self, name), "before"):
-                raise ValueError(f"`{name}` is needed before the call: only $.arguments and $.meta are known then")
+                raise ValueError(f"`{name}` is needed before the call runs. Use only $.arguments and $.meta in it")
         return self
 
     @property
@@ -223,10 +224,10 @@ class OAuth(_TomlTable):
     @model_validator(mode="after")
     def _validate_registered_client(self) -> "OAuth":
         if (self.client_id is None) != (self.issuer is None):
-            raise ValueError("`client_id` and `issuer` need each other")
+            raise ValueError("`client_id` and `issuer` go together. Set both, or neither")
         for name in ("client_secret", "redirect_uri"):
             if getattr(self, name) is not None and self.client_id is None:
-                raise ValueError(f"`{name}` needs `client_id`")
+                raise ValueError(f"`{name}` needs `client_id`. Add `client_id` and `issuer`, or remove `{name}`")
         return self
 
 
@@ -260,18 +261,18 @@ class ServerConfig(_TomlTable):
     @model_validator(mode="after")
     def _validate_command_or_url(self) -> "ServerConfig":
         if (self.command is None) == (self.url is None):
-            raise ValueError('needs either `command`, as ["npx", "-y", "some-server"], or `url`')
+            raise ValueError('needs either `command`, such as ["npx", "-y", "some-server"], or `url`. Set exactly one')
         if self.headers and self.url is None:
-            raise ValueError("`headers` are for a server behind a `url`")
+            raise ValueError("`headers` works only with `url`. With `command`, use `env`")
         if self.env and self.command is None:
-            raise ValueError("`env` is for a server with a `command`. A server behind a `url` gets `headers`")
+            raise ValueError("`env` works only with `command`. With `url`, use `headers`")
         try:
             # `urlsplit` validates the port only on access.
             _ = urlsplit(self.url or "").port
         except ValueError:
-            raise ValueError("`url` has no valid host and port") from None
+            raise ValueError("`url` has no valid host and port. Write it as https://mcp.example.com/mcp") from None
         if self.oauth != OAuth() and self.url is None:
-            raise ValueError("`oauth` is for a server behind a `url`")
+            raise ValueError("`oauth` works only with `url`. With `command`, pass credentials in `env`")
         return self
 
 
@@ -310,7 +311,7 @@ def read_config(path: Path) -> Config:
         try:
             return Config.model_validate({"server": server})
         except ValidationError as error:
-            raise UsageError("; ".join(_format_validation_errors(error))) from None
+            raise UsageError(_format_validation_errors(error)) from None
     return config
 
 
@@ -319,39 +320,18 @@ def parse_config(text: str, path: Path) -> Config:
     try:
         return Config.model_validate(tomllib.loads(text))
     except tomllib.TOMLDecodeError as error:
-        raise UsageError(f"cannot read {path}: {error}") from None
+        raise UsageError(f"cannot read {path}: {format_syntax_error(str(error), text)}") from None
     except RecursionError:
         raise UsageError(f"cannot read {path}: it is nested too deep") from None
     except ValidationError as error:
-        raise UsageError(f"{path}: " + "; ".join(_format_validation_errors(error))) from None
+        raise UsageError(f"{path}: {_format_validation_errors(error)}") from None
 
 
-def _format_validation_errors(error: ValidationError) -> Iterator[str]:
-    """Yield one message per validation error, naming its table and key. Omit values, which may be secrets."""
-    for detail in error.errors():
-        location = [str(step) for step in detail["loc"]]
-        is_oauth = location[:2] == ["server", "oauth"]
-        depth = 2 if is_oauth or location[:1] == ["tools"] else 1
-        table = location[:depth]
-        key = ".".join(location[depth:])
-        model: type[_TomlTable] = ToolConfig
-        if is_oauth:
-            model = OAuth
-        elif depth == 1:
-            model = ServerConfig
-        table_label = f"[{'.'.join(table)}]" if table else "the file"
-        if detail["type"] == "extra_forbidden":
-            valid_keys = Config.model_fields if not key and depth == 1 else model.model_fields
-            name = key or table[-1]
-            suggestions = get_close_matches(name, valid_keys, n=1)
-            hint = f"; did you mean `{suggestions[0]}`?" if suggestions else f"; there are {', '.join(valid_keys)}"
-            yield f"{table_label if key else 'the file'} has `{name}`, which is not a key{hint}"
-        elif detail["type"] == "missing" and not key:
-            yield f"{table_label} is missing"
-        elif detail["type"] == "missing":
-            yield f"{table_label} has no `{key}`" + (", the name of its tools in the log" if key == "name" else "")
-        else:
-            message = detail["msg"].removeprefix("Value error, ")
-            if key:
-                message = f"`{key}`: {message}"
-            yield f"{table_label} {message}"
+def _format_validation_errors(error: ValidationError) -> str:
+    keys_by_table = {
+        "": Config.model_fields,
+        "server": ServerConfig.model_fields,
+        "server.oauth": OAuth.model_fields,
+        "tools.NAME": ToolConfig.model_fields,
+    }
+    return "; ".join(format_validation_error(detail, keys_by_table) for detail in error.errors())

@@ -267,10 +267,10 @@ def main() -> None:
     config_path = Path(sys.argv[1])
     status_fd = int(sys.argv[2])
     configure_logs()
-    # Resolve the event log's settings relative to the config, regardless of the client's working directory.
-    os.chdir(config_path.parent)
     try:
         config = read_config(config_path)
+        # Resolve the event log's settings relative to the config, regardless of the client's working directory.
+        os.chdir(config_path.parent)
         files = DaemonFiles(Path(sys.argv[3])) if sys.argv[3:] else get_daemon_files(config_path)
         listener = files.open_socket(config_path)
         status = "ready"

@@ -61,7 +61,7 @@ def parse_path(path: str) -> tuple[str, ...]:
         match = _SEGMENT.match(path, position)
         if match is None:
             rest = path[position:]
-            raise PathError(f"{path!r} is not understood from {rest!r} on: write .name, [0], [*] or ['any name']")
+            raise PathError(f"{path!r} has invalid syntax at {rest!r}: write .name, [0], [*] or ['any name']")
         segments.append(match[1] or match[2] or match[3])
         position = match.end()
     if not segments or segments[0] not in ROOTS:

@@ -66,7 +66,7 @@ class DaemonFiles:
             self.start_lock.touch()
         except OSError as error:
             reason = f"cannot write {error.filename}: {error.strerror}"
-            raise UsageError(f"the fence must store its open calls, and {reason}: see XDG_STATE_HOME") from None
+            raise UsageError(f"{reason}. Set XDG_STATE_HOME to a writable directory") from None
         return self
 
     def list_with_siblings(self) -> "list[DaemonFiles]":

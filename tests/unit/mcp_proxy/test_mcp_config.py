@@ -22,10 +22,10 @@ SERVER = '[server]\nname = "seats"\ncommand = ["seats"]\n'
         ('[server]\ncommand = ["a"]', "[server] has no `name`, the name of its tools in the log"),
         ('[server]\nname = "a"', "[server] needs either `command`"),
         (f'{SERVER}url = "https://a"', "[server] needs either `command`"),
-        (f"{SERVER}[tool.book]", "the file has `tool`, which is not a key; did you mean `tools`?"),
+        (f"{SERVER}[tool.book]", "the file has an unknown key `tool`: did you mean `tools`?"),
         (
             f'{SERVER}[tools.book]\nundo_argument = "x"',
-            "[tools.book] has `undo_argument`, which is not a key; did you mean",
+            "[tools.book] has an unknown key `undo_argument`: did you mean",
         ),
         (
             f'{SERVER}[tools.book]\nundo = "x"\nundo_arguments = {{a = "$.resul.b"}}',
@@ -38,8 +38,17 @@ SERVER = '[server]\nname = "seats"\ncommand = ["seats"]\n'
         (f'{SERVER}[tools.book]\nkey = "order"', "[tools.book] `key`: must be a path"),
         (f'{SERVER}[tools.book]\nkey = "$.result.order"', "`key` is needed before the call"),
         (f'{SERVER}[tools.book]\nharmless = "("', "[tools.book] `harmless`: is not a regular expression"),
-        (f"{SERVER}[tools.book]\ntimeout_s = 0", "[tools.book] `timeout_s`: Input should be greater than 0"),
+        (f"{SERVER}[tools.book]\ntimeout_s = 0", "[tools.book] `timeout_s`: must be more than 0 seconds"),
         (f'{SERVER}[tools.book]\nundo = "x"\nundo_arguments = {{a = "$.before.b"}}', "`before` names no tool"),
+        ('{"mcpServers": {}}', "fence.toml: it looks like JSON, not TOML. Draft a config"),
+        (f'{SERVER}args = ["-y"]', "`args`: add the arguments to the `command` list"),
+        (f"{SERVER}timeout_s = 5", "`timeout_s`: move it to [tools.NAME]"),
+        (f'{SERVER}linger_s = "5s"', "fence.toml: [server] `linger_s`: must be a number of seconds"),
+        (f'{SERVER}doubtful = "\\d"', "backslashes in single quotes"),
+        (f"{SERVER}[[tools]]", "Write [tools.NAME]"),
+        ('[server]\nname = "a"\ncommand = "npx a"', "`command`: must be a list of the program and its arguments"),
+        (f"{SERVER}linger_s =\xa05", "non-breaking space at line 4, column 11"),
+        (f"{SERVER}[tools.notes.add]", 'write [tools."notes.add"]'),
         ("[server", "cannot read fence.toml"),
     ],
 )
@@ -97,12 +106,9 @@ def test_an_optional_path_is_left_out_and_a_pattern_takes_a_part_of_a_text() -> 
 @pytest.mark.parametrize(
     ("value", "why"),
     [
-        *(
-            (text, "is sent as this very text")
-            for text in ("result.id", "$result.id", "{{args.id}}", "a/$.arguments.id")
-        ),
-        ("$.result.id", "an answer has no 'id'"),
-        ("$.result.text.id", "a text has no parts"),
+        *((text, "is sent as literal text") for text in ("result.id", "$result.id", "{{args.id}}", "a/$.arguments.id")),
+        ("$.result.id", "an MCP result has no 'id'"),
+        ("$.result.text.id", "text has no fields"),
         ("$.result.content.text", "is a list"),
         ("$.item.id", "$.item has a value only in"),
         ("$.result.structuredContent.seats.id", "there is no 'id' in the tool's answer"),

@@ -11,7 +11,6 @@ so the guess is written only as a comment, until the user has proven it with rea
 
 import asyncio
 import os
-import shlex
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -34,6 +33,7 @@ from epochfence.mcp_proxy.transport.session import PassThrough, ServerGoneError,
 from epochfence.mcp_proxy.transport.tool_hints import NO_OBSERVATIONS, ListedTool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.text.input import read_file
+from epochfence.text.printable import printable
 from epochfence.text.toml_text import format_toml_lines
 
 _HANDSHAKE_TIMEOUT_S = 60.0
@@ -58,15 +58,17 @@ async def open_session(
     await server.start()
     session = Session(wrap_server(server), fence or PassThrough(), send_to_client)
     relay_task = asyncio.create_task(session.relay())
+    advice = "Check that its URL is an MCP endpoint"
+    if config.server.command:  # its arguments may hold secrets
+        advice = f"Run its command ({config.server.command[0]} ...) by hand, and check that it serves MCP on stdio"
     try:
         async with timeout(_HANDSHAKE_TIMEOUT_S):
             await initialize_session(session)
         yield session
     except ServerGoneError:
-        command = shlex.join(config.server.command or [config.server.url or ""])
-        raise EpochfenceError(f"the server has ended without an answer: {command}") from None
+        raise EpochfenceError(f"the server disconnected without responding. {advice}") from None
     except TimeoutError:
-        raise EpochfenceError(f"the server did not answer within {_HANDSHAKE_TIMEOUT_S:.0f} s") from None
+        raise EpochfenceError(f"the server did not answer within {_HANDSHAKE_TIMEOUT_S:.0f} s. {advice}") from None
     finally:
         await session.close()
         relay_task.cancel()
@@ -145,6 +147,9 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
     """
     config_text = config_text or read_file(path)
     config = parse_config(config_text, path)
+    # Kept apart from the assessments' warnings, which fail the check: a long time may be intended.
+    for warning in config_mistakes.find_suspect_times(config):
+        print(printable(f"epochfence: {path} {warning}"), file=sys.stderr)
     async with open_session(config) as session:
         tools = await fetch_tools(session, path)
     missing = [ListedTool(name) for name in config.tools if name not in tools]
@@ -262,6 +267,4 @@ def require_same_server(path: Path, new_config: str) -> None:
     server = read_config(path).server
     requested = parse_config(new_config, path).server
     if (server.command, server.url) != (requested.command, requested.url):
-        address = shlex.join(server.command or [server.url or ""])
-        advice = "Change it there, or leave the command out"
-        raise UsageError(f"{path} exists and names another server: {address}. {advice}")
+        raise UsageError(f"{path} exists and names another server. Edit its [server] table, or use a new file name")

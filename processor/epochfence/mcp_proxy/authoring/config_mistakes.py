@@ -6,16 +6,17 @@ result of the tool that reads the old state). A typical mistake is `$.result.id`
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from difflib import get_close_matches
 from typing import Any
 
 from epochfence.mcp_proxy import json_paths
 from epochfence.mcp_proxy.authoring.undo_guessing import find_expiry_name
-from epochfence.mcp_proxy.config import ToolConfig
+from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.json_paths import EACH, MAKE, is_optional, is_path, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.patterns import is_slow
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
+from epochfence.text.time_units import suspect_milliseconds
 
 _MALFORMED_PATH = re.compile(
     r"(?<![\w/-])(arguments|args|result|before|meta|item)[.\[]['\"\w*]|^\$(result|before|item)$"
@@ -34,12 +35,28 @@ _PATTERN_KEYS = (
 )
 
 
+def find_suspect_times(config: Config) -> Iterator[str]:
+    """Yield a warning, with its table, for each number of seconds that was probably meant as milliseconds."""
+    tool_tables = ((f"tools.{name}", table) for name, table in config.tools.items())
+    for name, table in (("server", config.server), *tool_tables):
+        for key, value in table:
+            if key.endswith("_s") and value and (warning := suspect_milliseconds(key, value)):
+                yield f"[{name}]: {warning}"
+
+
+def suggest_name(name: str, valid_names: Collection[str]) -> str:
+    """Return a sentence with the closest valid name, or else with the first ten."""
+    if matches := get_close_matches(name, valid_names, n=1):
+        return f"Did you mean {matches[0]!r}?"
+    return f"Available: {', '.join(list(valid_names)[:10]) or 'none'}{', ...' if len(valid_names) > 10 else ''}"
+
+
 def find_static_mistakes(table: ToolConfig) -> Iterator[str]:
     """Yield the warnings that need no server: malformed paths and slow patterns."""
     for template in table.templates:
         for value in json_paths.iter_nodes(template):
             if isinstance(value, str) and not is_path(value) and _MALFORMED_PATH.search(value):
-                yield f"{value!r} is sent as this very text. A path is a whole value, and begins with `$.`"
+                yield f"{value!r} is sent as literal text. A path must be the whole value and start with `$.`"
         yield from (warning for path in iter_paths(template) if (warning := _check_result_path(path)))
         if _has_unbound_item(template):
             yield f"$.item has a value only in `{MAKE}`, beside `{EACH}`"
@@ -54,13 +71,13 @@ def _check_result_path(path: str) -> str | None:
     if root not in ("result", "before") or not segments:
         return None
     if segments[0] not in _RESULT_FIELDS:
-        return f"{path}: an answer has no {segments[0]!r}. Begin with $.{root}.structuredContent or $.{root}.json"
+        return f"{path}: an MCP result has no {segments[0]!r}. Begin with $.{root}.structuredContent or $.{root}.json"
     if segments[0] == "content":
         if len(segments) > 1 and segments[1] != "*" and not segments[1].isdigit():
-            return f"{path}: the content of an answer is a list. Write $.{root}.text or $.{root}.json"
+            return f"{path}: the content of an MCP result is a list. Write $.{root}.text or $.{root}.json"
         segments = segments[2:]  # skip `content[i]`
     if len(segments) > 1 and segments[0] == "text":
-        return f"{path}: a text has no parts. $.{root}.json parses it"
+        return f"{path}: text has no fields. Use $.{root}.json to parse it"
     return None
 
 
@@ -77,16 +94,14 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
     """Yield warnings where the table disagrees with the server's tools and schemas."""
     tool = tools.get(name)
     if tool is None:
-        close_matches = get_close_matches(name, tools, n=1)
-        hint = f". It has {close_matches[0]!r}" if close_matches else ""
-        yield f"the server has no such tool, so this table fences nothing{hint}"
+        yield f"the server has no such tool, so this table fences nothing. {suggest_name(name, tools)}"
         return
     for argument in table.unlogged or ():
         if tool.parameters and argument not in tool.parameters:
-            yield f"`unlogged`: the tool has no argument {argument!r}, so nothing is masked by this name"
+            yield f"`unlogged`: the tool has no argument {argument!r}. {suggest_name(argument, tool.parameters)}"
     for key, (called_tool, arguments) in table.calls.items():
         if called_tool not in tools:
-            yield f"`{key}`: the server has no tool {called_tool!r}"
+            yield f"`{key}`: the server has no tool {called_tool!r}. {suggest_name(called_tool, tools)}"
         else:
             yield from (f"`{key}_arguments`: {warning}" for warning in _check_arguments(tools[called_tool], arguments))
     for key, option in find_dropped_options(tool, table, tools):
@@ -100,7 +115,7 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
             yield warning
     for path in dict.fromkeys(iter_paths([arguments for _, arguments in table.calls.values()])):
         if _requires_optional_argument(path, tool) and table.undo_covers is None:  # no explicit argument list
-            yield f"{path}: a call may leave it out, and then a person is asked. With `?` at its end, it is optional"
+            yield f"{path}: a call may leave it out, and its undo is then escalated. Append `?` to make it optional"
 
 
 def is_write_back(name: str, undo: str | None, undo_arguments: Mapping[str, Any] | None) -> bool:
@@ -123,10 +138,11 @@ def find_unrestored_option(
 
 
 def _check_arguments(tool: ListedTool, arguments: Mapping[str, Any]) -> Iterator[str]:
-    if tool.parameters:
-        yield from (f"{tool.name} takes no {name!r}" for name in arguments if name not in tool.parameters)
+    for name in arguments:
+        if tool.parameters and name not in tool.parameters:
+            yield f"{tool.name} takes no {name!r}. {suggest_name(name, tool.parameters)}"
     if tool.input_schema.get("required"):
-        yield from (f"{tool.name} needs {name!r}" for name in tool.required if name not in arguments)
+        yield from (f"{tool.name} needs {name!r}. Add it" for name in tool.required if name not in arguments)
 
 
 def find_dropped_options(

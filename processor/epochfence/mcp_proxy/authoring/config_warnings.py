@@ -27,6 +27,7 @@ class ConfigWarnings:
         self._reported: set[str] = set()
 
     def report_static_mistakes(self) -> None:
+        self._report_lines(config_mistakes.find_suspect_times(self._config))
         for name, table in self._config.tools.items():
             self._report(name, config_mistakes.find_static_mistakes(table))
             if may_be_legacy_guess(table) and not proofs.is_proven(self._path, self._config.server, name, table):
@@ -57,7 +58,10 @@ class ConfigWarnings:
         self._report(tool_name, [f"{message}. An unproven undo can destroy data. Try it with `epochfence mcp probe`"])
 
     def _report(self, tool_name: str, warnings: Iterable[str]) -> None:
-        for line in (printable(f"[tools.{tool_name}]: {warning}") for warning in warnings):
+        self._report_lines(f"[tools.{tool_name}]: {warning}" for warning in warnings)
+
+    def _report_lines(self, lines: Iterable[str]) -> None:
+        for line in map(printable, lines):
             if line not in self._reported:
                 self._reported.add(line)
                 log.warning("the config may have a mistake", mistake=line)

@@ -46,7 +46,8 @@ def write_default_config(command: list[str]) -> Path:
         if not path.exists() or path.read_bytes() != text.encode():
             replace_file(path, text, private=True)
     except OSError as error:
-        raise UsageError(f"cannot write {error.filename}: {error.strerror}. See XDG_STATE_HOME") from None
+        advice = "Set XDG_STATE_HOME to a writable directory"
+        raise UsageError(f"cannot write {error.filename}: {error.strerror}. {advice}") from None
     return path
 
 
@@ -55,7 +56,7 @@ def _derive_server_name(command: list[str]) -> str:
         try:
             name = urlsplit(command[0]).hostname or ""
         except ValueError:
-            raise UsageError("the URL has no valid host and port") from None
+            raise UsageError("the URL has no valid host and port: write it as https://mcp.example.com/mcp") from None
     else:
         name = _find_program_name(command)
     return re.sub(r"[^\w.-]+", "-", name, flags=re.ASCII).strip(".-")[:_MAX_NAME_LENGTH] or "server"

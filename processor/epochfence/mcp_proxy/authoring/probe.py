@@ -21,6 +21,7 @@ from epochfence.clients import connect
 from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring.check import fetch_tools, open_session
+from epochfence.mcp_proxy.authoring.config_mistakes import suggest_name
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.proofs import save_proof
 from epochfence.mcp_proxy.authoring.server_state import call_tool, describe_difference, read_stable_state, read_state
@@ -133,7 +134,8 @@ class McpProbe:
         self._config = read_config(path)
         tool_config = self._config.tools.get(tool)
         if tool_config is None:
-            raise UsageError(f"{path} does not fence {tool!r}: it has {', '.join(self._config.tools) or 'no tool'}")
+            hint = suggest_name(tool, self._config.tools)
+            raise UsageError(f"{path} does not fence {tool!r}. Add [tools.{tool}], or name a fenced tool. {hint}")
         self._path = path
         self._tool = tool
         self._arguments = arguments
@@ -181,10 +183,10 @@ class McpProbe:
             tools = await fetch_tools(session, self._path)
             for name in (self._tool, *(request.tool for request in self._extra_reads)):
                 if name not in tools:
-                    raise UsageError(f"the server has no tool {name!r}")
+                    raise UsageError(f"the server has no tool {name!r}. `epochfence mcp check FILE` lists its tools")
             guess = guess_undo(tools[self._tool], tools) if not self.undo_tool else None
             if not self.undo_tool and (guess is None or guess.arguments is None or self._tool_config.before):
-                raise UsageError(f"nothing undoes {self._tool!r}, so the probe could not undo its call")
+                raise UsageError(f"nothing undoes {self._tool!r}. Set `undo` in [tools.{self._tool}] first")
             self._trial = UndoTrial(
                 session,
                 self._tool,
@@ -274,7 +276,7 @@ class McpProbe:
 
     async def _reject_new_session(self, _: str | None) -> Session:
         """The fence requests a new session only if the server has exited, which fails the probe."""
-        raise EpochfenceError("the server has ended during the probe")
+        raise EpochfenceError("the server disconnected during the probe. Check it for leftover test data")
 
     @asynccontextmanager
     async def _open_session(

@@ -152,7 +152,7 @@ class UndoTrial:
             return
         reason = f"a write-back would lose what {lost_option!r} has set for the old value"
         if "undo_new" not in self.learned_keys:
-            raise UsageError(f"{reason}, so it is no undo of {self._tool_name}. The probe changed nothing")
+            raise UsageError(f"{reason}, so it cannot undo {self._tool_name}. The probe changed nothing")
         self._report_step(f"{reason}, so only the undo of a new thing is tried")
         self._drop_learned_keys(_WRITE_BACK_KEYS)
 
@@ -185,7 +185,7 @@ class UndoTrial:
             if not was_absent(self.config, values) and self._can_undo(values):
                 line = format_toml_lines({"before_absent": not_found.pattern})[0]
                 raise WrongUndoError(
-                    "the undo is WRONG for a thing that does not exist: it would store the server's notice as the "
+                    "the undo is WRONG for an object that does not exist: it would store the server's notice as the "
                     f"value. The probe changed nothing. Add {line}"
                 )
 
@@ -217,7 +217,7 @@ class UndoTrial:
             _, template = undo_plan.select_undo(config, values)
         except NeedsPersonError as error:
             suggestion = "one that exists" if config.undo else "one that does not exist"
-            raise UsageError(f"{error}, {advice}. Name another thing: {suggestion}") from None
+            raise UsageError(f"{error}, {advice}. Probe another object: {suggestion}") from None
         for path in iter_paths(template):
             is_known_before_call = parse_path(path)[0] not in ("result", "item")  # `$.item` is a loop variable
             if is_known_before_call and not is_optional(path) and fill_template(path, values) is MISSING:
@@ -245,7 +245,7 @@ class UndoTrial:
             if server_state.is_preexisting_id(value, argument_values, old_state, new_state):
                 advice = "The call changed nothing" if new_state == old_state else self._manual_undo_advice
                 raise WrongUndoError(
-                    f"the undo is WRONG: {request.tool} would get {value!r}, which a reading showed before. "
+                    f"the undo is WRONG: {request.tool} would get {value!r}, which existed before the call. "
                     f"It was not sent. {advice}"
                 )
 
@@ -260,7 +260,7 @@ class UndoTrial:
             return
         undo_arguments = fill_template(self.config.undo_arguments, values)
         if undo_arguments is not MISSING and server_state.is_listed_in(state, undo_arguments):
-            raise UsageError(f"this thing seems to exist, and {self.config.undo} would remove it. Name a new one")
+            raise UsageError(f"this object seems to exist, and {self.config.undo} would remove it. Name a new one")
 
     @property
     def _undo_uses_only_arguments(self) -> bool:
@@ -372,7 +372,7 @@ class UndoTrial:
                 return False
         if (diff := describe_difference(expected_state, await read_state(self._session, reads))) is not None:
             raise WrongUndoError(
-                f"the undo is WRONG for a thing that existed before the call: {diff}. See also --ignore"
+                f"the undo is WRONG for an object that existed before the call: {diff}. See also --ignore"
             )
         return get_error_text(response) is None
 

@@ -113,7 +113,8 @@ class ListenerApp:
         if authenticator is None or not await authenticator.probe_requires_token():
             raise UsageError(
                 f"other machines reach {self._public_url or self._host}, so clients need a token: set "
-                "EPOCHFENCE_MCP_TOKEN, here and in theirs. With --public-url, a server that answers 401 is enough"
+                "EPOCHFENCE_MCP_TOKEN, and have clients send it as their bearer token. "
+                "If the server has its own sign-in (HTTP 401), --public-url is enough"
             )
         self._protected_url = authenticator.url
 
@@ -187,7 +188,7 @@ def _build_security_middleware(
     """
     for origin in origins:
         if not _ORIGIN.fullmatch(origin):
-            raise UsageError(f"{origin!r} is not an origin: write it without a path, as https://app.example.com")
+            raise UsageError(f"invalid --allow-origin {origin!r}: write SCHEME://HOST, such as https://app.example.com")
     hosts = [name + port for name in (*_LOOPBACK_HOSTS, host) for port in ("", ":*")]
     origins = [*(f"http://{name}" for name in hosts), *origins]
     if public_url is not None:
@@ -260,7 +261,7 @@ def serve(
     """Serve clients at `address` (HOST:PORT) until the process is stopped. Raises UsageError."""
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65_535:
-        raise UsageError(f"{address!r} is not an address: write HOST:PORT, as 127.0.0.1:8765")
+        raise UsageError(f"invalid --listen {address!r}: write HOST:PORT, such as 127.0.0.1:8765")
     # Silence the SDK's logger, whose errors include message contents.
     logging.getLogger("mcp.server.streamable_http").setLevel(logging.CRITICAL + 1)
     app = ListenerApp(config_path, host, token, observe=observe, public_url=public_url, origins=origins)
@@ -273,7 +274,7 @@ def serve(
             await uvicorn.Server(settings).serve()
         except SystemExit:
             # uvicorn has already logged the cause, and its exit code means something else in this CLI.
-            raise UsageError(f"cannot listen at {address}: choose another address") from None
+            raise UsageError(f"cannot listen at {address}: pass --listen a local host and a free port") from None
         finally:
             # Close while the event loop is still running.
             app.close()

@@ -46,7 +46,7 @@ def resolve_login_target(target: str) -> ServerConfig:
 async def sign_in(server: ServerConfig) -> str:
     """Run the browser sign-in, store the tokens, and return the user's name. Raises EpochfenceError."""
     if has_authorization_header(server):
-        raise UsageError("`headers` has `Authorization`, so a login would not be used: remove that header first")
+        raise UsageError("[server] `headers` sets `Authorization`, which overrides a login: remove that header first")
     login = get_stored_login(server)
     auth = _create_auth_from_environment(server)
     try:
@@ -62,8 +62,8 @@ async def sign_in(server: ServerConfig) -> str:
         login.save_user(user)
     except PreRegistrationRequiredError as error:
         raise UsageError(
-            f"{error.issuer} registers no clients by itself. "
-            f"Register one there with the redirect URI {DEFAULT_REDIRECT_URI}, "
+            f"{error.issuer} does not support dynamic client registration. "
+            f"Register a client there with the redirect URI {DEFAULT_REDIRECT_URI}, "
             f'and put its `client_id` and issuer = "{error.issuer}" into [server.oauth] of the config'
         ) from None
     except (OAuthError, httpx2.HTTPError) as error:

@@ -93,7 +93,8 @@ def with_user(config: ServerConfig, handshake: Handshake, forwarded_user: dict[s
 def _expand_variables(value: str, handshake: Handshake) -> str:
     def substitute(match: re.Match[str]) -> str:
         if match[1] not in handshake.environment:
-            raise ServerNotStartedError(f"the client's environment has no ${match[1]}, which the config needs")
+            advice = "Set it in the MCP client's `env` for this server, or export it in your shell"
+            raise ServerNotStartedError(f"the config's [server] uses {match[0]}, which is not set. {advice}")
         return handshake.environment[match[1]]
 
     return re.sub(r"\$\{(\w+)\}", substitute, value)
@@ -121,6 +122,7 @@ class ServerProcess:
             )
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else str(error)
+            reason = f"{reason}. Use the full path of an executable, and pass each argument separately"
             raise ServerNotStartedError(f"the server {self._command[0]!r} cannot be started: {reason}") from None
         self.pid = self._process.pid
 

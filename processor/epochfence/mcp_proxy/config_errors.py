@@ -1,0 +1,88 @@
+"""Turns TOML and pydantic errors in a proxy config into messages that name the table, the key and the fix.
+
+The messages never quote a value, which may be a secret.
+"""
+
+import re
+from collections.abc import Collection, Mapping
+from difflib import get_close_matches
+from typing import Any
+
+from epochfence.text.toml_text import format_toml_key
+
+_REQUIREMENT_BY_ERROR_TYPE = {
+    "bool_parsing": "must be true or false",
+    "bool_type": "must be true or false",
+    "dict_type": 'must be a table, such as {{ name = "value" }}',
+    "float_parsing": "must be a number of seconds without a unit, such as 30",
+    "float_type": "must be a number of seconds without a unit, such as 30",
+    "greater_than": "must be more than {gt:g} seconds",
+    "greater_than_equal": "must be at least {ge:g} seconds",
+    "less_than_equal": "must be at most {le:g}. The unit is seconds",
+    "list_type": 'must be a list of strings, such as ["a", "b"]',
+    "literal_error": "must be {expected}",
+    "string_too_short": "is empty. Fill it in, or remove the key",
+    "string_type": "must be one string, in quotes",
+}
+_REQUIREMENT_BY_LOCATION: dict[tuple[str, ...], str] = {
+    ("server", "command"): 'must be a list of the program and its arguments, such as ["npx", "-y", "some-server"]',
+    ("server", "name"): 'must be a string of 1 to 64 letters, digits, "_", "." or "-", without spaces',
+    ("server", "oauth", "account"): 'must be a string of up to 64 letters, digits, "_", "." or "-"',
+    ("server", "on_attention"): 'must be a shell command in one string, such as "./notify.sh"',
+    ("server", "url"): 'must be an http or https URL, such as "https://mcp.example.com/mcp"',
+    ("tools",): "must be one table for each tool. Write [tools.NAME], with the tool's name",
+}
+_FIX_BY_TOML_ERROR = {
+    "Unescaped|Invalid hex": "Put patterns and other text with backslashes in single quotes, such as '\\d+'",
+    "Invalid value": 'Put text in straight quotes ("text"), and write true and false in lower case',
+    "Cannot (overwrite|declare)|Duplicate": "Define each key and table only once",
+    "Expected newline": "Write one key = value on each line, and numbers without a unit or comma",
+    "Illegal character|Unterminated|Unclosed|Expected [\"'][]']": "Check for a missing quote, comma or bracket",
+}
+
+
+def format_syntax_error(message: str, text: str) -> str:
+    """Add the likely fix to tomllib's message about `text`."""
+    if text.lstrip().startswith("{"):
+        return "it looks like JSON, not TOML. Draft a config with `epochfence mcp check fence.toml --apply -- COMMAND`"
+    position = re.search(r"at line (\d+), column (\d+)", message)
+    if position and text.split("\n")[int(position[1]) - 1].startswith("\xa0", int(position[2]) - 1):
+        return f"invalid TOML: there is a non-breaking space {position[0]}. Replace it with a normal space"
+    fixes = (fix for pattern, fix in _FIX_BY_TOML_ERROR.items() if re.match(pattern, message))
+    default_fix = "Write [table], key = value or # comment, and keep each { inline table } on one line"
+    return f"invalid TOML: {message}. {next(fixes, default_fix)}"
+
+
+def format_validation_error(detail: Mapping[str, Any], keys_by_table: Mapping[str, Collection[str]]) -> str:
+    """Describe one pydantic error. `keys_by_table` has the valid keys of "server", "tools.NAME" and so on."""
+    location = tuple(format_toml_key(str(step)) for step in detail["loc"])
+    if detail["type"] == "extra_forbidden":
+        is_table = isinstance(detail["input"], dict)
+        return _format_unknown_key(".".join(location[:-1]), location[-1], keys_by_table, is_table=is_table)
+    depth = 2 if location[:2] == ("server", "oauth") or location[:1] == ("tools",) else 1
+    table, key = f"[{'.'.join(location[:depth])}]", ".".join(location[depth:])
+    if detail["type"] == "missing" and key:  # only [server] and its `name` are required
+        return f'{table} has no `{key}`, the name of its tools in the log. Add {key} = "my-server"'
+    if detail["type"] == "missing":
+        return f"{table} is missing. Add it, with `name` and either `command` or `url`"
+    if detail["type"] == "model_type":
+        header = "[tools.NAME]" if location[0] == "tools" else table
+        return f"{table} must be a table. Write the line {header}, and its keys below it"
+    requirement = _REQUIREMENT_BY_LOCATION.get(location) or _REQUIREMENT_BY_ERROR_TYPE.get(detail["type"], "")
+    message = requirement.format(**detail.get("ctx", {})) or detail["msg"].removeprefix("Value error, ")
+    return f"{table} `{key}`: {message}" if key else f"{table} {message}"
+
+
+def _format_unknown_key(table: str, key: str, keys_by_table: Mapping[str, Collection[str]], *, is_table: bool) -> str:
+    valid_keys = keys_by_table["tools.NAME" if table.startswith("tools.") else table]
+    if other_tables := [name for name, keys in keys_by_table.items() if name and key in keys]:
+        fix = f"move it to [{other_tables[0]}]"
+    elif (table, key) == ("server", "args"):  # copied from an MCP client's JSON
+        fix = "add the arguments to the `command` list"
+    elif matches := get_close_matches(key.lower(), valid_keys, n=1):
+        fix = f"did you mean `{matches[0]}`{' (in seconds)' if matches[0].endswith('_s') else ''}?"
+    else:
+        fix = f"use one of {', '.join(valid_keys)}"
+        if table.startswith("tools.") and is_table:
+            fix = f'if the tool has a dot in its name, write [tools."{table.removeprefix("tools.")}.{key}"]. Or {fix}'
+    return f"{f'[{table}]' if table else 'the file'} has an unknown key `{key}`: {fix}"

@@ -1,0 +1,60 @@
+"""The proxy's advice on command-line mistakes, and its warnings about times and malformed ledger entries."""
+
+import pytest
+from structlog.testing import capture_logs
+from typer.testing import CliRunner
+
+from epochfence.cli.main import app
+from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
+from epochfence.mcp_proxy.config import parse_config
+from epochfence.mcp_proxy.fence.ledger_warnings import with_warnings
+from epochfence.mcp_proxy.state_directory import DaemonFiles
+from epochfence.protocol.conventions.proxy_entries import AccountEntry, accounts_ledger
+
+
+@pytest.mark.parametrize(
+    ("arguments", "exit_code", "advice"),
+    [
+        ("npx -y server --token secret", 2, "epochfence mcp -- npx ..."),
+        ("serve python server.py", 2, "epochfence mcp -- python ..."),
+        ("chek x.toml", 2, "Did you mean `epochfence mcp check`?"),
+        ("stauts", 1, "Did you mean `epochfence mcp status`?"),
+        ("check x.toml npx -y server", 2, "mcp check FILE -- COMMAND"),
+        ("check x.toml", 2, "mcp check x.toml --apply -- COMMAND"),
+        ("missing/x.toml", 1, "--apply -- COMMAND"),
+    ],
+)
+def test_command_line_mistake_gets_its_fix(arguments, exit_code, advice, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    error = CliRunner().invoke(app, ["mcp", *arguments.split()]).exception
+    assert advice in str(error)
+    assert "secret" not in str(error)
+    assert error.exit_code == exit_code
+
+
+def test_check_warns_when_a_program_takes_the_place_of_the_file(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert "using 'sh' as the name of the config" in CliRunner().invoke(app, ["mcp", "check", "--", "sh", "-x"]).output
+
+
+def test_help_shows_the_main_use():
+    assert "mcp -- COMMAND" in CliRunner().invoke(app, ["mcp", "--help"]).output
+
+
+def test_time_in_milliseconds_is_accepted_with_a_warning(tmp_path):
+    text = '[server]\nname = "a"\ncommand = ["a"]\nlinger_s = 5000\n[tools.book]\ntimeout_s = 30000\nsettle_s = 3600'
+    path, lines = tmp_path / "fence.toml", []
+    ConfigWarnings(path, parse_config(text, path), DaemonFiles(tmp_path), lines.append).report_static_mistakes()
+    server_warning, tool_warning = lines
+    assert "fence.toml [server]: linger_s=5000" in server_warning
+    assert "fence.toml [tools.book]: timeout_s=30000" in tool_warning
+
+
+def test_malformed_ledger_entry_is_logged_without_its_content():
+    ledger = with_warnings(accounts_ledger("key/secret"))
+    entry = AccountEntry("alice", None, None)
+    with capture_logs() as logs:
+        assert ledger.parse(entry.to_fields()) == entry
+        assert ledger.parse({"account": "secret"}) is None
+    assert logs == [{"event": "skipped a malformed ledger entry", "kind": "accounts", "log_level": "warning"}]
