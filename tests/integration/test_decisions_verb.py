@@ -121,7 +121,9 @@ def test_one_call_is_read_from_its_partition_only(cluster: Cluster, decided: str
     assert [d["call_id"] for d in parsed(list_decisions("--call", HOSTILE, "--json"))] == [HOSTILE]
     nobody = list_decisions("--call", "nobody")
     assert (nobody.returncode, nobody.stdout) == (0, b"")
-    assert nobody.stderr.decode() == "epochfence: there is no decision about this call\n"
+    assert nobody.stderr.decode() == (
+        "epochfence: there is no decision about call 'nobody'. Search for its id with `epochfence audit find TEXT`\n"
+    )
 
 
 def test_a_partition_and_a_limit(list_decisions: Any) -> None:

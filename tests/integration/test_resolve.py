@@ -78,8 +78,8 @@ def test_an_open_call_is_left_alone(fenced: Fenced) -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ((), b"name a call, or choose calls"),
-        (("7", "--tool", "charge"), b"leave them out if you name one"),
+        ((), b"give a CALL_ID, or select calls"),
+        (("7", "--tool", "charge"), b"CALL_ID cannot be combined with"),
         (("--since", "x"), b"--since"),
     ],
 )

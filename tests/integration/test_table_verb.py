@@ -153,7 +153,7 @@ def test_an_aborted_record_is_not_in_the_table(cluster: Cluster, prefix: str, ta
 def test_a_wrong_option_is_refused_in_one_line(table: Any) -> None:
     for options, said in (
         (["--status", "DONE"], "INFLIGHT, COMPENSATING"),
-        (["7", "--unsettled"], "leave them out if you name one"),
+        (["7", "--unsettled"], "CALL_ID cannot be combined with"),
     ):
         refused = table(*options)
         assert (refused.returncode, refused.stdout) == (2, b"")

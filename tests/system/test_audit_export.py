@@ -725,7 +725,7 @@ def test_a_timeline_from_a_range_says_what_it_lacks(audit: Audit, tmp_path: Path
     assert "<b>In part:</b> its decisions before call_seq 2 are missing" in (tmp_path / "x.html").read_text()
     nobody = audit("timeline", "nobody", "--from", tmp_path / "x")
     assert (nobody.code, nobody.out) == (1, "")
-    assert "there is no decision about call 'nobody' in the part of the log that is here" in nobody.err
+    assert "there is no decision about call 'nobody' in the available part of the log" in nobody.err
     assert "in part" not in audit("timeline", "7", archive=archive).out
     archive.delete_decisions(1)
     assert "in part: its decisions before call_seq 2 are missing" in audit("timeline", "7", archive=archive).out

@@ -151,7 +151,7 @@ def test_resolve_creates_no_log_at_a_wrong_path(tmp_path):
 def test_decisions_are_chosen_by_tool_and_time(staged):
     chosen = objects(verb(staged, "decisions", "--tool", "invoice", "--since", "1h", "--json"))
     assert [one["verdict"] for one in chosen] == ["OPEN", "COMMIT"]
-    assert "no decision fits" in verb(staged, "decisions", "--since", "2999-01-01T00:00:00Z")
+    assert "no decision matches" in verb(staged, "decisions", "--since", "2999-01-01T00:00:00Z")
 
 
 def test_following_ends_when_the_reader_has_left_although_nothing_is_decided(staged):
@@ -208,7 +208,7 @@ def test_a_webhook_gets_old_and_new_calls_also_after_failures(folder):
 def test_a_state_file_repeats_only_the_calls_that_a_command_has_not_taken(staged, tmp_path):
     told, state = tmp_path / "told", ("--once", "--state", str(tmp_path / "state"))
     append = f"cat >> {shlex.quote(str(told))}"
-    assert "not told: 1" in verb(
+    assert "undelivered alerts: 1" in verb(
         staged, "watch", *state, "--exec", f'[ "$CALL_TOOL" != shop/mail ] && {append}', code=1
     )
     for _ in range(2):

@@ -77,13 +77,17 @@ class LinePrinter:
         for part in wrap_line(line, self._console.width):
             self._console.print(part)
 
+    def print_lines(self, lines: Iterable[Text]) -> None:
+        for line in lines:
+            self.print_text(line)
+
     def print_table(self, table: Table) -> None:
         """Print a rich table, or stacked "HEADER value" rows if the terminal is too narrow for it."""
         table_width = self._console.measure(table, options=self._console.options.update(width=MAX_LINE_WIDTH)).maximum
         if self._console.is_terminal and self._console.width < min(table_width, _MIN_TABLE_WIDTH):
             for cells in zip(*(column.cells for column in table.columns), strict=True):
                 labelled_cells = zip((str(column.header) for column in table.columns), cells, strict=True)
-                self.print_row(Cell(f"{name} {cell}".strip(), is_id=name == "CALL") for name, cell in labelled_cells)
+                self.print_row(Cell(f"{name} {cell}".strip()) for name, cell in labelled_cells)
             return
         if self._console.is_terminal:
             self._console.print(table, width=min(MAX_LINE_WIDTH, self._console.width), soft_wrap=False)

@@ -3,6 +3,7 @@
 The content comes from `audit/render/report_sections.py`, which also feeds the HTML report.
 """
 
+import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import ceil
@@ -17,7 +18,8 @@ from epochfence.audit.render.report_sections import ReportSections, build_report
 from epochfence.audit.render.sections import CallList, CellKind, Column, CountTable, Figure
 from epochfence.audit.report import Buckets, Report
 from epochfence.audit.time_ranges import format_duration
-from epochfence.cli._line_printer import MAX_LINE_WIDTH, format_utc_time, get_output_width, no_wrap, truncate
+from epochfence.cli._line_printer import MAX_LINE_WIDTH, Cell, format_utc_time, get_output_width, no_wrap, truncate
+from epochfence.cli._print_columns import CallRow, render_columns
 from epochfence.cli._styles import STATE_STYLES
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories import State
@@ -151,11 +153,19 @@ def _render_call_list(call_list: CallList) -> Iterator[ReportPart]:
         yield f"{call_list.title}, {len(call_list.rows)} of {call_list.total:,} (--json has all):"
     else:
         yield f"{call_list.title}:"
-    table = _create_table(*_CALL_COLUMNS, *(column for column in call_list.columns if not column.is_wide))
-    for call, cells in call_list.rows:
-        narrow_cells = (cell for cell, column in zip(cells, call_list.columns, strict=True) if not column.is_wide)
-        tool = truncate(call.tool or "", _TOOL_WIDTH)
-        table.add_row(printable(call.call_id), tool, str(call.partition), *narrow_cells)
+    columns = [column for column in call_list.columns if not column.is_wide]
+    rows = [
+        (call, [cell for cell, column in zip(cells, call_list.columns, strict=True) if not column.is_wide])
+        for call, cells in call_list.rows
+    ]
+    if sys.stdout.isatty():
+        headers = ["CALL", "TOOL", *(column.name.upper() for column in columns)]
+        texts = ([printable(call.call_id), printable(call.tool or ""), *cells] for call, cells in rows)
+        yield from render_columns(headers, (), (CallRow(list(map(Cell, row))) for row in texts))
+        return
+    table = _create_table(*_CALL_COLUMNS, *columns)
+    for call, cells in rows:
+        table.add_row(printable(call.call_id), truncate(call.tool or "", _TOOL_WIDTH), str(call.partition), *cells)
     yield table
 
 

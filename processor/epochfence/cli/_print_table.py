@@ -7,17 +7,23 @@ effect that still needs undoing.
 
 import json
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Any
 
+from rich.text import Text
+
 from epochfence.cli._line_printer import MAX_LINE_WIDTH, Cell, LinePrinter, format_body_size, format_utc_time, truncate
+from epochfence.cli._print_columns import CallRow, render_columns
 from epochfence.cli._streams import notify, print_json_line
 from epochfence.cli._styles import STATE_STYLES, STATE_WIDTH, STATUS_STYLES, UNSETTLED_STYLE
 from epochfence.clients.reading.epoch_table import LocatedCall, StatusKey, TablePartition, to_status_key
 from epochfence.operations.table_listing import UndoStates, get_outcome
+from epochfence.protocol.conventions.relations import get_block_kind, is_undo
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
+from epochfence.stories import State
+from epochfence.stories.sentences import format_state_counts
 from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import to_json
@@ -31,6 +37,11 @@ _COMMITTED_WIDTH = 18
 _ALERT_WIDTH = 9
 _LABEL_WIDTH = 22
 _BODY_FIELDS = frozenset({"arguments", "evidence"})
+_NOTE_BY_ALERT = {
+    "UNSETTLED": "^ a possible late effect is not undone yet",
+    "REPORTED": "^ a possible late effect was reported, but not undone",
+    "FLAGGED": "^ a possible late effect must be undone by hand",
+}
 _ID_SAMPLE_SIZE = 100
 """How many call ids to measure when sizing the id column."""
 
@@ -58,20 +69,63 @@ def print_table(printer: LinePrinter, partitions: Iterable[TablePartition], as_j
             printer.print_row(build_call_row(call, undos))
             status_counts[to_status_key(record)] += 1
         status_counts += partition.count_unselected()
+        _warn_if_rebuilding(partition)
         positions.append(_describe_position(partition))
     if not as_json:
         for line in format_totals(status_counts, positions):
             printer.print_text(line)
 
 
-def _describe_position(partition: TablePartition) -> str:
-    if partition.checkpoint is not None:
-        return f"{partition.partition_id}: {partition.checkpoint.seq}"
-    if partition.has_calls:
+def print_terminal_table(printer: LinePrinter, partitions: Iterable[TablePartition], undos: UndoStates) -> None:
+    """Print and count the selected calls. Finished undos and the like only repeat the outcomes of tool calls."""
+    state_counts = Counter[State]()
+    hidden_count = 0
+
+    def iter_visible_records() -> Iterator[CallRecord]:
+        nonlocal hidden_count
+        for partition in partitions:
+            _warn_if_rebuilding(partition)
+            for record in partition.calls():
+                state = get_outcome(record, undos)
+                is_internal = is_undo(record.call_id) or get_block_kind(record.call_id, record.tool) is not None
+                if is_internal and not state.is_open:
+                    hidden_count += 1
+                else:
+                    state_counts[state] += 1
+                    yield record
+
+    printer.print_lines(render_calls(iter_visible_records(), undos))
+    printer.print_text(format_state_counts(state_counts) if state_counts else "no calls found")
+    if hidden_count:
+        printer.print_text(f"finished undos, rollbacks and transactions: {hidden_count:,} (--json lists them)")
+
+
+def render_calls(records: Iterable[CallRecord], undos: UndoStates | None = None) -> Iterator[Text]:
+    def build_row(record: CallRecord) -> CallRow:
+        state = get_outcome(record, undos)
+        cells = [
+            Cell(printable(record.call_id)),
+            Cell(printable(record.tool)),
+            Cell(state, style=STATE_STYLES[state]),
+            Cell(format_utc_time(record.opened_at_ms).partition(".")[0]),
+        ]
+        return CallRow(cells, [Text(_NOTE_BY_ALERT.get(_format_alert(record), ""), UNSETTLED_STYLE)])
+
+    return render_columns(("CALL", "TOOL", "OUTCOME"), ("STARTED (UTC)",), map(build_row, records))
+
+
+def _warn_if_rebuilding(partition: TablePartition) -> None:
+    if partition.checkpoint is None and partition.has_calls:
         notify(
             f"the table of partition {partition.partition_id} has no checkpoint: a processor is building it again, "
             "and calls may be missing"
         )
+
+
+def _describe_position(partition: TablePartition) -> str:
+    if partition.checkpoint is not None:
+        return f"{partition.partition_id}: {partition.checkpoint.seq}"
+    if partition.has_calls:
         return f"{partition.partition_id}: being rebuilt"
     return f"{partition.partition_id}: nothing decided"
 

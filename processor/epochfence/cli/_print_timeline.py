@@ -4,6 +4,7 @@ A `Timeline` is a call's history, in which each *moment* pairs an event with the
 comes from `audit/render/timeline_sections.py`, which also feeds the HTML page.
 """
 
+import sys
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -51,9 +52,8 @@ def _render_event(row: MomentRow) -> Iterator[Text]:
     decision = row.moment.decision
     yield Text("")
     yield Text(f"seq {decision.seq}  {format_utc_time(decision.input.timestamp_ms)}  {row.elapsed_ms:+,} ms", "bold")
-    source = f", calls itself {truncate(event.source, _MAX_SENDER_WIDTH)}" if event.source else ""
     missing_text = "" if event.lost is None else f"; its record is not shown: {event.lost}"
-    yield from _render_field("said", f"{event.said} by the {event.speaker}{source}, token {event.token}{missing_text}")
+    yield from _render_field("said", f"{event.said} {_describe_sender(row)}{missing_text}")
     if event.remark:
         yield from _render_field("remark", event.remark)
     yield from _render_field("decided", f"{row.verdict}. {row.sentence}", VERDICT_STYLES.get(decision.verdict, ""))
@@ -70,6 +70,16 @@ def _render_event(row: MomentRow) -> Iterator[Text]:
         suffix = ", unsettled" if decision.unsettled else ""
         style = UNSETTLED_STYLE if decision.unsettled else STATUS_STYLES.get(Status(decision.status), "")
         yield from _render_field("then", f"{decision.status}, epoch {decision.live_epoch} live{suffix}", style)
+
+
+def _describe_sender(row: MomentRow) -> str:
+    event = row.moment
+    source = truncate(event.source or "", _MAX_SENDER_WIDTH)
+    if not sys.stdout.isatty():  # scripts may parse this form
+        return f"by the {event.speaker}{source and f', calls itself {source}'}, token {event.token}"
+    # The quotes set the self-reported name apart from our own text.
+    sender = f"from {source!r}" if source else f"from the {event.speaker}"
+    return sender if event.token == "none" else f"{sender}, token {event.token}"
 
 
 def _render_field(name: str, text: str, style: str = "") -> Iterator[Text]:

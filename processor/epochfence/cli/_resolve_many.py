@@ -21,7 +21,7 @@ from epochfence.audit.console.groups import group_escalated
 from epochfence.audit.render.messages import format_manual_undo_advice, format_outstanding_effects
 from epochfence.cli._line_printer import LinePrinter, no_wrap
 from epochfence.cli._log_options import format_current_options, open_live_log, require_tool
-from epochfence.cli._print_table import build_call_row, build_header, encode_call_json
+from epochfence.cli._print_table import build_call_row, build_header, encode_call_json, render_calls
 from epochfence.cli._streams import notify, print_json_line
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
@@ -153,7 +153,7 @@ def _warn_of_unknown_ids(ids: Sequence[str]) -> None:
         sys.stdout.flush()
         notify(
             f"lines of --ids that name no call: {_format_ids(ids)}. Write one call id or UUID per line, without a "
-            "header or other columns. A closed call is forgotten after retention_ms"
+            "header or other columns. Closed calls expire after retention_ms"
         )
 
 
@@ -287,10 +287,13 @@ def _print_calls(
     printer: LinePrinter, calls: list[EscalatedCall], resolution: ResolveAction, tools_without_undo: set[str]
 ) -> None:
     printer.print_text(format_outstanding_effects(Counter(call.record.tool for call in calls)))
-    printer.fit_id_column(call.record.call_id for call in calls[:_MAX_SHOWN_ROWS])
-    printer.print_row(build_header())
-    for call in calls[:_MAX_SHOWN_ROWS]:
-        printer.print_row(build_call_row(LocatedCall(call.partition, call.record)))
+    if sys.stdout.isatty():
+        printer.print_lines(render_calls(call.record for call in calls[:_MAX_SHOWN_ROWS]))
+    else:
+        printer.fit_id_column(call.record.call_id for call in calls[:_MAX_SHOWN_ROWS])
+        printer.print_row(build_header())
+        for call in calls[:_MAX_SHOWN_ROWS]:
+            printer.print_row(build_call_row(LocatedCall(call.partition, call.record)))
     if len(calls) > _MAX_SHOWN_ROWS:
         printer.print_text(f"and {len(calls) - _MAX_SHOWN_ROWS:,} more (--json has all)")
     for group in group_escalated([call.summary for call in calls])[:_MAX_SHOWN_ROWS]:

@@ -4,15 +4,18 @@ A decision is the processor's verdict on one event. It may carry a dispatch, whi
 an undo.
 """
 
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Annotated
 
 import typer
+from rich.text import Text
 
 from epochfence.broker import find_log
 from epochfence.cli._line_printer import Cell, LinePrinter, format_body_size, format_utc_time
 from epochfence.cli._options import BootstrapServers, PartitionOption, Prefix, ToolOption
+from epochfence.cli._print_columns import BATCH_SIZE, CallRow, render_columns
 from epochfence.cli._streams import notify, print_json_line, raise_if_pipe_closed
 from epochfence.cli._styles import STATE_STYLES, STATE_WIDTH, STATUS_STYLES, UNSETTLED_STYLE, VERDICT_STYLES
 from epochfence.clients.reading.listing import ReaderPosition, list_decisions
@@ -21,7 +24,7 @@ from epochfence.errors import UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import configure_logs
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.vocabulary import EventType, Reason, Status
+from epochfence.protocol.vocabulary import Cause, EventType, Reason, Status
 from epochfence.settings import load_settings
 from epochfence.stories import state_after
 from epochfence.stories.sentences import describe_orphan, matches_tool_name
@@ -36,6 +39,7 @@ _VERDICT_WIDTH = 26
 _STATUS_WIDTH = 15
 _DISPATCH_WIDTH = 18
 _TIME_WIDTH = 23
+_SUMMARY_WIDTH = len("RESULT 1: REJECT STALE_EPOCH")
 
 
 def register(app: typer.Typer) -> None:
@@ -76,15 +80,18 @@ def decisions(
 ) -> None:
     """Print the committed decisions, oldest first.
 
-    The columns are partition, sequence number, call, event and epoch, verdict and reason, the resulting live epoch and
-    status, the dispatch (or a commit's payload size), UTC time, and the outcome if the decision sets one.
+    A terminal shows the call, its tool, the outcome if the decision sets one, and the event with its epoch and verdict.
+    Wider terminals show more.
+
+    Piped output has partition, sequence number, call, event and epoch, verdict and reason, the resulting live epoch and
+    status, the dispatch (or a commit's payload size), UTC time, and outcome.
 
     Lines are merged by broker timestamp, and keep sequence order within a partition.
     """
     if not from_beginning and not follow:
         raise UsageError("--from-now needs --follow")
     if after is not None and (since is not None or not from_beginning):
-        raise UsageError("--after, --since and --from-now each say where to begin: give one of them")
+        raise UsageError("--after, --since and --from-now cannot be combined: give one of them")
     position = ReaderPosition(after) if follow or after is not None else None
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
@@ -121,9 +128,11 @@ def decisions(
     if tool is not None:
         _require_tool(tool, bootstrap_servers, prefix)
     if not as_json and (tool is not None or since is not None or after is not None):
-        notify("no decision fits")
+        notify("no decision matches these options")
+    elif not as_json and call is not None:
+        notify(f"there is no decision about call {call!r}. Search for its id with `epochfence audit find TEXT`")
     elif not as_json:
-        notify("nothing is decided yet" if call is None else "there is no decision about this call")
+        notify("nothing is decided yet")
 
 
 def _require_tool(tool: str, bootstrap_servers: str | None, prefix: str | None) -> None:
@@ -146,17 +155,20 @@ def _fetch_start_offsets(since: str | None, bootstrap_servers: str | None, prefi
 
 
 def _filter_by_tool(stream: Iterable[CommittedDecision], tool: str | None) -> Iterator[CommittedDecision]:
-    for committed in stream:
-        # Release 0.1.0 stored the tool name only in the dispatch.
-        dispatch = committed.decision.dispatch
-        if tool is None or matches_tool_name(committed.decision.tool or (dispatch.tool if dispatch else ""), tool):
-            yield committed
+    return (committed for committed in stream if tool is None or matches_tool_name(_get_tool(committed.decision), tool))
+
+
+def _get_tool(decision: Decision) -> str:
+    # Release 0.1.0 stored the tool name only in the dispatch.
+    return decision.tool or (decision.dispatch.tool if decision.dispatch else "")
 
 
 def _print_decisions(
     stream: Iterable[CommittedDecision], as_json: bool, flush: bool, position: ReaderPosition | None
 ) -> bool:
     """Print the decisions and return whether there were any. `position` advances as `stream` is consumed."""
+    if sys.stdout.isatty() and not as_json:
+        return _print_terminal_table(stream, batch_size=1 if flush else BATCH_SIZE)
     printer = LinePrinter()
     count = 0
     for count, committed in enumerate(stream, 1):
@@ -172,6 +184,38 @@ def _print_decisions(
         if flush:
             printer.flush()
     return count > 0
+
+
+def _print_terminal_table(stream: Iterable[CommittedDecision], batch_size: int) -> bool:
+    """Print the decisions and return whether there were any."""
+    printer = LinePrinter()
+    printed_any = False
+    required, optional = ("CALL", "TOOL", "OUTCOME", "EVENT: VERDICT"), ("TIME (UTC)", "DISPATCH", "PARTITION:SEQ")
+    for line in render_columns(required, optional, map(_build_terminal_row, stream), batch_size):
+        printer.print_text(line)
+        printed_any = True
+    return printed_any
+
+
+def _build_terminal_row(committed: CommittedDecision) -> CallRow:
+    decision = committed.decision
+    state = state_after(decision)
+    event = _format_event(decision)
+    # Clients also send TIMEOUT events to abort a call, to start an undo and to query a call's state.
+    if decision.event is EventType.TIMEOUT and decision.cause in (Cause.CANCELLED, Cause.OPERATOR):
+        event = event.replace(EventType.TIMEOUT, "ABORT")
+    summary = Cell(f"{event}: {_format_verdict(decision)}", _SUMMARY_WIDTH, VERDICT_STYLES.get(decision.verdict, ""))
+    cells = [
+        Cell(printable(decision.call_id)),
+        Cell(printable(_get_tool(decision)) or "-"),
+        Cell(state or "-", STATE_WIDTH, STATE_STYLES[state] if state else "dim"),
+        Cell("state query", style="dim") if decision.is_question else summary,
+        Cell(format_utc_time(committed.timestamp_ms).partition(".")[0]),
+        Cell(_format_dispatch(decision), _DISPATCH_WIDTH),
+        Cell(f"{committed.partition}:{decision.seq}"),
+    ]
+    warnings = format_decision_warnings(decision)
+    return CallRow(cells, [Text(f"^ {warnings}", UNSETTLED_STYLE)] if warnings else [])
 
 
 def _build_header() -> list[Cell]:

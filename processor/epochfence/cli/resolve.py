@@ -7,6 +7,7 @@ module handles a single call id, and `_resolve_many` handles filters.
 import asyncio
 import json
 import re
+import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
@@ -27,6 +28,7 @@ from epochfence.cli._log_options import (
 from epochfence.cli._options import BootstrapServers, Prefix, ToolOption
 from epochfence.cli._resolve_many import ResolveRequest, resolve_many
 from epochfence.cli._streams import notify, print_json_line
+from epochfence.cli._unknown_call import suggest_search
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
@@ -77,7 +79,7 @@ def resolve(
         str | None, typer.Option(metavar="KEY", help="Only calls with this cause. A dry run and the console list them.")
     ] = None,
     reviewed: Annotated[
-        str | None, typer.Option(metavar="TOKEN", help="Only the calls of the dry run that has printed this token.")
+        str | None, typer.Option(metavar="TOKEN", help="Only the calls of the dry run that printed this token.")
     ] = None,
     ids_file: Annotated[
         Path | None,
@@ -87,8 +89,8 @@ def resolve(
     """Resolve escalated calls (`needs a person`): retry the undo, or record that the effect is gone or stays.
 
     With CALL_ID, it dispatches the undo and returns without waiting for it. Otherwise it lists the escalated calls that
-    fit, and prints a command for just those. That waits for the undos, until none has ended for 10 seconds, or up to a
-    minute for many calls.
+    match, and prints the command that resolves them. That command waits for the undos, and stops waiting if none
+    finishes for 10 seconds (up to a minute for many calls).
 
     --since and --until look at the time when the last epoch of a call began, or when its late result arrived.
 
@@ -108,11 +110,9 @@ def resolve(
     call_filter = CallFilter(tool, time_window, cause, None if ids_file is None else read_ids(ids_file))
     has_filter = call_filter != CallFilter(None, TimeRange(), None)
     if call_id is None and not has_filter:
-        raise UsageError("name a call, or choose calls by --tool, --cause, --ids, --since or --until")
+        raise UsageError("give a CALL_ID, or select calls with --tool, --cause, --ids, --since or --until")
     if call_id is not None and (has_filter or reviewed is not None):
-        raise UsageError(
-            "--tool, --cause, --ids, --since, --until and --reviewed choose calls: leave them out if you name one"
-        )
+        raise UsageError("CALL_ID cannot be combined with --tool, --cause, --ids, --since, --until or --reviewed")
     if done and keep:
         raise UsageError("--done says that the effect is gone, and --keep that it stays: give one of them")
     if note is not None and not done and not keep:
@@ -187,7 +187,11 @@ async def _submit_resolution(
         _print_decision(request.as_json, committed)
 
     resolver = Resolver(operator, request.resolution, request.note, on_decision)
-    call_id, decision = await _resolve_by_id_or_uuid(resolver, connection, id_or_uuid)
+    try:
+        call_id, decision = await _resolve_by_id_or_uuid(resolver, connection, id_or_uuid)
+    except NoSuchCallError as error:
+        log_options = format_current_options(request.bootstrap_servers, request.prefix)
+        raise NoSuchCallError(f"{error}. {suggest_search(id_or_uuid, log_options)}") from None
     if not request.resolution.is_fulfilled_by(decision):
         raise EpochfenceError(describe_conflict(decision))
     # If the call was resolved before our last request was decided, someone else was first.
@@ -218,19 +222,19 @@ def _print_decision(as_json: bool, committed: CommittedDecision) -> None:
     decision = committed.decision
     if as_json:
         print_json_line(encode_decision_line(decision))
-    else:
+    elif not sys.stdout.isatty():  # a terminal shows only the resulting state
         line = f"partition {committed.partition} seq {decision.seq}: {explain_decision(decision)}"
         LinePrinter().print_text(printable(line))
 
 
 def _warn_of_pending_undo(call_id: str, tools_without_undo: set[str], options: str) -> None:
     notify(
-        "the undo is only asked for. It runs only if an agent or a compensator with this tool is running. "
-        f"`{format_command('audit timeline', call_id, options)}` shows how it ends"
+        "the undo is requested. It runs only if an agent or a compensator with this tool is running. "
+        f"`{format_command('audit timeline', call_id, options)}` shows its progress"
     )
     # Only a warning, because an undo may have been added to the tool since.
     for name in tools_without_undo:
         notify(
-            f"{printable(name)} had no undo at its last try. If it still has none, the effect stays. "
+            f"{printable(name)} had no undo at its last attempt. If it still has none, the effect stays. "
             "Then close it with --done or --keep"
         )

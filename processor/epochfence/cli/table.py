@@ -3,6 +3,7 @@
 A *standing* call was aborted, but its side effect may still exist. The listing starts with an alert about such calls.
 """
 
+import sys
 from collections import Counter
 from typing import Annotated
 
@@ -13,8 +14,9 @@ from epochfence.broker import find_log
 from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import fetch_tools_without_undo, format_current_options
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix
-from epochfence.cli._print_table import STATUSES, encode_call_json, print_call, print_table
+from epochfence.cli._print_table import STATUSES, encode_call_json, print_call, print_table, print_terminal_table
 from epochfence.cli._streams import notify, print_json_line
+from epochfence.cli._unknown_call import suggest_search
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.logger import configure_logs
 from epochfence.operations.table_listing import TableFilter, TableListing
@@ -37,7 +39,7 @@ def table(
         bool, typer.Option("--unsettled", help="Print only calls with a possible late effect still to undo.")
     ] = False,
     standing: Annotated[
-        bool, typer.Option("--standing", help="Print only calls with an effect that may still stand: see `resolve`.")
+        bool, typer.Option("--standing", help="Print only aborted calls whose effect may remain: see `resolve`.")
     ] = False,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print each call as one line of JSON, with arguments.")
@@ -48,8 +50,8 @@ def table(
 ) -> None:
     """Print the current state of each retained call.
 
-    The first line counts unresolved effects by tool, if there are any. The last lines count calls by status, and give
-    the newest sequence number for each partition.
+    The first line counts unresolved effects by tool, if there are any. A terminal shows each call's id, tool, outcome
+    and start. Piped output has the protocol's columns, and also lists finished undos, rollbacks and transactions.
 
     The table lags the decisions by up to two seconds, and closed calls expire after `retention_ms`. Exits with 1 if the
     named call is not in it.
@@ -57,7 +59,7 @@ def table(
     parsed_status = _parse_status(status)
     table_filter = TableFilter(parsed_status, None if outcome is None else parse_state(outcome), unsettled, standing)
     if call_id is not None and table_filter != TableFilter():
-        raise UsageError("--status, --outcome, --unsettled and --standing choose calls: leave them out if you name one")
+        raise UsageError("CALL_ID cannot be combined with --status, --outcome, --unsettled or --standing")
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     listing = TableListing(settings, find_log(settings), notify)
     configure_logs()
@@ -67,13 +69,17 @@ def table(
         has_unrelated_filter = (status is not None or unsettled) and not standing
         if standing_calls and not as_json and not has_unrelated_filter:
             printer.print_text(_build_alert(standing_calls, bootstrap_servers, prefix))
-        print_table(printer, listing.read_partitions(table_filter, undo_states), as_json, undo_states)
+        partitions = listing.read_partitions(table_filter, undo_states)
+        if sys.stdout.isatty() and not as_json:
+            print_terminal_table(printer, partitions, undo_states)
+        else:
+            print_table(printer, partitions, as_json, undo_states)
         return
     call, undo_states = listing.read_call_with_undo(call_id)
     if call is None:
         raise EpochfenceError(
-            f"there is no call {call_id!r} in {settings.topic_prefix}epoch-table: it was never opened, or "
-            "it is closed and forgotten. `epochfence decisions --call` shows its decisions"
+            f"there is no call {call_id!r} in {settings.topic_prefix}epoch-table, which omits expired calls. "
+            + suggest_search(call_id, format_current_options(bootstrap_servers, prefix))
         )
     if as_json:
         print_json_line(encode_call_json(call, undo_states))
@@ -85,7 +91,10 @@ def _parse_status(name: str | None) -> Status | None:
     if name is None:
         return None
     if name.upper() not in STATUSES:
-        raise UsageError(f"--status is one of {', '.join(STATUSES)}")
+        raise UsageError(
+            f"invalid --status {name!r:.60}: choose one of {', '.join(STATUSES)}. "
+            "For outcomes such as done or failed, use --outcome"
+        )
     return Status(name.upper())
 
 

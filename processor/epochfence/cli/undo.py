@@ -6,9 +6,12 @@ or MCP proxy executes the undos.
 
 import asyncio
 import json
+import os
+import sys
 from typing import Annotated, NamedTuple
 
 import typer
+from rich.text import Text
 
 from epochfence.calls.call_log import CallLog, parse_json_object
 from epochfence.calls.rollback.operator_rollback import (
@@ -21,17 +24,21 @@ from epochfence.calls.rollback.operator_rollback import (
     OperatorRollback,
     UndoStatusLine,
 )
-from epochfence.calls.rollback.reports import format_complete_since
-from epochfence.cli._line_printer import LinePrinter
+from epochfence.calls.rollback.reports import NotUndoneReason, format_complete_since
+from epochfence.cli._line_printer import Cell, LinePrinter
 from epochfence.cli._log_options import format_current_options
 from epochfence.cli._options import BootstrapServers, Prefix
+from epochfence.cli._print_columns import CallRow, render_columns
 from epochfence.cli._streams import notify, print_json
+from epochfence.cli._unknown_call import suggest_search
 from epochfence.clients.connections.opening import connect
-from epochfence.errors import UsageError
+from epochfence.errors import EpochfenceError, UsageError
+from epochfence.log.file.paths import resolve_log_path
 from epochfence.logger import configure_logs
 from epochfence.operations.resolving import get_user_name
+from epochfence.protocol.conventions.relations import is_undo
 from epochfence.settings import Settings, load_settings
-from epochfence.stories.commands import format_command
+from epochfence.stories.commands import format_command, shell_quote
 from epochfence.text.formatting import ellipsize
 from epochfence.text.printable import printable
 
@@ -52,7 +59,7 @@ class UndoSelection(NamedTuple):
 
 def undo(
     call_id: Annotated[
-        str | None, typer.Argument(metavar="CALL_ID", help="Undo this call and its inner calls.")
+        str | None, typer.Argument(metavar="CALL_ID", help="Undo this call and its nested calls.")
     ] = None,
     conversation: Annotated[str | None, typer.Option(metavar="ID", help="Undo this conversation's calls.")] = None,
     after: Annotated[str | None, typer.Option(metavar="CALL_ID", help="Only the calls after this one.")] = None,
@@ -74,18 +81,29 @@ def undo(
 
     - 0: all chosen calls are undone, or can be undone.
     - 1: a call cannot be undone, or is not undone yet.
-    - 2: the log does not know the conversation.
+    - 2: the conversation is not in the log.
     """
     if (call_id is None) == (conversation is None):
-        raise UsageError("name a call, or a conversation with --conversation")
+        raise UsageError("give either a CALL_ID or --conversation ID")
     if conversation is None and (after is not None or agent is not None):
-        raise UsageError("--after and --agent choose calls of a conversation: they need --conversation")
+        raise UsageError("--after and --agent need --conversation")
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     configure_logs()
+    _require_log(settings, call_id)
     selection = UndoSelection(call_id, conversation, after, agent)
     options = format_current_options(bootstrap_servers, prefix)
     if not asyncio.run(_run_rollback(settings, selection, options, apply=apply, wait_s=wait, as_json=as_json)):
         raise typer.Exit(1)
+
+
+def _require_log(settings: Settings, call_id: str | None) -> None:
+    """Reject a missing file log, which connecting would create."""
+    if settings.log is None or (path := resolve_log_path(settings.log)).exists():
+        return
+    # Scripts rely on the exit codes: 1 for an unknown call, and 2 for an unknown conversation or unusable directory.
+    is_unknown_call = call_id and not is_undo(call_id) and os.access(path.parent, os.W_OK)
+    error_type = EpochfenceError if is_unknown_call else UsageError
+    raise error_type(f"the log {path} does not exist: check --log, EPOCHFENCE_LOG or `log` in the settings file")
 
 
 async def _run_rollback(
@@ -101,51 +119,81 @@ async def _run_rollback(
         else:
             await rollback.select_conversation(selection.conversation, selection.after, selection.agent)
         statuses = await rollback.preview()
+        if selection.call_id and [status.reason for status in statuses] == [NotUndoneReason.EXPIRED.value]:
+            notify(
+                f"no call has the id {selection.call_id!r}, or it has expired. For a conversation, use "
+                f"--conversation {shell_quote(selection.call_id)}. {suggest_search(selection.call_id, options)}"
+            )
+            if sys.stdout.isatty() and not as_json and not apply:
+                return False
         if (complete_since := await rollback.complete_since()) is not None:
             notify(format_complete_since(complete_since))
         if not apply:
-            for status in statuses:
-                _print_status(printer, status, as_json)
+            _print_preview(printer, statuses, as_json)
             already_requested = await rollback.is_already_requested()
         elif statuses:
             planned, statuses = statuses, []
             async for status in rollback.apply(planned, wait_s):
                 _print_status(printer, status, as_json)
                 statuses.append(status)
+    _print_totals(statuses, options, apply=apply, already_requested=already_requested)
+    states = [status.state for status in statuses]
+    return all(state == UNDONE for state in states) if apply else CANNOT_UNDO not in states
+
+
+def _print_totals(statuses: list[UndoStatusLine], options: str, *, apply: bool, already_requested: bool) -> None:
     states = [status.state for status in statuses]
     if not statuses:
-        notify("none of the chosen calls has an effect of its own")
+        notify("none of the selected calls has an effect to undo")
     elif apply:
         notify(f"{states.count(UNDONE):,} of {len(states):,} calls are undone")
         if stuck := next((status for status in statuses if status.state in UNFINISHED), None):
             notify(f"the request stays on record. {_suggest_next_step(stuck, options)}")
     elif already_requested:
-        notify(
-            "a rollback of these calls is on record already, and has not ended. With --apply the command waits for it"
-        )
+        notify("a rollback of these calls is already pending. Add --apply to wait for it")
     elif TO_UNDO in states:
-        notify(f"no call was changed. With --apply the command asks to undo {states.count(TO_UNDO):,} of these calls")
-    return all(state == UNDONE for state in states) if apply else CANNOT_UNDO not in states
+        notify(f"no call was changed. Add --apply to undo {states.count(TO_UNDO):,} of these calls")
 
 
 def _suggest_next_step(stuck: UndoStatusLine, options: str) -> str:
     if stuck.reason == NO_PROCESS:
-        return "Start the agent or proxy if it does not run"
-    hint = f"`{format_command('audit timeline', stuck.call_id, options)}` shows how the next undo stands"
+        return "Start the agent or proxy if it is not running"
+    hint = f"`{format_command('audit timeline', stuck.call_id, options)}` shows the state of the next undo"
     if stuck.state != ESCALATED:
         return hint
     resolve_command = format_command("resolve", stuck.call_id, options)
-    return f"{hint}. `{resolve_command}` tries it again, or closes it with --done or --keep"
+    return f"{hint}. `{resolve_command}` retries it, or closes it with --done or --keep"
+
+
+def _print_preview(printer: LinePrinter, statuses: list[UndoStatusLine], as_json: bool) -> None:
+    if as_json or not sys.stdout.isatty():
+        for status in statuses:
+            _print_status(printer, status, as_json)
+        return
+    rows = (
+        CallRow(
+            [Cell(printable(text)) for text in (status.call_id, status.tool, status.state)],
+            [Text(printable(_format_arguments(status)), "dim"), Text(printable(status.reason))],
+        )
+        for status in statuses
+    )
+    printer.print_lines(render_columns(("CALL", "TOOL", "OUTCOME"), (), rows))
 
 
 def _print_status(printer: LinePrinter, status: UndoStatusLine, as_json: bool) -> None:
-    # Keys that start with "@" are internal metadata.
-    arguments = {name: value for name, value in parse_json_object(status.arguments).items() if not name.startswith("@")}
     if as_json:
-        print_json(status._asdict() | {"arguments": arguments}, ensure_ascii=True)
+        print_json(status._asdict() | {"arguments": _parse_arguments(status)}, ensure_ascii=True)
         return
-    arguments_text = json.dumps(arguments, ensure_ascii=False) if arguments else ""
-    arguments_text = ellipsize(arguments_text, _MAX_ARGUMENT_CHARS)
-    call = " ".join(filter(None, (status.call_id, status.tool, arguments_text)))
+    call = " ".join(filter(None, (status.call_id, status.tool, _format_arguments(status))))
     reason = f" ({status.reason})" if status.reason else ""
     printer.print_text(printable(f"{status.state}: {call}{reason}"))
+
+
+def _parse_arguments(status: UndoStatusLine) -> dict[str, object]:
+    # Keys that start with "@" are internal metadata.
+    return {name: value for name, value in parse_json_object(status.arguments).items() if not name.startswith("@")}
+
+
+def _format_arguments(status: UndoStatusLine) -> str:
+    arguments = _parse_arguments(status)
+    return ellipsize(json.dumps(arguments, ensure_ascii=False), _MAX_ARGUMENT_CHARS) if arguments else ""

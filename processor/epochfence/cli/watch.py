@@ -81,7 +81,7 @@ def watch(
     With --once, exits with 1 if an alert could not be delivered.
     """
     if all_clear and once and state is None:
-        raise UsageError("--all-clear with --once needs --state, which remembers the alarms of earlier runs")
+        raise UsageError("--all-clear with --once needs --state, which stores the alerts of earlier runs")
     receivers: list[Receiver] = []
     if command is not None:
         receivers.append(CommandReceiver(command))
@@ -108,14 +108,14 @@ def watch(
     if once:
         undelivered = alerter.poll(options, should_stop)
         if undelivered:
-            raise EpochfenceError(f"calls that are not told: {undelivered:,}. Run the command again")
+            raise EpochfenceError(f"undelivered alerts: {undelivered:,}. Check --exec or --webhook, and run it again")
         return
     notify("watching for calls that need a person")
     while not should_stop():
         try:
             alerter.poll(options, should_stop)
         except ClusterError as error:
-            notify(f"the log cannot be read at the moment: {error}")
+            notify(f"cannot read the log, retrying: {error}")
         if stdout_only:
             raise_if_pipe_closed()
         time.sleep(_POLL_INTERVAL_S)

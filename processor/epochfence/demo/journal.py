@@ -122,7 +122,7 @@ class ScenarioJournal:
             while not condition():
                 self.raise_if_failed()
                 if time.monotonic() > deadline:
-                    raise ClusterError(f"the demo waited {timeout_s:.0f} s in vain for {description}")
+                    raise ClusterError(f"the demo timed out after {timeout_s:.0f} s waiting for {description}")
                 self._changed.wait(_POLL_INTERVAL_S)
 
 

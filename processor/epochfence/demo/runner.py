@@ -8,6 +8,7 @@ import json
 import sys
 import uuid
 from collections.abc import Sequence
+from textwrap import fill
 
 from rich.console import Console
 from rich.text import Text
@@ -21,6 +22,8 @@ from epochfence.engine.process.temporary_processor import TemporaryProcessor, te
 from epochfence.settings import Settings
 
 WIDTH = 100
+_MIN_TABLE_WIDTH = 77
+"""The width of the table without the column "record written"."""
 _COLUMNS = (("time", 6), ("who", 11), ("what", 44), ("record written", 18), ("seat", 4), ("record", 8))
 _STYLES = {StepStyle.PLAIN: "", StepStyle.GOOD: "green", StepStyle.BAD: "bold red"}
 
@@ -36,31 +39,37 @@ class DemoPrinter:
         self._quiet = quiet
         self._call_id: str | None = None
 
-    def print(self, line: str = "", style: str = "") -> None:
+    def print(self, line: str = "", style: str = "", *, wrap: bool = True) -> None:
         if not self._quiet:
-            self._console.print(Text(line, style))
+            self._console.print(Text(self._wrap(line) if wrap else line, style))
 
     def print_progress(self, line: str) -> None:
-        self._console.print(Text(f"{line} ...", "dim"))
+        self._console.print(Text(self._wrap(f"{line} ..."), "dim"))
+
+    def _wrap(self, line: str) -> str:
+        if not self._console.file.isatty():
+            return line
+        indent = " " * len("  yes  ") if line.startswith(" ") else ""
+        return fill(line, self._console.width, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
 
     def print_heading(self, title: str, description: str) -> None:
         self.print()
         self.print(title, "bold")
         self.print(description)
-        if self._console.width >= WIDTH:
-            self.print(_format_row([name for name, _ in _COLUMNS]), "dim")
+        if self._console.width >= _MIN_TABLE_WIDTH:
+            self.print(self._format_row([name for name, _ in _COLUMNS]), "dim")
         self._call_id = None
 
     def print_step(self, step: ScenarioStep) -> None:
         if step.call_id != self._call_id:
             self._call_id = step.call_id
-            self.print(_format_row(["", f"call {step.call_id}", "", "", "", ""]), "dim")
+            self.print(self._format_row(["", f"call {step.call_id}", "", "", "", ""]), "dim")
         position = "" if step.position is None else str(step.position)
         elapsed = f"{step.elapsed_ms / 1000:.3f}"
         seat, record = format_seat(step.snapshot), str(step.snapshot.record)
         cells = [elapsed, step.actor, step.description, position, seat, record]
-        if self._console.width >= WIDTH:
-            self.print(_format_row(cells), _STYLES[step.style])
+        if self._console.width >= _MIN_TABLE_WIDTH:
+            self.print(self._format_row(cells), _STYLES[step.style])
             return
         self.print(f"{elapsed} {step.actor}: {step.description}", _STYLES[step.style])
         self.print(f"      {position and position + ', '}seat {seat}, record {record}", "dim")
@@ -69,9 +78,12 @@ class DemoPrinter:
         for check in checks:
             self.print(f"  {'yes' if check.holds else 'NO '}  {check.text}", "" if check.holds else "bold red")
 
-
-def _format_row(cells: Sequence[str]) -> str:
-    return " ".join(cell.ljust(width) for cell, (_, width) in zip(cells, _COLUMNS, strict=True)).rstrip()
+    def _format_row(self, cells: Sequence[str]) -> str:
+        return " ".join(
+            cell.ljust(width)
+            for cell, (name, width) in zip(cells, _COLUMNS, strict=True)
+            if name != "record written" or self._console.width >= WIDTH
+        ).rstrip()
 
 
 def run_demo(settings: Settings, *, keep: bool, as_json: bool) -> int:
@@ -89,7 +101,7 @@ def run_demo(settings: Settings, *, keep: bool, as_json: bool) -> int:
                 "Its topics are kept. `epochfence broker start` starts a broker of this run again, with its data."
             )
             options = f"--bootstrap-servers {cluster.bootstrap_servers} --prefix {evidence.proof.prefix}"
-            printer.print(f"epochfence decisions {options} --call 7")
+            printer.print(f"epochfence decisions {options} --call 7", wrap=False)
     return 0 if evidence.is_proven else 1
 
 

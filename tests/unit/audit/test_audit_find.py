@@ -176,9 +176,9 @@ def test_another_try_of_a_waiting_call_is_counted_without_reading_its_past_again
     ("words", "code", "said"),
     [
         (["find", "4711"], 0, "3 calls: 2 done, 1 needs a person"),
-        (["find", "nowhere"], 1, "no call fits"),
+        (["find", "nowhere"], 1, "no call matches"),
         (["find", "--tool", "chrage"], 2, "Did you mean shop/charge?"),
-        (["find", "--tool", "invoice", "--outcome", "kept"], 1, "no call fits"),
+        (["find", "--tool", "invoice", "--outcome", "kept"], 1, "no call matches"),
         (["find", "--outcome", "gone"], 2, "needs-a-person"),
         (["find"], 2, "give a text"),
         (["find", " "], 2, "is empty"),

@@ -392,8 +392,8 @@ def test_json(tell: Tell) -> None:
     [
         ((), 2, "choose one change"),
         (("--last-writer", "--max-epochs", "3"), 2, "choose one change"),
-        (("--policy", "WAIT"), 2, "--policy is COMPENSATE or REPLAY, not 'WAIT'"),
-        (("--orphans", "unrecognized"), 2, "--orphans is REPORT or COMPENSATE"),
+        (("--policy", "WAIT"), 2, "invalid --policy 'WAIT': choose COMPENSATE or REPLAY"),
+        (("--orphans", "unrecognized"), 2, "invalid --orphans 'unrecognized': choose REPORT or COMPENSATE"),
         (("--without", "results:0:9"), 2, "no decision answers m.results:0:9"),
         (("--without", "results"), 2, "is no TOPIC:PARTITION:OFFSET"),
         (("--max-epochs", "3", "--call", "nobody\x1b"), 1, r"about call 'nobody\x1b'"),

@@ -71,7 +71,7 @@ def find(
     call_filter = OutcomeFilter(tool, state, unanswered, finished, unresolved)
     time_window = parse_time_range(since, until)
     if text is not None and not text.strip():
-        raise UsageError("TEXT is empty")
+        raise UsageError("TEXT is empty: give a word to search for, such as an order number")
     if text is None and call_filter == OutcomeFilter() and time_window == ALL_TIME:
         raise UsageError(
             "give a text, or choose calls by --tool, --outcome, --unresolved, --unanswered, --finished, "
@@ -86,7 +86,10 @@ def find(
     if result.total > len(result.summaries):
         notify(f"these are the newest {len(result.summaries):,} of {result.total:,} calls: --limit prints more")
     warn_of_rejected_successes(log, log_options, {summary.call_id for summary in result.summaries})
-    _report_totals(log, time_window, result.summaries, "no call fits")
+    if_empty = "no call matches" if text is None else f"no call matches {text!r:.300}"
+    has_filter = call_filter != OutcomeFilter() or time_window != ALL_TIME
+    hint = ". Try fewer filters" if has_filter else ". Try a shorter text, or replace it with --since 1h"
+    _report_totals(log, time_window, result.summaries, if_empty, hint)
 
 
 def conversation(
@@ -100,7 +103,7 @@ def conversation(
 ) -> None:
     """List a conversation's calls in order, with their outcomes.
 
-    Includes inner calls and expired calls. A keyed call is listed in every conversation that requested it.
+    Includes nested calls and expired calls. A keyed call is listed in every conversation that requested it.
 
     Exits with 1 if the conversation has no calls.
     """

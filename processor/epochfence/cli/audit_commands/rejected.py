@@ -35,7 +35,9 @@ def rejected(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
     results: Annotated[
         bool,
-        typer.Option("--results", help="Print the results whose effect may stand, with payloads, as input for `send`."),
+        typer.Option(
+            "--results", help="Print the results whose effect may remain, with payloads, as input for `send`."
+        ),
     ] = False,
     from_dir: FromDir = None,
     bootstrap_servers: BootstrapServers = None,
@@ -46,7 +48,7 @@ def rejected(
     These are inputs with reasons such as MISROUTED or UNDECODABLE, and records in partitions beyond the log's pinned
     count. Late and duplicate answers are normal, and are not listed.
 
-    If the effect of a rejected success may stand, the exit code is 1, except with --results.
+    If the effect of a rejected success may remain, the exit code is 1, except with --results.
     """
     if as_json and results:
         raise UsageError("choose one of --json and --results")

@@ -15,8 +15,10 @@ from epochfence.cli._log_options import FromDir, Since, Until, format_current_op
 from epochfence.cli._options import BootstrapServers, NoBodies, Prefix
 from epochfence.cli._print_timeline import render_timeline
 from epochfence.cli._streams import notify, print_json
+from epochfence.cli._unknown_call import suggest_search
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
 from epochfence.errors import EpochfenceError, UsageError
+from epochfence.stories.commands import shell_quote
 from epochfence.wire.routing import key_of
 
 
@@ -25,7 +27,7 @@ def register(audit: typer.Typer) -> None:
 
 
 def timeline(
-    call_id: Annotated[str, typer.Argument(metavar="CALL_ID", help="The call.")],
+    call_id: Annotated[str, typer.Argument(metavar="CALL_ID", help="The call id, as `audit find` prints it.")],
     as_json: Annotated[
         bool, typer.Option("--json", help="Print one JSON object, with arguments and payloads.")
     ] = False,
@@ -56,12 +58,14 @@ def timeline(
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
     history = read_timeline(log, call_id, time_window)
     if history is None:
-        scope_text = " in this range" if time_window != ALL_TIME else " in the part of the log that is here"
+        scope_text = " in this range" if time_window != ALL_TIME else " in the available part of the log"
         if covers_full_history(log, call_id, time_window):
             scope_text = ""
+        options = (
+            f"--from {shell_quote(str(from_dir))}" if from_dir else format_current_options(bootstrap_servers, prefix)
+        )
         raise EpochfenceError(
-            f"there is no decision about call {call_id!r}{scope_text}. Only its own partition was read: "
-            "`epochfence audit rejected` lists misrouted events. `epochfence audit find` searches by a part of the id"
+            f"there is no decision about call {call_id!r}{scope_text}. {suggest_search(call_id, options)}"
         )
     history = history.shown(format_current_options(bootstrap_servers, prefix), bodies=not no_bodies)
     printer = LinePrinter()
@@ -73,8 +77,7 @@ def timeline(
     elif as_mermaid:
         printer.print_text(render_mermaid(history).rstrip("\n"))
     else:
-        for line in render_timeline(history):
-            printer.print_text(line)
+        printer.print_lines(render_timeline(history))
     printer.flush()
     if time_window.until_ms is None:
         warn_of_rejected_successes(log, format_current_options(bootstrap_servers, prefix), {call_id})

@@ -89,7 +89,7 @@ def report_proof(proof: Proof, as_json: bool) -> None:
         faulty_undos = proof.findings_by_kind.total() - early_results
         fault_counts = (
             (early_results, "accepted answers were sent before the decision that released them was committed"),
-            (faulty_undos, "calls were taken back too early or twice"),
+            (faulty_undos, "calls were rolled back too early or twice"),
         )
         faults = ", and ".join(f"{count} {description}" for count, description in fault_counts if count)
         raise EpochfenceError(f"the log does not contradict itself, but {faults}. First place: {proof.findings[0]}")

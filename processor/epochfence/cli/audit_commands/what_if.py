@@ -94,7 +94,7 @@ def what_if_command(
         change = Change(new_policy, new_orphans, max_epochs, retention_ms, omitted_positions, parsed_move, call)
         result = what_if(log, change)
     if call is not None and not result.decisions:
-        raise EpochfenceError(f"there is no decision about call {call!r} that can be made again")
+        raise EpochfenceError(f"there is no decision about call {call!r} that can be replayed: check --call")
     _print_result(result, as_json)
 
 
@@ -113,7 +113,7 @@ def _parse_enum_option(enum_type: type[EnumT], option: str, text: str | None) ->
     if text is None:
         return None
     if text.upper() not in allowed:
-        raise UsageError(f"{option} is {' or '.join(allowed)}, not {text!r}")
+        raise UsageError(f"invalid {option} {text!r}: choose {' or '.join(allowed)}")
     return enum_type(text.upper())
 
 

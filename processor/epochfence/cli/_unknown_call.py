@@ -1,0 +1,13 @@
+"""Advice for an argument that matches no call id. Users often pass a conversation or a `this_call().uuid` instead."""
+
+from epochfence.audit.search import parse_call_uuid
+from epochfence.stories.commands import format_command
+
+
+def suggest_search(argument: str, log_options: str) -> str:
+    if not argument.strip():
+        return "The call id is empty: `epochfence table` lists the ids"
+    command = format_command("audit find", argument, log_options)
+    if parse_call_uuid(argument):
+        return f"This looks like a call's UUID. Look up its call id with `{command}`"
+    return f"Search for the call with `{command}`"
