@@ -210,7 +210,7 @@ def test_decisions_that_were_deleted_are_told_with_topic_partition_and_offset(de
     for number in range(decided.sandbox.partitions):
         decided.sandbox.delete_records("decisions", number, decided.sandbox.end("decisions", number) - 1)
     topic = f"{decided.sandbox.prefix}decisions"
-    with pytest.raises(LogError, match=rf"{topic}\[\d\]: records were deleted .* View 'orders' stands at \[0\]@\d+"):
+    with pytest.raises(LogError, match=rf"{topic}\[\d\]: records were deleted .* View 'orders' is at \[0\]@\d+"):
         apply_the_rest(decided, engine)
     decided.send(40)
     with pytest.raises(LogError, match=rf"{topic}\[\d\]@\d+ has seq \d+, but view 'new' needs 1 next"):

@@ -136,7 +136,7 @@ def test_a_partition_and_a_limit(list_decisions: Any) -> None:
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        (["--partition", "4"], "has no partition 4: they are 0 to 3"),
+        (["--partition", "4"], "has no partition 4: choose from 0 to 3"),
         (["--call", "7", "--partition", str((partition_of(b"7", 4) + 1) % 4)], "is in partition"),
         (["--from-now"], "needs --follow"),
     ],

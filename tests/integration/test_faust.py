@@ -328,7 +328,7 @@ def test_where_the_topics_are_missing_the_worker_says_so_and_makes_none(
         make_orders(sandbox)
         with FaustWorker(sandbox, EXAMPLE, tmp_path) as worker:
             assert worker.wait_exit() != 0
-            assert f"topics are missing: {prefix}decisions. `epochfence topics apply` makes them" in worker.said()
+            assert f"topics are missing: {prefix}decisions. `epochfence topics apply` creates them" in worker.said()
         there = {topic for topic in sandbox.admin.list_topics(timeout=60).topics if topic.startswith(prefix)}
         assert there == {f"{prefix}orders"}
 

@@ -59,7 +59,7 @@ def test_a_call_that_never_was_is_said_in_one_line(fenced: Fenced) -> None:
     done = run_verb("resolve", mint(), *fenced.options)
     assert done.returncode == 1
     assert done.stdout == b""
-    assert b"never opened, or it is forgotten" in done.stderr
+    assert b"never opened, or it has expired" in done.stderr
     assert done.stderr.count(b"\n") == 1
 
 

@@ -89,4 +89,4 @@ def test_a_person_sees_a_rollback_first_and_a_running_agent_does_it(trip):
     trip.agent()
     assert trip.seats == []
     unknown = trip.undo("--conversation", "another", "--apply")
-    assert (unknown.returncode, "knows no call of the conversation" in unknown.stderr) == (2, True)
+    assert (unknown.returncode, "no calls found in the conversation" in unknown.stderr) == (2, True)

@@ -52,4 +52,4 @@ async def _wait_until_kept(call_log: CallLog, call_id: str) -> CallState:
         async for state in states:
             if state is not None and is_settled(state):
                 return state
-    raise ClusterError(f"call {call_id!r} has got a late answer, and no agent has closed it yet. Ask again")
+    raise ClusterError(f"call {call_id!r} has a late result, and no agent has closed it yet. Try again")

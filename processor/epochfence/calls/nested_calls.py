@@ -69,7 +69,7 @@ def pause_deadlines(parent: Run) -> Iterator[None]:
             log.warning(
                 "a call was given up while it waited for the undo of an inner call",
                 call_id=run.call_id,
-                what_to_do="if the watchdog has ended it, let its max_timeout include the inner timeout + settle",
+                what_to_do="if it timed out, raise its max_timeout to cover the nested call's timeout + settle",
             )
 
 

@@ -148,7 +148,7 @@ class CallRecovery(RecoveryPolicy):
                 await retry(self.compensator.until_current)
         except TimeoutError:
             within = f"within {self._call_log.answer_timeout_ms:,} ms"
-            message = f"the log could not be read to its end {within}: it is away, or this replica lags"
+            message = f"the log could not be read to its end {within}: it is unavailable, or this replica lags"
             raise ClusterError(message) from None
 
     async def fetch_duplicates_since(self, attempt: CompensationRun, target: Target, since_ms: int) -> list[str]:

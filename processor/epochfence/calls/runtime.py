@@ -98,7 +98,7 @@ def _validate_request(request: Request) -> None:
         limit = MAX_USER_LABELS - 1
         raise UsageError(f'{request.tool.name}: a call with in_doubt="finish" may have {limit} labels. Remove one')
     if request.before is not None and not request.resources:
-        raise UsageError(f"{request.tool.name}: its resource= gave no name, and before= needs one")
+        raise UsageError(f"{request.tool.name}: its resource= returned no name, and before= needs one")
 
 
 async def _run_in_span(call: Call) -> Ended:
@@ -410,7 +410,7 @@ class Calls:
             log.warning(
                 "the log forgets a key after this many hours. Its tool then runs again, with the same idempotency key",
                 hours=round(retention_ms / 3_600_000, 3),
-                what_to_do="set the processor's retention_ms to the time in which a key can come again",
+                what_to_do="set the processor's retention_ms to the longest time after which a key may be repeated",
             )
 
     def _apply_cancellation(self, call: Call) -> None:

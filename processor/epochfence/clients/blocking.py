@@ -32,6 +32,7 @@ from epochfence.clients.connections.interface import Connection, ConnectionClose
 from epochfence.clients.dispatch_loop import GRACE_MS, DispatchLoop
 from epochfence.clients.function_runner import ToolFunction
 from epochfence.clients.journal.interfaces import Journal
+from epochfence.clients.misuse import require_attribute
 from epochfence.clients.planner import Terms
 from epochfence.clients.reading import decision_reader
 from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionFilter
@@ -147,6 +148,12 @@ async def _cancel_other_tasks() -> None:
     await cancel_and_wait(task for task in asyncio.all_tasks() if task is not asyncio.current_task())
 
 
+def _unwrap(connection: BlockingConnection) -> Connection:
+    expected = "the connection from `with blocking.connect(...) as connection`"
+    require_attribute(connection, "connection", "connection", expected)
+    return connection.connection
+
+
 def waiting(
     method: "Callable[Concatenate[planner.Planner, Parameters], Coroutine[Any, Any, Value]]",
 ) -> "Callable[Concatenate[Planner, Parameters], Value]":
@@ -173,7 +180,7 @@ class Planner:
     ) -> None:
         self._connection = connection
         self._planner = planner.Planner(
-            connection.connection,
+            _unwrap(connection),
             name,
             terms=terms,
             answer_timeout_ms=answer_timeout_ms,
@@ -254,7 +261,7 @@ class ToolGateway(_DispatchClient):
     def __init__(
         self, connection: BlockingConnection, tools: Mapping[str, ToolFunction], **options: Unpack[_GatewayOptions]
     ) -> None:
-        super().__init__(connection, gateway.ToolGateway(connection.connection, tools, **options))
+        super().__init__(connection, gateway.ToolGateway(_unwrap(connection), tools, **options))
 
 
 class Compensator(_DispatchClient):
@@ -266,7 +273,7 @@ class Compensator(_DispatchClient):
         handlers: Mapping[str, CompensationFunction] | CompensationFunction,
         **options: Unpack[_CompensatorOptions],
     ) -> None:
-        self._compensator = compensator.Compensator(connection.connection, handlers, **options)
+        self._compensator = compensator.Compensator(_unwrap(connection), handlers, **options)
         super().__init__(connection, self._compensator)
 
     def register(self, tool: str, function: CompensationFunction) -> None:
@@ -279,7 +286,7 @@ class Decisions:
 
     def __init__(self, connection: BlockingConnection, wanted: DecisionFilter = EVERY_DECISION) -> None:
         self._connection = connection
-        self._decisions = decision_reader.Decisions(connection.connection, wanted)
+        self._decisions = decision_reader.Decisions(_unwrap(connection), wanted)
 
     def read(self, start: Mapping[int, int] | None = None, *, follow: bool = True) -> Iterator[CommittedDecision]:
         """Yield decisions as they are committed. Close the iterator to stop following the log."""

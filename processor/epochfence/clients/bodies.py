@@ -10,9 +10,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, S
 from dataclasses import fields, is_dataclass
 from functools import cache, partial
 from types import SimpleNamespace, UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any, Union, cast, get_args, get_origin, get_type_hints
 from weakref import WeakSet
 
+from epochfence.clients.misuse import require_attribute, warn_if_wrong_signature, warn_of_argument
 from epochfence.errors import UsageError, require_callable
 from epochfence.system.annotations import get_raw_annotations
 from epochfence.wire.jsonl import canonical_json
@@ -20,7 +21,11 @@ from epochfence.wire.jsonl import canonical_json
 
 def validate_tool_functions(functions_by_tool: Mapping[str, Callable[..., object]]) -> None:
     """Raise UsageError if a function is not callable or declares an unserializable return type."""
+    require_attribute(functions_by_tool, "items", "tools", 'a dict of functions by name, such as {"ship": ship}')
     for tool, function in functions_by_tool.items():
+        if not isinstance(cast(object, tool), str):
+            warn_of_argument(f"a key of type {type(tool).__name__} matches no tool: use the tool's name, a str")
+        warn_if_wrong_signature(tool, function)
         require_callable(function, f"the function of {tool}")
         require_serializable_return(function, f"the function of {tool}")
 
@@ -155,7 +160,7 @@ def _unwrap_callable(function: Callable[..., Any]) -> Callable[..., Any]:
 def _validate_return_type(function: Callable[..., Any], name: str) -> bool:
     """Raise UsageError for a generator or an unserializable return type. Return False if it cannot be resolved yet."""
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise UsageError(f"{name} is a generator function: it must return its answer, not yield it")
+        raise UsageError(f"{name} is a generator function: it must return its result, not yield it")
     if hasattr(function, "__wrapped__"):
         # A decorator copies the wrapped function's annotations, but may return something else.
         return True
@@ -169,7 +174,7 @@ def _validate_return_type(function: Callable[..., Any], name: str) -> bool:
     if is_unserializable:
         type_name = return_type.__name__ if isinstance(return_type, type) else return_type
         raise UsageError(
-            f"{name} declares that it returns {type_name}, which has no JSON: return "
+            f"{name} declares that it returns {type_name}, which has no JSON form: return "
             "bytes, str, None, a dict, a dataclass or a Pydantic model"
         )
     return True

@@ -66,7 +66,7 @@ def for_business_key(kind: str, *key: str) -> str:
     Raises UsageError if there is no key, or if a part is empty or has the wrong type.
     """
     if not key:
-        raise UsageError("a business key needs its kind and at least one more part")
+        raise UsageError("a business key needs a kind and a value, as in for_business_key('refund', order_id)")
     require_type(str, kind=kind)
     for part in key:
         require_type(str, key=part)

@@ -56,8 +56,8 @@ log = Logger()
 
 _HINT_BY_REASON = {
     Reason.MALFORMED: "a value is out of range or missing",
-    Reason.OVERSIZED: "arguments or payload are larger than max_body_bytes: store them elsewhere, and send their place",
-    Reason.EXPIRED: "the event is older than retention_ms, so its call may be forgotten. Open a new call",
+    Reason.OVERSIZED: "arguments or payload are larger than max_body_bytes: store them elsewhere, and send a reference",
+    Reason.EXPIRED: "the event is older than retention_ms, so its call may have expired. Open a new call",
     Reason.MISROUTED: "it is in the wrong partition. Send it with these clients, or use the murmur2 partitioner",
     Reason.UNDECODABLE: "the processor cannot read it. Run `epochfence topics apply`, or start a newer processor",
 }
@@ -379,7 +379,9 @@ def _build_no_call_error(decision: Decision, event: Event | None = None) -> Exce
     """Build the error for a decision without call state: the event was rejected, or the call does not exist."""
     hint = _HINT_BY_REASON.get(decision.reason)
     if hint is None:
-        return NoSuchCallError(f"there is no call {decision.call_id!r}: it was never opened, or it is forgotten")
+        return NoSuchCallError(
+            f"there is no call {decision.call_id!r}: it was never opened, or it has expired (retention_ms)"
+        )
     if event is not None and decision.reason is Reason.MALFORMED:
         violation = find_fault(event, decision.input.timestamp_ms, Parameters())
         if violation is not None:

@@ -38,6 +38,7 @@ from epochfence.clients.function_runner import (
 )
 from epochfence.clients.journal.batch_writer import BatchWriter
 from epochfence.clients.journal.interfaces import CompensatorJournal, Done, DoneJournal, SupportsErase
+from epochfence.clients.misuse import require_attribute, warn_if_seconds, warn_if_wrong_signature
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import new_id
@@ -184,8 +185,11 @@ class Compensator(DispatchLoop):
     ) -> None:
         if isinstance(handlers, Mapping):
             validate_tool_functions(handlers)
+        elif callable(handlers):
+            warn_if_wrong_signature("`handlers`", handlers)
         else:
-            require_callable(handlers, "handlers")
+            raise UsageError(f"handlers is {handlers!r:.60}: it must be a function, or a dict of them by tool name")
+        warn_if_seconds("grace_ms", grace_ms)
         if on_attention is not None:
             require_callable(on_attention, "on_attention")
         if not 0 <= retry_first_ms <= retry_max_ms:
@@ -278,6 +282,7 @@ class Compensator(DispatchLoop):
         self._offsets_at_start = dict(self._connection.written)
         topic_id = self._connection.decisions_topic_id
         owner = self.name + self._policy.positions_suffix
+        require_attribute(self._journal, "done_keys", "journal", "FileJournal(path) or SqlJournal(engine)")
         self._done_journal: DoneJournal = await run_in_thread(self._journal.done_keys, topic_id, owner)
         self._done_reader: BatchWriter[str, Done | None] = BatchWriter(self._done_journal.done)
         self._done_writer: BatchWriter[tuple[Done, int], Done] = BatchWriter(self._record_done)

@@ -18,6 +18,7 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.serialization import Deserializer, SerializationContext, SerializationError, Serializer
 
+from epochfence.clients.misuse import require_attribute, require_settings, warn_if_seconds, warn_of_unit
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.discovery import find_cluster
@@ -37,6 +38,7 @@ from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import Reason
 from epochfence.settings import Settings, load_settings
 from epochfence.system.clock import wall_clock_ms
+from epochfence.text.time_units import suspect_milliseconds
 from epochfence.wire.codec import OutputDecoder, ValueDecoder, encode_event
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.jsonl import LineError, parse_event_line
@@ -54,14 +56,25 @@ _REBALANCE_ERRORS = (
 
 def producer_config(settings: Settings | None = None) -> dict[str, Any]:
     """Return a `Producer` config for events: brokers, `[kafka]`, murmur2, idempotence and `acks=all`."""
-    settings = settings or load_settings()
+    settings = _resolve_settings(settings)
     return _with_default_logging(sender_config(settings, find_cluster(settings)))
 
 
 def consumer_config(group_id: str, settings: Settings | None = None) -> dict[str, Any]:
     """Return a `Consumer` config: brokers, `[kafka]`, `read_committed`, the earliest offset, and no auto commit."""
-    settings = settings or load_settings()
+    settings = _resolve_settings(settings)
     return _with_default_logging(user_consumer_config(settings, find_cluster(settings), group_id))
+
+
+def _resolve_settings(settings: Settings | None) -> Settings:
+    settings = settings or load_settings()
+    require_settings(settings)
+    return settings
+
+
+def _get_topic(ctx: SerializationContext) -> str:
+    require_attribute(ctx, "topic", "ctx", "SerializationContext(topic, MessageField.VALUE)")
+    return ctx.topic
 
 
 def _with_default_logging(config: dict[str, Any]) -> dict[str, Any]:
@@ -77,7 +90,7 @@ class Partitioner:
     """
 
     def __init__(self, settings: Settings | None = None) -> None:
-        settings = settings or load_settings()
+        settings = _resolve_settings(settings)
         self.partition_count = connect_and_fetch_metadata(settings, find_cluster(settings)).partition_count
 
     def __call__(self, call_id: str) -> int:
@@ -98,28 +111,35 @@ class EventSerializer(Serializer):
 
     def __call__(self, obj: Event | Mapping[str, Any], ctx: SerializationContext | None = None) -> bytes:
         """Encode the event. Raises SerializationError if it is malformed or belongs to another topic."""
-        topic = None if ctx is None else _strip_topic_prefix(ctx.topic)
+        topic = None if ctx is None else _strip_topic_prefix(_get_topic(ctx))
         event = self._from_fields(obj, topic) if isinstance(obj, Mapping) else obj
         event_type = type(event)
         if event_type not in TOPIC_BY_EVENT_CLASS:
-            raise SerializationError(f"expected an event or a dict, not {event_type.__name__}")
+            raise SerializationError(
+                f"expected an event or a dict, not {event_type.__name__}. Use EventSerializer only for the value"
+            )
         expected_topic = TOPIC_BY_EVENT_CLASS[event_type]
         if topic not in (None, expected_topic):
             raise SerializationError(f"a {event_type.__name__} belongs in {expected_topic}, not in {topic}")
         try:
             value = encode_event(event)
         except (ValueError, TypeError) as error:
-            raise SerializationError(f"the event cannot be written: {error}") from None
+            raise SerializationError(f"the event cannot be serialized: {error}") from None
         violation = find_fault(event, event.occurred_at_ms, Parameters())
         # Size and age limits depend on the processor's settings, so they are not enforced here.
         if violation is not None and violation.reason is Reason.MALFORMED:
             raise SerializationError(violation.message)
+        warn_if_seconds("timeout_ms", getattr(event, "timeout_ms", None))
         return value
 
     def _from_fields(self, values: Mapping[str, Any], topic: str | None) -> Event:
         fields = {"event_id": uuid.uuid4().hex, "source": self._source, **values}
         if topic is not None:
             fields.setdefault("type", EVENT_SCHEMAS[topic])
+        elif "type" not in fields:
+            raise SerializationError(
+                'type is missing: pass a SerializationContext, or add a key such as "type": "result"'
+            )
         if "tool" in fields:
             fields.setdefault("orphans", "COMPENSATE")
         for name in ("arguments", "payload"):
@@ -135,7 +155,7 @@ def _strip_topic_prefix(topic: str) -> str:
     for name in INPUT_TOPICS:
         if topic.endswith(name):
             return name
-    raise SerializationError(f"{topic} is no topic of events: their names end with {', '.join(INPUT_TOPICS)}")
+    raise SerializationError(f"{topic} is not an event topic: the name must end with one of {', '.join(INPUT_TOPICS)}")
 
 
 class _LazySchemaLookup:
@@ -146,7 +166,7 @@ class _LazySchemaLookup:
 
     @cached_property
     def _lookup(self) -> TopicSchemaLookup:
-        settings = self._settings or load_settings()
+        settings = _resolve_settings(self._settings)
         bootstrap = find_cluster(settings)
         return TopicSchemaLookup(settings, bootstrap, open_admin(settings, bootstrap))
 
@@ -174,7 +194,10 @@ class RecordDeserializer(Deserializer):
         """Decode a value. Raises SerializationError if it is invalid, or ClusterError if the schema lookup fails."""
         if value is None:
             return None
-        topic = DECISIONS if ctx is None or ctx.topic.endswith(DECISIONS) else _strip_topic_prefix(ctx.topic)
+        require_attribute(value, "startswith", "value", "the bytes from message.value()")
+        topic = (
+            DECISIONS if ctx is None or _get_topic(ctx).endswith(DECISIONS) else _strip_topic_prefix(_get_topic(ctx))
+        )
         try:
             decoded: Decision | Event = self._decoders[topic].decode(value)
         except DecodeError as error:
@@ -190,7 +213,8 @@ class SealedConsumer:
     """
 
     def __init__(self, consumer: Consumer, settings: Settings | None = None) -> None:
-        settings = settings or load_settings()
+        settings = _resolve_settings(settings)
+        require_attribute(consumer, "subscribe", "consumer", "confluent_kafka.Consumer(consumer_config(group_id))")
         self._consumer = consumer
         self._topic = topic_name(settings.topic_prefix, DECISIONS)
         self._decoder = OutputDecoder(_LazySchemaLookup(settings))
@@ -207,6 +231,7 @@ class SealedConsumer:
         Raises KafkaException for a consumer error, LogError if decisions are missing or unreadable, and ClusterError if
         a schema lookup fails. An error never skips a decision: the next call reads it again.
         """
+        warn_of_unit("timeout", suspect_milliseconds("timeout", timeout))
         try:
             return self._poll(timeout)
         except BaseException:

@@ -41,6 +41,7 @@ from epochfence.clients.connections.outage import get_outage_tracker
 from epochfence.clients.due_dispatches import DueDispatches, QueuedDispatch
 from epochfence.clients.journal.batch_writer import BatchWriter as BatchWriter
 from epochfence.clients.journal.file import JournalError
+from epochfence.clients.misuse import AsyncOnly, require_async_connection
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
 from epochfence.clients.read_barrier import ReadBarrier
 from epochfence.clients.round_trip import cancel_and_wait
@@ -60,7 +61,7 @@ _MAX_STALE_ENTRIES = 1_000
 _RECENT_DISPATCH_MS = 250
 
 
-class DispatchLoop(ABC):
+class DispatchLoop(AsyncOnly, ABC):
     """The loop of a gateway or a compensator. Use it with `async with`, or `run` it until `stop` is called."""
 
     one_at_a_time_of_a_call = False
@@ -79,7 +80,7 @@ class DispatchLoop(ABC):
         concurrency_per_tool: int | None = None,
     ) -> None:
         if not name:
-            raise UsageError("the name must not be empty: the journal finds earlier starts by it")
+            raise UsageError("the name must not be empty: it identifies this client's records in the journal")
         require_text(name=name)
         self.name = name
         self._connection = connection
@@ -155,10 +156,10 @@ class DispatchLoop(ABC):
     async def _close(self) -> None:
         """Release resources after the last handler has finished."""
 
-    async def _drain(self) -> None:  # noqa: B027 - a gateway does nothing here
+    async def _drain(self) -> None:  # a gateway does nothing here
         """Finish required work after `stop`. Cancelled when the grace period expires."""
 
-    def _log_remaining_work(self) -> None:  # noqa: B027 - a gateway answers the rest after a restart
+    def _log_remaining_work(self) -> None:  # a gateway answers the rest after a restart
         """Log unfinished work after a clean shutdown."""
 
     def _start_delay_s(self, open_dispatch: OpenDispatch) -> float:
@@ -221,6 +222,7 @@ class DispatchLoop(ABC):
 
         Cancellation also cancels the running functions, which is equivalent to a crash.
         """
+        require_async_connection(self._connection)
         owner_loop = get_owner_loop(self._connection)
         if owner_loop is not None:
             owner_loop.require_same_process()

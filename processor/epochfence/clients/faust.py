@@ -151,7 +151,7 @@ class _FencedTopic(faust.Topic):
         admin = self._open_admin()
         futures = admin.describe_topics(TopicCollection([topic]), request_timeout=RESPONSE_TIMEOUT_S)
         if failed_with(futures[topic], KafkaError.UNKNOWN_TOPIC_OR_PART):
-            raise UsageError(f"topics are missing: {topic}. `epochfence topics apply` makes them")
+            raise UsageError(f"topics are missing: {topic}. `epochfence topics apply` creates them")
         description = wait_for_response(f"describe {topic}", futures[topic], format_describe_acl(topic))
         counts = [len(description.partitions)]
         bootstrap = self._get_bootstrap_servers()
@@ -193,7 +193,7 @@ class EventTopic(_FencedTopic):
             raise UsageError(f"{self} takes a {self.event_type.__name__}, not a {type(value).__name__}")
         call_key = key_of(value.call_id)
         if key not in (None, value.call_id, call_key) or partition is not None:
-            raise UsageError("leave out key and partition: both follow from the call_id")
+            raise UsageError("leave out key and partition: both are derived from the call_id")
         return super().as_future_message(call_key, encode_event(value), None, *args, **kwargs)
 
     async def publish_message(self, fut: FutureMessage, wait: bool = False) -> Any:

@@ -194,7 +194,7 @@ class FenceGuard:
 def _get_core_connection(connection: Connection | Session) -> Connection:
     untyped_connection: Any = connection
     if isinstance(untyped_connection, AsyncConnection | AsyncSession):
-        raise UsageError("this is a connection of asyncio: await check_async, or connection.run_sync(guard.highest, …)")
+        raise UsageError("this connection is async: await check_async, or connection.run_sync(guard.highest, …)")
     return connection if isinstance(connection, Connection) else connection.connection()
 
 

@@ -13,7 +13,7 @@ fencing token. The base class reads the log, and calls:
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Literal
+from typing import Literal, cast
 
 from epochfence.clients.bodies import validate_tool_functions
 from epochfence.clients.cluster_retries import retry
@@ -23,6 +23,7 @@ from epochfence.clients.dispatch_loop import DispatchLoop
 from epochfence.clients.function_runner import NoEffect, ToolFunction, ToolRun, run_tool, should_record_messages
 from epochfence.clients.journal.batch_writer import BatchWriter
 from epochfence.clients.journal.interfaces import Entry, Journal, RecordedAnswer, Start, StartJournal, SupportsErase
+from epochfence.clients.misuse import require_async_connection, require_attribute, warn_of_argument
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
@@ -100,14 +101,22 @@ class ToolGateway(DispatchLoop):
         no_effect: NoEffectOption | Mapping[str, NoEffectOption] = (),
     ) -> None:
         validate_tool_functions(tools)
+        if isinstance(cast(object, idempotent), bool):
+            raise TypeError('idempotent takes a list of tool names, such as idempotent=["ship"]')
+        if str(unknown_tools) not in ("leave", "fail"):
+            warn_of_argument(f"unknown_tools={unknown_tools!r} acts as 'fail': write 'leave' or 'fail'")
         no_effect_by_tool = no_effect if isinstance(no_effect, Mapping) else dict.fromkeys(tools, no_effect)
         for option, tool_names in {"idempotent": idempotent, "no_effect": no_effect_by_tool}.items():
             if missing := sorted(set(tool_names) - set(tools)):
-                raise UsageError(f"`{option}` names tools that this gateway does not have: {', '.join(missing)}")
+                if isinstance(tool_names, str):
+                    raise UsageError(f"`{option}` takes a list of tool names: write {option}=[{tool_names!r}]")
+                problem = f"`{option}` names tools that this gateway does not have: {', '.join(missing)}"
+                raise UsageError(f"{problem}. Its tools are {list(tools)}")
         self._no_effect = {
             tool: NoEffectDeclaration(tool, parse_error_matchers(no_effect_by_tool.get(tool))) for tool in tools
         }
         super().__init__(connection, name or runner, self._is_for_this_runner, concurrency, concurrency_per_tool)
+        require_async_connection(connection)
         self.runner = runner
         self._tools = dict(tools)
         self._journal = journal
@@ -137,6 +146,7 @@ class ToolGateway(DispatchLoop):
     async def _open_journal(self) -> Mapping[int, int]:
         """Load the unsettled starts of a previous process, and return the offsets to resume from."""
         topic_id = self._connection.decisions_topic_id
+        require_attribute(self._journal, "starts", "journal", "FileJournal(path) or SqlJournal(engine)")
         self._start_journal: StartJournal = await run_in_thread(self._journal.starts, topic_id, self.runner, self.name)
         self._start_writer: BatchWriter[Start, Entry | None] = BatchWriter(self._start_journal.begin)
         self._result_writer: BatchWriter[tuple[Start, RecordedAnswer], None] = BatchWriter(self._record_results)

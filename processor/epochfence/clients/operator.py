@@ -24,6 +24,7 @@ from typing import NamedTuple
 from epochfence.clients.closing_search import find_last_transition
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.connections.log_reader import as_log_reader
+from epochfence.clients.misuse import warn_if_seconds
 from epochfence.clients.operator_watches import ChangeTrackingWatch, IdleTimer
 from epochfence.clients.round_trip import NoSuchCallError, build_state_query, cancel_and_wait, new_id, submit_event
 from epochfence.errors import ClusterError, EpochfenceError, UsageError, require_text
@@ -115,6 +116,7 @@ class Operator:
         require_text(name=name)
         self._connection = connection
         self._name = name
+        warn_if_seconds("answer_timeout_ms", answer_timeout_ms)
         self._decision_timeout_ms = answer_timeout_ms
 
     async def standing(
@@ -294,7 +296,9 @@ class Operator:
         """Combine the reason code and the signed note, which travel in the event id. Raises UsageError if too long."""
         detail = format_operator_note(self._name, note)
         if len(detail) > MAX_DETAIL_CHARS:
-            raise UsageError(f"the note is too long: with your name it may have {MAX_DETAIL_CHARS} characters")
+            raise UsageError(
+                f"the note is too long: together with your name, the limit is {MAX_DETAIL_CHARS} characters"
+            )
         return f"{reason_code}\n{detail}"
 
     async def _query_resolvable_state(self, watch: Watch, call_id: str) -> CommittedDecision:
@@ -307,7 +311,9 @@ class Operator:
         state_response = await submit_event(self._connection, watch, event, self._decision_timeout_ms)
         decision = state_response.decision
         if decision.status is None:
-            raise NoSuchCallError(f"there is no call {call_id!r}: it was never opened, or it is forgotten")
+            raise NoSuchCallError(
+                f"there is no call {call_id!r}: it was never opened, or it has expired (retention_ms)"
+            )
         if not _is_escalated_or_unsettled(decision) and not _may_have_reported_effect(decision):
             raise _build_nothing_to_resolve_error(decision)
         return state_response
@@ -367,7 +373,7 @@ def _build_nothing_to_resolve_error(decision: Decision, closing: str = "") -> No
         outcome = "failed"
     return NothingToResolveError(
         f"call {decision.call_id!r} has nothing to resolve: it is {decision.status} ({outcome}) and does not need a "
-        "person. `epochfence audit timeline` shows its story"
+        "person. `epochfence audit timeline` shows its history"
     )
 
 

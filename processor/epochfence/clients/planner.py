@@ -20,6 +20,7 @@ from epochfence.clients.call_ids import mint
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.connections.interface import Connection, get_owner_loop, require_write_access
 from epochfence.clients.function_runner import LoopBoundFunction, ToolFunction
+from epochfence.clients.misuse import AsyncOnly, require_async_connection, require_attribute, warn_if_seconds
 from epochfence.clients.outcomes import (
     CallOutcome,
     Committed,
@@ -49,13 +50,15 @@ Parameters = ParamSpec("Parameters")
 
 DEFAULT_TIMEOUT_MS = 30_000
 GATEWAY = "gateway"
+_PERMIT_HINT = "a Permit from `open` or `resume`. They can also return an outcome, so check with isinstance"
 
 
 def _parse_enum(enum_type: type[Choice], name: str, value: str) -> Choice:
     try:
         return enum_type(value)
     except ValueError:
-        raise UsageError(f"{name} is {value!r:.60}: it must be {' or '.join(enum_type)}") from None
+        choices = " or ".join(member for member in enum_type if member != "UNRECOGNIZED")
+        raise UsageError(f"{name} is {value!r:.60}: it must be {choices}") from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +114,7 @@ def _in_connection_loop(
     return wrapper
 
 
-class Planner:
+class Planner(AsyncOnly):
     """Opens calls and waits for their outcomes. Thousands of calls may share one connection.
 
     Usable from any event loop in the process. A tool runs in the loop that called `run`. Use the planner as an async
@@ -160,8 +163,10 @@ class Planner:
         compensated_elsewhere: bool = False,
     ) -> None:
         if name == GATEWAY or not name:
-            raise UsageError(f"a planner's name may not be {name!r}: that is the runner of the gateways")
+            raise UsageError(f"a planner's name may not be empty or {GATEWAY!r}, which is reserved. Choose another")
         require_text(name=name)
+        require_async_connection(connection)
+        warn_if_seconds("answer_timeout_ms", answer_timeout_ms)
         self.name = name
         self._connection = connection
         self._terms = terms
@@ -227,6 +232,7 @@ class Planner:
     @_in_connection_loop
     async def timeout(self, permit: Permit) -> PermitOrOutcome:
         """Request that the permit's epoch be fenced. With policy REPLAY, this may return the next epoch's Permit."""
+        require_attribute(permit, "epoch", "permit", _PERMIT_HINT)
         return await self._submit(build_timeout_event(permit, self.name, self._connection.now_ms()))
 
     @_in_connection_loop
@@ -253,6 +259,7 @@ class Planner:
     @_in_connection_loop
     async def wait(self, permit: Permit) -> CallOutcome:
         """Wait for the call's outcome, wherever its tool runs. Request a fence at the permit's deadline."""
+        require_attribute(permit, "call_id", "permit", _PERMIT_HINT)
         with self._watch(permit.call_id) as history:
             state = await history.submit(self._build_state_query(permit.call_id), self._decision_timeout_ms)
             if not isinstance(state, Permit):
@@ -267,6 +274,7 @@ class Planner:
 
         Returns the current state if `within_ms` elapses first.
         """
+        warn_if_seconds("within_ms", within_ms)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + within_ms / 1000
         with self._watch(call_id) as history:
@@ -332,7 +340,7 @@ class Planner:
         require_callable(function)
         name = tool or _get_function_name(function)
         if not name or name == "<lambda>":
-            raise UsageError("this function has no name: give the name of the tool with tool=…")
+            raise UsageError("this function has no name: pass the tool's name as tool=…")
         validate_tool_functions({name: function})
         call = self._build_tool_call(name, arguments, call_id, timeout_ms, idempotency_key, self.name, terms, labels)
         call.event_id = new_opening_id(self._decision_timeout_ms)  # tells other planners how long this one waits
@@ -387,6 +395,7 @@ class Planner:
     async def _submit_result(
         self, permit: Permit, outcome: Outcome, payload: bytes | None, reason: str = ""
     ) -> PermitOrOutcome:
+        require_attribute(permit, "token", "permit", _PERMIT_HINT)
         event = build_result_event(permit, outcome, payload, self.name, self._connection.now_ms(), reason)
         return await self._submit(event)
 
@@ -412,6 +421,7 @@ class Planner:
             for name, value in labels.items():
                 require_text(**{"a label's name": name, "a label's value": value})
         _validate_call_options(tool, timeout_ms, runner, idempotency_key, terms)
+        warn_if_seconds("timeout_ms", timeout_ms)
         return ToolCall(
             event_id=new_id(),
             call_id=call_id,
@@ -453,7 +463,7 @@ def _validate_call_options(tool: str, timeout_ms: int, runner: str, idempotency_
         allowed = f"{MIN_MAX_EPOCHS} to {MAX_MAX_EPOCHS}"
         raise UsageError(f"max_epochs is {terms.max_epochs!r}: it must be a whole number, {allowed}")
     if terms.policy is Policy.REPLAY and not idempotency_key:
-        raise UsageError("policy REPLAY needs an idempotency_key")
+        raise UsageError("policy REPLAY needs an idempotency_key, because the tool may run more than once")
 
 
 def _is_open(state: PermitOrOutcome) -> bool:

@@ -68,7 +68,7 @@ class SqlTransactions:
     def __init__(self, engine: Engine) -> None:
         if engine.dialect.is_async:
             raise UsageError(
-                f"this engine uses {engine.dialect.driver}, which needs an event loop. Give an engine of "
+                f"this engine uses {engine.dialect.driver}, which needs an event loop. Pass an engine from "
                 "create_engine, with psycopg, psycopg2, pg8000 or sqlite3"
             )
         self._engine = engine
@@ -253,4 +253,4 @@ def reject_autocommit(connection: Connection) -> None:
         if callable(autocommit):  # in MySQL's drivers this is the setter
             autocommit = dbapi_connection.get_autocommit()
     if autocommit:
-        raise UsageError("the connection is in AUTOCOMMIT, but a transaction is needed")
+        raise UsageError("the connection is in AUTOCOMMIT, but a transaction is needed: change its isolation_level")

@@ -180,7 +180,7 @@ def _validate_text(label: str, text: str, max_bytes: int) -> None:
     except UnicodeEncodeError:
         raise TokenMalformedError(f"the {label} is not UTF-8") from None
     if not 1 <= size <= max_bytes:
-        raise TokenMalformedError(f"the {label} has {size:,} bytes; it has 1 to {max_bytes:,}")
+        raise TokenMalformedError(f"the {label} has {size:,} bytes; it must have 1 to {max_bytes:,}")
 
 
 def _encode_structured_string(text: str) -> str:
@@ -202,7 +202,9 @@ def _decode_structured_string(name: str, value: str) -> str:
                 return unquote_to_bytes(display[1]).decode()
             except UnicodeDecodeError:
                 pass
-    raise TokenMalformedError(f'the header {name} is not a String of RFC 8941, such as "order-42": {_excerpt(value)}')
+    raise TokenMalformedError(
+        f'the header {name} is not a quoted string (RFC 8941), such as "order-42": {_excerpt(value)}'
+    )
 
 
 def _excerpt(text: str) -> str:

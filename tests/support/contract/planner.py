@@ -206,7 +206,7 @@ async def an_open_call_is_resumed_by_its_id_alone(connection: Connection) -> Non
 
 async def a_call_that_never_was_cannot_be_resumed(connection: Connection) -> None:
     async with planning(connection) as planner:
-        with pytest.raises(NoSuchCallError, match="never opened, or it is forgotten"):
+        with pytest.raises(NoSuchCallError, match="never opened, or it has expired"):
             await planner.resume(mint())
 
 
@@ -229,7 +229,7 @@ async def what_is_not_admitted_is_refused_with_its_reason(connection: Connection
             await planner.open("reserve", terms=Terms(max_epochs=1))
         with pytest.raises(UsageError, match="needs an idempotency_key"):
             await planner.open("reserve", terms=Terms(policy=Policy.REPLAY))
-        with pytest.raises(UsageError, match="give the name of the tool"):
+        with pytest.raises(UsageError, match="pass the tool's name"):
             await planner.run(lambda run: b"")
         with pytest.raises(CallRefusedError, match=r"out of range.*: call_id has 257 bytes") as refused:
             await planner.open("reserve", call_id="x" * 257)

@@ -205,7 +205,7 @@ async def test_an_undo_waits_a_minute_for_the_closing_of_a_kept_call(fleet, seco
     replica.fail_for(seconds, of_type(Compensation))
     await asyncio.sleep(2)
     if not is_in_time:
-        with pytest.raises(ClusterError, match="Ask again"):
+        with pytest.raises(ClusterError, match="Try again"):
             await replica.calls.undo("a")
         assert (now(), fleet.seats) == (about(92), ["a"])
     assert (await replica.calls.undo("a")).undone

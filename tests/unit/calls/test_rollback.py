@@ -69,7 +69,7 @@ async def test_a_rollback_after_a_call_leaves_that_call_and_its_inner_calls(shop
     await shop.ask(fence, trip, step="outer")
     assert len((await fence.rollback("trip", after="step/trip/outer/a/0")).undone) == 2
     assert shop.changed == {"b": 1}
-    with pytest.raises(UsageError, match="no call of the conversation"):
+    with pytest.raises(UsageError, match="not a call of the conversation"):
         await fence.rollback("trip", after="step/other/1/a/0")
 
 

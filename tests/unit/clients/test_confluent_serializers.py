@@ -36,7 +36,7 @@ def test_a_dict_gets_safe_defaults(given, stored):
         (CALL | {"arguments": {1}}, "tool-calls", "set"),
         ({"call_id": "7", "epoch": 1, "outcome": "FAILURE"}, "results", "incarnation is missing"),
         (result(1), "compensations", "belongs in results"),
-        (CALL, "decisions", "no topic of events"),
+        (CALL, "decisions", "not an event topic"),
         (None, "results", "not NoneType"),
     ],
 )

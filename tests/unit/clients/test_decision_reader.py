@@ -237,7 +237,7 @@ def test_a_topic_that_was_made_anew_is_refused(engine: Engine) -> None:
             await Decisions(connection).apply(engine, insert, view="orders", follow=False)
             with engine.begin() as over:
                 over.execute(text("UPDATE epochfence_positions SET topic_id = 'another'"))
-            with pytest.raises(LogError, match=r"'orders' stands at test\.decisions\[\d\]@\d+, .* created again since"):
+            with pytest.raises(LogError, match=r"'orders' is at test\.decisions\[\d\]@\d+, .* created again since"):
                 await Decisions(connection).apply(engine, insert, view="orders", follow=False)
 
     run(scene())
@@ -261,7 +261,7 @@ def test_a_use_that_cannot_be_exactly_once_is_refused(engine: Engine) -> None:
             with pytest.raises(UsageError, match="must not"):
                 await decisions.apply(engine, commits, view="other", follow=False)
             for name in ("", "x" * 201, "a\0b"):
-                with pytest.raises(UsageError, match="name of a view has 1 to 200 characters"):
+                with pytest.raises(UsageError, match="name of a view must have 1 to 200 characters"):
                     await decisions.apply(engine, insert, view=name, follow=False)
             with pytest.raises(UsageError, match="needs follow=True"):
                 await decisions.apply(engine, insert, view="orders", follow=False, shared=True)

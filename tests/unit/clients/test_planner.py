@@ -107,7 +107,7 @@ def test_a_thousand_calls_at_once_share_one_connection() -> None:
 def test_a_planner_may_not_pass_for_the_gateways(name: str) -> None:
     async def scene() -> None:
         async with MemoryCluster().connect() as connection:
-            with pytest.raises(UsageError, match="the runner of the gateways"):
+            with pytest.raises(UsageError, match="'gateway', which is reserved"):
                 Planner(connection, name)
 
     run(scene())

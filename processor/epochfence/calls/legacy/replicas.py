@@ -84,7 +84,7 @@ class LegacyReplicaMonitor:
         log.error(
             "another replica has closed a call before its requests could land. This replica asks for the undo again",
             call_id=call.call_id,
-            what_to_do="upgrade or end the replicas of epochfence 0.2.0, and give all replicas the same settle",
+            what_to_do="upgrade or stop the replicas of epochfence 0.2.0, and give all replicas the same settle",
         )
         if (undo := _get_undo_dispatch(call)) is not None:
             # Make new calls that target the same data wait, or the second undo could remove their effect.
@@ -123,7 +123,7 @@ class LegacyReplicaMonitor:
                 log.error(
                     "a replica of epochfence 0.2.0 may have told its caller that a call stands which was taken back",
                     call_id=decision.call_id,
-                    what_to_do="end the replicas of 0.2.0, and make the call again if its caller relies on it",
+                    what_to_do="stop the replicas of 0.2.0, and make the call again if its caller relies on it",
                 )
 
     async def _report_if_old_undo(self, call: UnfinishedCall) -> None:

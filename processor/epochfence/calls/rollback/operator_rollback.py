@@ -132,7 +132,7 @@ class OperatorRollback:
             prefixes = {f"{agent}/" if agent else ""}
         if len(prefixes) > 1:
             names = ", ".join(repr(prefix.removesuffix("/")) for prefix in sorted(prefixes))
-            raise UsageError(f"several agents have a conversation {conversation!r}: give --agent one of {names}")
+            raise UsageError(f"several agents have a conversation {conversation!r}: pass --agent with one of {names}")
         self._set_agent(next(iter(prefixes), ""))
         self._conversation_range = await self._rollbacks.select(conversation, after)
         self._scope = await self._rollbacks.load_scope(self._conversation_range) or self._scope

@@ -183,14 +183,16 @@ class Rollbacks:
         entries = await ledger.read_records(head)
         if not any(self._is_call_entry(record.entry) for record in entries):
             raise UnknownConversationError(
-                f"the log knows no call of the conversation {conversation!r:.300}: its name is wrong, another agent "
-                "has made its calls, or they are forgotten. Nothing was undone"
+                f"no calls found in the conversation {conversation!r:.300}: its id is wrong, another agent "
+                "has made its calls, or they have expired. Nothing was undone"
             )
         if after is not None:
             openings = await read_opening_records(self._call_log, entries, self._agent, head.now_ms)
             entry_number_by_id = {opening.entry.call_id: opening.number for opening in openings.current}
             if after not in entry_number_by_id:
-                raise UsageError(f"{after!r:.300} is no call of the conversation {conversation!r:.300}")
+                raise UsageError(
+                    f"{after!r:.300} is not a call of the conversation {conversation!r:.300}. See fence.calls_of"
+                )
             after_entry = entry_number_by_id[after]
         return RollbackRange(conversation, after, head.incarnation, after_entry, head.count, tuple(requester_ids))
 
@@ -217,7 +219,7 @@ class Rollbacks:
         if later_numbers is None:
             error_class = UsageError if entries else UnknownConversationError
             turn_name = "turn" if turn is None else f"turn {turn!r:.100}"
-            raise error_class(f"the log knows no {turn_name} of the conversation {conversation!r:.300}. {_TURN_HINT}")
+            raise error_class(f"no {turn_name} found in the conversation {conversation!r:.300}. {_TURN_HINT}")
         request_numbers = {record.number for record in entries if isinstance(record.entry, CallRequested)}
         # Turns can overlap. If the kept turn wrote entries 1 and 3, and a later turn 2 and 4, the range starts after 3,
         # and 2 is listed separately.

@@ -220,7 +220,7 @@ class UndoLease:
                 "an undo took longer than timeout + settle, so it may have removed the effect of a later call",
                 tool=self._tool.name,
                 call_id=get_undo_target(self._run.call_id, labels={}) or self._run.call_id,
-                what_to_do="check the later calls on the same thing",
+                what_to_do="check the later calls on the same resource, and raise the tool's timeout or settle",
             )
 
     async def _is_already_written(self, entry: UndoLeaseEntry) -> bool:

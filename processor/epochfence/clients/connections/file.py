@@ -257,8 +257,8 @@ class FileConnection(LogConnection):
             handshake = await self._open_socket()
             if handshake["version"] != messages.VERSION:
                 raise ClusterError(
-                    f"the processor of {self._path} is that of epochfence {handshake['program']}, which this version "
-                    "does not understand: end the programs that use it, and this one starts its own"
+                    f"the processor of {self._path} runs epochfence {handshake['program']}, which this version "
+                    "does not understand: stop the programs that use it, and this one starts its own"
                 )
             await self._catch_up(handshake["decisions"])
             self._can_ping = handshake.get("ping", False)
@@ -281,7 +281,7 @@ class FileConnection(LogConnection):
             if self._handshake.done():
                 return self._handshake.result()
             if not done:
-                raise ClusterError(f"the processor of {self._path} does not answer: it was stopped, or its disk is")
+                raise ClusterError(f"the processor of {self._path} does not answer: it is suspended, or its disk hangs")
         raise ClusterError(f"the processor of {self._path} keeps exiting: see the log beside the file")
 
     async def _catch_up(self, decisions_topic_id: str) -> None:
@@ -528,7 +528,7 @@ class FileConnection(LogConnection):
             event = self._decode_call(key, value)
             if isinstance(event, ToolCall):
                 return event
-        raise LogError(f"{self.prefix}tool-calls[{partition}]@{offset} is no ToolCall")
+        raise LogError(f"{self.prefix}tool-calls[{partition}]@{offset} is not a ToolCall")
 
     async def _fetch_row(self, partition: int, topic: str, offset: int) -> Row | None:
         """Read the record at `offset`, if any. `topic` excludes the prefix."""

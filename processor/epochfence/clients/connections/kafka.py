@@ -237,7 +237,7 @@ class KafkaConnection(LogConnection):
         for partition, since_s in self._undecided_since_s.items():
             if time.monotonic() - since_s > _STALL_TIMEOUT_S:
                 raise ClusterError(
-                    f"partition {partition} gives no decision. Is a processor running? `epochfence doctor` shows it"
+                    f"partition {partition} has sent no decision. Is a processor running? `epochfence doctor` shows it"
                 )
 
     async def require_right_to_write(self, kind: type[Event]) -> None:

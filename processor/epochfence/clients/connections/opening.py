@@ -4,9 +4,9 @@ The settings and connection classes are imported lazily, so a program that uses 
 """
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
+from epochfence.clients.misuse import async_only_contextmanager, require_settings
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.threads import run_in_thread
@@ -21,7 +21,7 @@ else:
     Settings = lazy_type("epochfence.settings", "Settings")
 
 
-@asynccontextmanager
+@async_only_contextmanager
 async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[KafkaConnection | FileConnection]":
     """Open a connection to a log, and close it at the end.
 
@@ -72,6 +72,7 @@ def _resolve_settings(settings_or_address: "Settings | str | None") -> "tuple[Se
 
     if not isinstance(settings_or_address, str):
         settings = settings_or_address or load_settings()
+        require_settings(settings)
     elif is_file_address(settings_or_address):
         settings = load_settings(log=settings_or_address)
     else:

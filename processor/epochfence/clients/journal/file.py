@@ -330,7 +330,9 @@ class _JournalConnection:
                     execute(statement, {})
             ((version,),) = execute("SELECT version FROM epochfence_journal_format", {}).fetchall()
         if version != FORMAT_VERSION:
-            raise UsageError(f"the journal {self._path} has format {version}; this program knows {FORMAT_VERSION}")
+            raise UsageError(
+                f"the journal {self._path} has format {version}, but this release supports {FORMAT_VERSION}"
+            )
 
     def _check_existing_schema(self, execute: Callable[..., sqlite3.Cursor]) -> bool:
         """Return True for an existing journal and False for an empty database. Otherwise raise UsageError."""

@@ -111,7 +111,9 @@ class SqlJournal:
         except SQLAlchemyError as error:
             raise _to_journal_error(error) from None
         if version != FORMAT_VERSION:
-            raise UsageError(f"the journal in the database has format {version}; this program knows {FORMAT_VERSION}")
+            raise UsageError(
+                f"the journal in the database has format {version}, but this release supports {FORMAT_VERSION}"
+            )
         if async_standby_count and asynchronous_standby != "accept":
             warning = (
                 "the journal's database has a standby and does not wait for it: after a failover a tool may run twice. "

@@ -89,7 +89,7 @@ class CallWatch:
     def take(self, decision: CommittedDecision) -> None:
         """Buffer a decision, or fail the watch if the buffer is full."""
         if len(self._buffer) >= _MAX_BUFFERED:
-            self.fail(ClusterError(f"more than {_MAX_BUFFERED:,} decisions about one call wait to be looked at"))
+            self.fail(ClusterError(f"more than {_MAX_BUFFERED:,} decisions about one call are buffered and unread"))
         if self._failure is None:  # after an error a decision may be missing
             self._buffer.append(decision)
             self._wake()

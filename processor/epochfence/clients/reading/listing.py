@@ -23,7 +23,9 @@ class ReaderPosition:
 
     def __init__(self, text: str | None = None) -> None:
         if text is not None and not re.fullmatch(r"[0-9]{1,5}:[0-9]{1,19}(,[0-9]{1,5}:[0-9]{1,19})*", text):
-            raise UsageError(f"{text!r:.60} is no position: give the field `position` of a line, such as 0:15,1:9")
+            raise UsageError(
+                f"{text!r:.60} is not a position: use the `position` field of an output line, such as 0:15,1:9"
+            )
         self.offsets = {int(partition): int(offset) for partition, offset in re.findall(r"(\d+):(\d+)", text or "")}
 
     def __str__(self) -> str:
@@ -96,7 +98,7 @@ def list_decisions(
 
 def _select_partitions(log: CommittedTopic, key: bytes | None, partition: int | None) -> list[int]:
     if partition is not None and partition >= log.actual_partition_count:
-        raise UsageError(f"{log.topic} has no partition {partition}: they are 0 to {log.actual_partition_count - 1}")
+        raise UsageError(f"{log.topic} has no partition {partition}: choose from 0 to {log.actual_partition_count - 1}")
     if key is None:
         return list(range(log.actual_partition_count)) if partition is None else [partition]
     call_partition = partition_for_key(key, log.partition_count)  # routing ignores partitions that were added later

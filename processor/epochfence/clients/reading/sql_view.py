@@ -67,7 +67,7 @@ class SqlView:
         self, engine: Engine, name: str, topic: str, topic_id: str, handler: Handler, decision_filter: DecisionFilter
     ) -> None:
         if not name or len(name) > _MAX_NAME_LENGTH or "\0" in name:
-            raise UsageError(f"the name of a view has 1 to {_MAX_NAME_LENGTH} characters, and no NUL")
+            raise UsageError(f"the name of a view must have 1 to {_MAX_NAME_LENGTH} characters, and no NUL")
         self.name = name
         self._engine = engine
         self._topic = topic
@@ -115,7 +115,7 @@ class SqlView:
     def describe_positions(self) -> str:
         positions = sorted(self._positions.items())
         offsets = ", ".join(f"[{partition}]@{position.next_offset}" for partition, position in positions)
-        return f"View {self.name!r} stands at {offsets or 'no position'}"
+        return f"View {self.name!r} is at {offsets or 'no position'}"
 
     def apply(self, partition: int, decisions: Sequence[CommittedDecision]) -> bool:
         """Apply one partition's decisions in a single transaction, skipping those already applied.
@@ -197,7 +197,7 @@ class SqlView:
             return _NO_POSITION
         if row.topic_id != self._topic_id:
             raise LogError(
-                f"view {self.name!r} stands at {self._topic}[{partition}]@{row.next_offset}, and the topic was deleted "
+                f"view {self.name!r} is at {self._topic}[{partition}]@{row.next_offset}, and the topic was deleted "
                 f"and created again since (its id is {self._topic_id}, it was {row.topic_id}). To build the view "
                 f"again, empty it and delete its rows from {self._table.name}"
             )

@@ -1,0 +1,89 @@
+"""Common mistakes with the clients: each message names the fix, and each error keeps its released class."""
+
+import pytest
+from structlog.testing import capture_logs
+
+from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway, blocking, confluent, connect, misuse
+from epochfence.errors import UsageError
+from epochfence.testing import MemoryCluster
+from epochfence.testing.virtual_time import run
+
+CONFIG = {"sasl.password": "secret"}
+
+
+def play(action):
+    async def main():
+        async with MemoryCluster().connect() as connection:
+            await action(connection)
+
+    run(main())
+
+
+def enter(context):
+    with context:
+        pass
+
+
+def gateway(connection, tools, **options):
+    return ToolGateway(connection, tools, journal=MemoryJournal(), **options)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "error_class", "fix"),
+    [
+        (lambda _: enter(connect()), TypeError, "async with"),
+        (lambda log: enter(Planner(log)), TypeError, "async with"),
+        (lambda log: enter(gateway(log, {})), TypeError, "async with"),
+        (lambda _: connect(CONFIG).__aenter__(), AttributeError, "load_settings"),
+        (lambda _: Planner(connect()), AttributeError, "async with connect"),
+        (blocking.Planner, AttributeError, "with blocking.connect"),
+        (lambda log: Planner(log).complete("order-1", ""), AttributeError, "pass a Permit"),
+        (lambda log: gateway(log, [repr]), AttributeError, "dict of functions"),
+        (lambda log: gateway(log, {"ship": repr}, idempotent="ship"), UsageError, "list of tool names"),
+        (lambda log: gateway(log, {"ship": repr}, idempotent=True), TypeError, "list of tool names"),
+        (lambda log: ToolGateway(log, {}, journal="a.db").run(), AttributeError, "FileJournal"),
+        (lambda log: Compensator(log, {}, journal="a.db").run(), AttributeError, "FileJournal"),
+        (lambda _: confluent.producer_config(CONFIG), AttributeError, "load_settings"),
+        (lambda _: confluent.SealedConsumer(CONFIG), AttributeError, "consumer_config"),
+        (lambda _: confluent.EventSerializer()({}, "results"), AttributeError, "SerializationContext"),
+        (lambda _: confluent.RecordDeserializer()(object()), AttributeError, "message.value"),
+    ],
+)
+def test_the_error_names_the_fix(mistake, error_class, fix):
+    with pytest.raises(error_class, match=fix) as raised:
+        play(mistake)
+    assert "secret" not in str(raised.value)
+
+
+def test_a_timeout_in_seconds_is_accepted_with_one_warning(monkeypatch):
+    monkeypatch.setattr(misuse, "_warned_durations", set())
+
+    async def open_calls(connection):
+        for timeout_ms in (30_000, 30, 30, 20):
+            await Planner(connection).open("ship", timeout_ms=timeout_ms)
+
+    with capture_logs() as lines:
+        play(open_calls)
+    (line,) = [line for line in lines if line["log_level"] == "warning"]
+    assert line["what_to_do"].endswith("write timeout_ms=30000")
+
+
+@pytest.mark.parametrize(
+    ("tools", "options", "count"),
+    [
+        ({"a": lambda run: 1, "b": lambda *args: 1, "c": lambda run, seat=1: 1}, {}, 0),
+        ({"a": lambda: 1, "b": lambda order, seat: 1}, {}, 2),
+        ({repr: repr}, {}, 1),
+        ({}, {"unknown_tools": "raise"}, 1),
+    ],
+)
+def test_a_suspicious_argument_is_accepted_with_one_warning(tools, options, count):
+    misuse.warn_of_argument.cache_clear()
+
+    async def create_twice(connection):
+        for _ in range(2):
+            gateway(connection, tools, **options)
+
+    with capture_logs() as lines:
+        play(create_twice)
+    assert [line["event"] for line in lines].count("an argument looks wrong") == count
