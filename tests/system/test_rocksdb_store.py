@@ -99,7 +99,7 @@ def test_a_store_that_another_process_has_is_waited_for(tmp_path: Path, monkeypa
 def test_a_store_left_by_a_power_cut_is_not_believed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of two write-ahead logs it may have kept the newer, and nobody would notice the hole."""
     filled(tmp_path).close()
-    monkeypatch.setattr(rocksdb_store, "_read_boot_id", lambda: "the next")
+    monkeypatch.setattr(rocksdb_store, "read_boot_id", lambda: "the next")
     after_a_clean_end = DiskStore(tmp_path)
     assert count(after_a_clean_end) == len(KEYS)
     after_a_clean_end._database.close()  # as the end of the process leaves it
@@ -108,7 +108,7 @@ def test_a_store_left_by_a_power_cut_is_not_believed(tmp_path: Path, monkeypatch
     assert count(after_a_kill) == len(KEYS)
     after_a_kill._database.close()
 
-    monkeypatch.setattr(rocksdb_store, "_read_boot_id", lambda: "the one after")
+    monkeypatch.setattr(rocksdb_store, "read_boot_id", lambda: "the one after")
     after_a_power_cut = DiskStore(tmp_path)
     assert count(after_a_power_cut) == 0
     after_a_power_cut.close()

@@ -17,8 +17,10 @@ from epochfence.errors import UsageError
 MIN_JAVA_VERSION = 17
 """Apache Kafka 4's broker needs Java 17."""
 INSTALL_JAVA_HINT = (
-    "install it (Debian: apt-get install openjdk-17-jre-headless; macOS: brew install openjdk@17) or set JAVA_HOME"
+    "install it (Debian: apt-get install openjdk-17-jre-headless; macOS: brew install openjdk@17 && "
+    "export JAVA_HOME=$(brew --prefix openjdk@17)) or set JAVA_HOME"
 )
+"""Homebrew does not put its Java on PATH."""
 INSTALL_MAVEN_HINT = "install it (Debian: apt-get install maven; macOS: brew install maven)"
 MAVEN_TIMEOUT_S = 600
 """The first start downloads about 45 MB."""
@@ -48,6 +50,10 @@ def _query_java_version(java: str) -> int:
     command = [java, "-version"]
     try:
         output = subprocess.run(command, capture_output=True, text=True, timeout=_VERSION_TIMEOUT_S, check=True).stderr
+    except subprocess.CalledProcessError as error:
+        # macOS has a /usr/bin/java even without Java. That stub fails, and says why.
+        reason = error.stderr.strip().partition("\n")[0] or f"exit code {error.returncode}"
+        raise UsageError(f"{java} does not run ({reason}): {INSTALL_JAVA_HINT}") from None
     except (OSError, subprocess.SubprocessError) as error:
         raise UsageError(f"{java} does not run ({error}): {INSTALL_JAVA_HINT}") from None
     match = re.search(r'version "(?:1\.)?(\d+)', output)  # Java 8 reports itself as 1.8

@@ -1,5 +1,6 @@
 """Atomic and durable file writes."""
 
+import errno
 import fcntl
 import os
 import shutil
@@ -8,6 +9,7 @@ from pathlib import Path
 
 _PRIVATE_MODE = 0o600
 _DEFAULT_MODE = 0o666
+_UNSUPPORTED_ERRNOS = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 
 
 def replace_file(path: Path, text: str, *, private: bool = False, durable: bool = False) -> None:
@@ -27,7 +29,7 @@ def replace_file(path: Path, text: str, *, private: bool = False, durable: bool 
             file.write(text)
             if durable:
                 file.flush()
-                os.fsync(descriptor)
+                _sync_descriptor(descriptor)
         temp_path.replace(path)
     except BaseException:
         temp_path.unlink(missing_ok=True)
@@ -40,9 +42,18 @@ def sync_to_disk(path: Path) -> None:
     """Flush a file's contents or a directory's entries to disk. May raise OSError."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        if path.is_file() and hasattr(fcntl, "F_FULLFSYNC"):  # on macOS a plain fsync does not reach the disk
-            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
-        else:
-            os.fsync(descriptor)
+        _sync_descriptor(descriptor)
     finally:
         os.close(descriptor)
+
+
+def _sync_descriptor(descriptor: int) -> None:
+    """On macOS, fsync leaves the data in the drive's cache. Use F_FULLFSYNC where the file system supports it."""
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        try:
+            fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+            return
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED_ERRNOS:
+                raise
+    os.fsync(descriptor)

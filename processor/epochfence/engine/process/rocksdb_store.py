@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from epochfence.engine.table_writing import KeyValueRow
 from epochfence.errors import FencedError, StoreError, UsageError, extra
 from epochfence.logger import Logger
+from epochfence.system.boot_id import read_boot_id
 from epochfence.system.files import replace_file
 
 with extra("store"):
@@ -85,13 +86,13 @@ class DiskStore:
 
     def _was_open_during_reboot(self) -> bool:
         try:
-            return (self._directory / _BOOT_ID_FILE).read_text("utf-8") != _read_boot_id()
+            return (self._directory / _BOOT_ID_FILE).read_text("utf-8") != read_boot_id()
         except FileNotFoundError:
             return False  # the store was closed
 
     def _write_boot_id(self) -> None:
         """Sync the boot id to disk. This must precede any data write."""
-        replace_file(self._directory / _BOOT_ID_FILE, _read_boot_id(), durable=True)
+        replace_file(self._directory / _BOOT_ID_FILE, read_boot_id(), durable=True)
 
     def get(self, key: bytes) -> bytes | None:
         value: bytes | None = self._call_rocksdb(lambda: self._database.get(key))
@@ -152,10 +153,3 @@ def _with_upper_bound(end: bytes) -> ReadOptions:
     options = ReadOptions()
     options.set_iterate_upper_bound(end)
     return options
-
-
-def _read_boot_id() -> str:
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text("ascii")
-    except OSError:
-        return ""
