@@ -246,4 +246,4 @@ def test_damage_in_the_topic_is_named_by_its_place(cluster: Cluster, prefix: str
     assert damaged.returncode == 4
     assert len(damaged.stdout.splitlines()) == 1
     (line,) = damaged.stderr.decode().splitlines()
-    assert f"{prefix}decisions[2]@1 is no decision" in line
+    assert f"{prefix}decisions[2]@1 is not a decision" in line

@@ -200,7 +200,7 @@ def test_a_processor_that_dies_is_one_line_and_leaves_nothing_behind(
     os.kill(processor, signal.SIGKILL)
     _, said = process.communicate(timeout=60)
     assert process.returncode == 1
-    assert said.decode().startswith("epochfence: the processor left with exit code -9")
+    assert said.decode().startswith("epochfence: the processor stopped with exit code -9")
     assert len(said.decode().splitlines()) == 1
     # Its group is another matter: a static member that was killed is in it until its session is over.
     until(lambda: set(_left_of(cluster, prefix)) <= {f"{prefix}processor"})

@@ -190,7 +190,7 @@ def test_a_record_that_is_no_decision_stops_the_worker_each_time(sandbox: Sandbo
     for _ in range(2):
         with FaustWorker(sandbox, EXAMPLE, tmp_path) as worker:
             assert worker.wait_exit() != 0
-            assert "]@1 is no decision" in worker.said()
+            assert "]@1 is not a decision" in worker.said()
     assert len(worker.lines()) <= 2, "the one after the damage was never shown; the one before it may come again"
 
 
@@ -307,7 +307,7 @@ def test_a_worker_leaves_if_its_consumer_thread_ends_during_the_last_commit(sand
         worker.wait_lines(1)
         sandbox.send_raw("decisions", [(b"k", b"no decision")])
         assert worker.wait_exit() != 0
-        assert "]@1 is no decision" in worker.said()
+        assert "]@1 is not a decision" in worker.said()
 
 
 def test_a_decision_of_another_version_is_read_with_the_schema_from_the_topic(sandbox: Sandbox, tmp_path: Path) -> None:

@@ -107,7 +107,7 @@ def test_somebodys_open_transaction_is_no_damage_and_holds_up_no_other_input(san
 @pytest.mark.parametrize(
     ("others_read_it", "error", "says"),
     [
-        (True, ClusterError, r"results\[0\] is not fetched any more. A new start fetches it"),
+        (True, ClusterError, r"results\[0\] is not fetched any more. Restart the processor"),
         (False, PartitionFaultError, r"results\[0\]: there are records up to offset 3, but none from offset 0"),
     ],
 )

@@ -57,7 +57,7 @@ def test_the_calls_of_an_outage_share_their_reads(cluster, prefix, tmp_path):
             connection._point_lookup._read_records = lambda *place: reads.append(place) or records(*place)
             assert await asyncio.gather(*(connection.tool_call(0, offset) for offset in range(200))) == calls
             assert len(reads) < 10
-            with pytest.raises(LogError, match="is no ToolCall"):
+            with pytest.raises(LogError, match="is not a ToolCall"):
                 await connection.tool_call(0, 200)
 
     with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:

@@ -83,7 +83,7 @@ def test_a_gap_is_shown_accepted_and_said_for_ever(sandbox: Sandbox) -> None:
     kept = sandbox.call_id_in(1, "later")
     sandbox.send(builders.call(call_id=kept, occurred_at_ms=2**50))
     sandbox.delete_records("tool-calls", 1, lost[-1] + 1)
-    assert "`epochfence repair` shows the way out" in refuses(processor)
+    assert "`epochfence repair` to see how to recover" in refuses(processor)
 
     before = sandbox.ends()
     code, lines, _ = repair(sandbox)

@@ -136,7 +136,7 @@ def test_people_are_told_how_many_were_acknowledged(send: Send) -> None:
         ({**tool_call("1"), "timestamp_ms": 5}, "no field timestamp_ms"),
         ({**tool_call("1"), "\x1b[31mred": 5}, r"no field \x1b[31mred"),
         (b"\xff", "not a JSON object"),
-        ({"type": "decision"}, "type is none of"),
+        ({"type": "decision"}, "type must be one of"),
         ({"type": "timeout", "call_id": "1"}, "epoch is missing"),
         (tool_call("1", timeout_ms=0), "timeout_ms is 0: it must be a whole number from 1 to 2592000000"),
         (tool_call("é" * 129), "call_id has 258 bytes: it must have 1 to 256"),

@@ -139,7 +139,7 @@ def test_nothing_is_left_on_a_given_cluster(cluster: Cluster, tmp_path: Path) ->
 def test_where_the_processor_has_left_the_next_connection_says_so(cluster: Cluster, tmp_path: Path) -> None:
     write(tmp_path, PROCESSOR_HAS_LEFT)
     ran = pytest_of_a_user(tmp_path, **given(cluster))
-    assert "the processor left with exit code -9" in ran.stdout, ran.stdout + ran.stderr
+    assert "the processor stopped with exit code -9" in ran.stdout, ran.stdout + ran.stderr
 
 
 def test_without_a_container_engine_the_test_is_skipped_and_says_what_else_there_is(tmp_path: Path) -> None:

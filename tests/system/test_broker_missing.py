@@ -35,7 +35,9 @@ JAVA_8 = """echo 'java version "1.8.0_392"' >&2"""
 
 
 def test_no_java(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"needs Java 17 or newer and there is none: install it \(Debian: apt-get"):
+    with pytest.raises(
+        UsageError, match=r"needs Java 17 or newer, but java was not found.*: install it \(Debian: apt-get"
+    ):
         LocalBroker().start()
 
 
@@ -57,13 +59,13 @@ def test_java_home_comes_before_the_path(tmp_path: Path, monkeypatch: pytest.Mon
     (home / "bin").mkdir(parents=True)
     put(home, "java", JAVA_17)
     monkeypatch.setenv("JAVA_HOME", str(home))
-    with pytest.raises(UsageError, match=r"Maven \(mvn\) resolves the local broker's jars, and there is none"):
+    with pytest.raises(UsageError, match=r"needs Maven to download Kafka, but mvn was not found"):
         LocalBroker().start()
 
 
 def test_no_maven(tmp_path: Path) -> None:
     put(tmp_path, "java", JAVA_17)
-    with pytest.raises(UsageError, match=r"and there is none: install it \(Debian: apt-get install maven"):
+    with pytest.raises(UsageError, match=r"mvn was not found on PATH: install it \(Debian: apt-get install maven"):
         LocalBroker().start()
 
 
@@ -83,7 +85,7 @@ def test_the_demo_names_every_way_and_what_each_lacks() -> None:
     message = str(told.value)
     assert "EPOCHFENCE_BOOTSTRAP_SERVERS" in message
     assert "needs Java 17" in message
-    assert "no docker command" in message
+    assert "docker was not found" in message
     assert "\n" not in message
 
 
@@ -95,7 +97,7 @@ def test_a_docker_engine_that_does_not_answer(tmp_path: Path) -> None:
 def test_an_image_that_is_not_to_be_had(tmp_path: Path) -> None:
     put(tmp_path, "docker", """[ "$1" = version ] && echo 28 || { echo 'manifest unknown' >&2; exit 125; }""")
     with (
-        pytest.raises(UsageError, match=r"cannot run apache/kafka:\S+ \(manifest unknown\): pull it, or name one in"),
+        pytest.raises(UsageError, match=r"cannot run apache/kafka:\S+ \(manifest unknown\): pull it, or set \w+ to"),
         provide_cluster(load_settings(), lambda line: None),
     ):
         pass
@@ -123,5 +125,5 @@ def test_a_directory_that_cannot_be_made(tmp_path: Path) -> None:
 
 def test_a_state_file_of_something_else(tmp_path: Path) -> None:
     (tmp_path / "broker.json").write_text('["not ours"]')
-    with pytest.raises(UsageError, match="is not the state of a broker"):
+    with pytest.raises(UsageError, match="is not a valid broker state file"):
         LocalBroker(tmp_path).status()

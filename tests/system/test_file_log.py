@@ -126,7 +126,7 @@ def test_places_that_hold_no_log_are_refused_by_name(folder: Path, monkeypatch: 
 
     path = folder / "agent.epochfence"
     validate_log_path(path)
-    assert "there is no folder" in refused(folder / "missing" / "a")
+    assert "there is no directory" in refused(folder / "missing" / "a")
     path.write_bytes(b"")
     os.link(path, folder / "other")
     assert "hard link" in refused(path)
@@ -146,7 +146,7 @@ def test_places_that_hold_no_log_are_refused_by_name(folder: Path, monkeypatch: 
     mounts.write_text(f"2 1 {place} / {folder}/one\\040file rw shared:1 - ext4 /dev/x rw\n")
     assert is_single_file_mount(folder / "one file", mounts)
     assert not is_single_file_mount(folder, mounts)
-    with pytest.raises(UsageError, match="is a folder"):
+    with pytest.raises(UsageError, match="is a directory"):
         resolve_log_path(f"file:{folder}")
 
 
@@ -160,9 +160,9 @@ def test_a_folder_that_is_closed_to_this_user_is_named(folder: Path) -> None:
             if os.getuid() == 0:
                 os.setuid(65534)  # root may look everywhere
             for path in (closed / "agent.epochfence", closed / "inner" / "agent.epochfence"):
-                with pytest.raises(UsageError, match="closed to this user"):
+                with pytest.raises(UsageError, match="permission denied on a parent directory"):
                     resolve_log_path(f"file:{path}")
-            with pytest.raises(UsageError, match="closed to this user"):
+            with pytest.raises(UsageError, match="permission denied on a parent directory"):
                 validate_log_path(path)
             status = 0
         finally:
@@ -173,16 +173,16 @@ def test_a_folder_that_is_closed_to_this_user_is_named(folder: Path) -> None:
 def test_a_users_folder_that_cannot_be_made_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_DATA_HOME", "/proc/nowhere")
     monkeypatch.setattr(discovery.BrokerDirectory, "status", lambda broker: None)
-    with pytest.raises(UsageError, match="/proc/nowhere/epochfence cannot be made"):
+    with pytest.raises(UsageError, match="cannot create /proc/nowhere/epochfence"):
         discovery.find_log(Settings())
 
 
 def test_a_file_that_is_no_log(folder: Path) -> None:
     path = folder / "notes.txt"
     path.write_text("what an agent has noted\n" * 100)
-    with pytest.raises(UsageError, match="is no log"):
+    with pytest.raises(UsageError, match="is not an epochfence log"):
         LogFile(path)
-    with pytest.raises(UsageError, match="is no log"):
+    with pytest.raises(UsageError, match="is not an epochfence log"):
         LogFile(path, writable=True, prefix="epochfence.")
     assert path.read_text().startswith("what an agent")
     with pytest.raises(UsageError, match="there is no log at"):

@@ -68,6 +68,6 @@ def _provide_container(local_problem: str, progress: Progress) -> Iterator[Provi
                 broker.stop()
             return
     raise UsageError(
-        f"there is no Kafka to run on. One of three is enough. A cluster: {SET_CLUSTER_HINT}. "
-        f"A local broker: {local_problem}. Docker: {docker_problem}."
+        f"no Kafka is available. Set up any one of these. A cluster: {SET_CLUSTER_HINT}. A local broker: "
+        f"{local_problem}. Docker: {docker_problem}."
     )

@@ -35,7 +35,7 @@ class DockerBroker:
     def missing(self) -> str | None:
         """Return why Docker cannot be used and how to fix that, or None if it is available."""
         if shutil.which("docker") is None:
-            return f"there is no docker command: {INSTALL_DOCKER_HINT}"
+            return f"docker was not found on PATH: {INSTALL_DOCKER_HINT}"
         try:
             result = _run_docker("version", "--format", "{{.Server.Version}}")
         except subprocess.TimeoutExpired:
@@ -59,7 +59,9 @@ class DockerBroker:
             raise UsageError(f"Docker did not run {self.image} within {_PULL_TIMEOUT_S} s: pull it first") from None
         if result.returncode != 0:
             reason = _last_line(result.stderr)
-            raise UsageError(f"Docker cannot run {self.image} ({reason}): pull it, or name one in {IMAGE_VARIABLE}")
+            raise UsageError(
+                f"Docker cannot run {self.image} ({reason}): pull it, or set {IMAGE_VARIABLE} to another image"
+            )
         self._container_id = result.stdout.strip()
         bootstrap_servers = f"127.0.0.1:{port}"
         try:

@@ -39,7 +39,7 @@ def find_java() -> str:
     java = preferred or shutil.which("java")
     requirement = f"the local broker needs Java {MIN_JAVA_VERSION} or newer"
     if java is None:
-        raise UsageError(f"{requirement} and there is none: {INSTALL_JAVA_HINT}")
+        raise UsageError(f"{requirement}, but java was not found on PATH or in JAVA_HOME: {INSTALL_JAVA_HINT}")
     version = _query_java_version(java)
     if version < MIN_JAVA_VERSION:
         raise UsageError(f"{requirement}, {java} is Java {version}: {INSTALL_JAVA_HINT}")
@@ -70,7 +70,9 @@ def jars_are_resolved(jar_directory: Path, custom_pom: bytes | None = None) -> b
 def find_maven() -> str:
     maven = shutil.which("mvn")
     if maven is None:
-        raise UsageError(f"Maven (mvn) resolves the local broker's jars, and there is none: {INSTALL_MAVEN_HINT}")
+        raise UsageError(
+            f"the local broker needs Maven to download Kafka, but mvn was not found on PATH: {INSTALL_MAVEN_HINT}"
+        )
     return maven
 
 
@@ -91,8 +93,8 @@ def resolve_jars(jar_directory: Path, custom_pom: bytes | None = None) -> None:
         ) from None
     if result.returncode != 0:
         raise UsageError(
-            f"Maven cannot resolve the broker's jars ({_first_error(result.stdout + result.stderr)}): "
-            "check that Maven Central or a mirror in ~/.m2/settings.xml answers, then start again"
+            f"Maven cannot resolve the broker's jars ({_first_error(result.stdout + result.stderr)}): check that "
+            "Maven Central or a mirror in ~/.m2/settings.xml is reachable, then try again"
         )
     # This comes last, so that an interrupted download does not look complete.
     _marker_file(jar_directory).write_text(_hash_pom(custom_pom))

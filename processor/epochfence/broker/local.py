@@ -90,7 +90,9 @@ class LocalBroker:
                 running = self._start(timeout_s, progress, secure)
             elif secure is not None and secure != (running.clients is not None):
                 current_mode = "without TLS and users" if secure else "with TLS and users"
-                raise UsageError(f"the broker in {self.directory} runs {current_mode}: `epochfence broker stop` first")
+                raise UsageError(
+                    f"the broker in {self.directory} runs {current_mode}: run `epochfence broker stop` first"
+                )
             else:
                 # The process that started it may have died before it was ready.
                 self._wait_until_ready(timeout_s)
@@ -109,7 +111,7 @@ class LocalBroker:
             was_running = is_broker_process(state.pid, state.token)
             terminate(state.pid, state.token, STOP_TIMEOUT_S)
             if is_broker_process(state.pid, state.token):
-                raise ClusterError(f"the broker's process {state.pid} does not end, not even by SIGKILL")
+                raise ClusterError(f"the broker's process {state.pid} is still running after SIGKILL")
             self._files.write_state(replace(state, pid=None, token=None))
             return was_running
 

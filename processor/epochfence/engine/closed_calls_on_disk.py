@@ -171,7 +171,9 @@ class StoredTable:
         except DecodeError as error:
             # Deleting the checkpoint makes the next startup refill the store.
             self._store.delete_range(self._state_key, _get_prefix_end(self._state_key))
-            raise StoreError(f"the store has no valid record of a call: {error}. The next start fills it") from None
+            raise StoreError(
+                f"the store has no valid record of a call: {error}. Restart the processor to rebuild the store"
+            ) from None
         if is_ledger_key(call_id):
             key = call_id.encode()
             self._ledger_expiry_keys[key] = self._expiry_prefix + _encode_sortable_time(record.closed_at_ms or 0) + key

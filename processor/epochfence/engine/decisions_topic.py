@@ -159,12 +159,12 @@ class DecisionsTopic:
 
     def _invalid_decision_error(self, offset: int, reason: object) -> LogError:
         return self.build_error(
-            f"offset {offset} is no decision: {reason}",
-            "only the processor may write there, so take this right away from all other programs",
+            f"offset {offset} is not a decision: {reason}",
+            "only the processor may write there, so revoke the WRITE ACL of all other clients",
         )
 
     def build_gap_error(self, reason: str) -> LogError:
-        return self.build_error(reason, "`epochfence audit verify` names every place")
+        return self.build_error(reason, "`epochfence audit verify` lists all faults")
 
     def build_error(self, reason: str, hint: str = RESTORE_HINT) -> LogError:
         return startup_error(self._topic, self._partition_id, reason, hint, LogError)

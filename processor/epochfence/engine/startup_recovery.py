@@ -336,7 +336,7 @@ class Recovery:
                 raise self._startup_error(
                     topic,
                     f"the records from offset {next_offset} to {earliest - 1} are gone and were never decided",
-                    "`epochfence repair` shows the way out",
+                    "run `epochfence repair` to see how to recover",
                     GapError,
                 )
             if high_watermark < next_offset:

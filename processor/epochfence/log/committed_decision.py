@@ -44,7 +44,7 @@ def decode_committed(topic: str, record: CommittedRecord, decoder: "OutputDecode
         decision = decoder.decode_decision(record.value)
     except DecodeError as error:
         raise LogError(
-            f"{topic}[{record.partition}]@{record.offset} is no decision: {error}. Only the processor may write there. "
-            "`epochfence audit verify` lists all faults"
+            f"{topic}[{record.partition}]@{record.offset} is not a decision: {error}. Only the processor may write "
+            "there. `epochfence audit verify` lists all faults"
         ) from None
     return CommittedDecision(decision, record.partition, record.offset, record.timestamp_ms)

@@ -24,13 +24,17 @@ def find_cluster(settings: Settings) -> str:
     the local broker requires.
     """
     if settings.log is not None:
-        raise UsageError(f"the log is {settings.log}, and this needs a Kafka cluster: {SET_CLUSTER_HINT}")
+        raise UsageError(
+            f"the log is {settings.log}, but this needs a Kafka cluster. Remove --log, EPOCHFENCE_LOG or the log "
+            f"setting, and {SET_CLUSTER_HINT}"
+        )
     if settings.bootstrap_servers:
         return settings.bootstrap_servers
     broker = BrokerDirectory().status()
     if broker is None:
         raise ClusterError(
-            f"no cluster is named and no local broker runs: `epochfence broker start`, or {SET_CLUSTER_HINT}"
+            "no Kafka cluster is configured and no local broker is running: run `epochfence broker start`, or "
+            f"{SET_CLUSTER_HINT}"
         )
     require_sasl_user(settings, broker)
     return broker.bootstrap_servers
@@ -58,8 +62,8 @@ def find_log(settings: Settings) -> str:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     except OSError as error:
         raise UsageError(
-            f"no log is named, {reason}, and the folder {path.parent} cannot be made ({error.strerror}): name a log, "
-            "as file:agent.epochfence"
+            f"cannot create {path.parent} for the default log ({error.strerror}): choose a log, such as "
+            "EPOCHFENCE_LOG=file:agent.epochfence"
         ) from None
     _warn_about_default_log(reason, to_file_address(path))
     return to_file_address(resolve_log_path(to_file_address(path)))
@@ -84,8 +88,8 @@ def _warn_about_default_log(reason: str, address: str) -> None:
 def require_sasl_user(settings: Settings, broker: RunningBroker) -> None:
     if broker.clients is not None and "sasl.username" not in settings.kafka:  # `clients` is set only with SASL
         raise UsageError(
-            f"the local broker needs a user. {broker.clients} has the settings of one for each role: give one with "
-            "--config, or name it in EPOCHFENCE_CONFIG"
+            f"the local broker needs a user. {broker.clients} has a config file for each role: pass one with --config "
+            "or EPOCHFENCE_CONFIG"
         )
 
 

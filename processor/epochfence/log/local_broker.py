@@ -111,7 +111,8 @@ class BrokerDirectory:
             return None
         except (ValueError, TypeError):
             raise UsageError(
-                f"{self.state_file} is not the state of a broker: end its process by hand if it runs, delete the file"
+                f"{self.state_file} is not a valid broker state file: stop the broker's Java process if it is "
+                "running, then delete the file"
             ) from None
         except OSError as error:
             raise UsageError(f"{self.state_file} cannot be read: {error.strerror}") from None

@@ -99,11 +99,11 @@ def parse_event_line(line: bytes, line_index: int, *, now_ms: int | None = None)
 
 def _pop_event_type(values: dict[str, Any]) -> str:
     if "type" not in values:
-        raise LineError("type is missing")
+        raise LineError(f"type is missing: set it to one of {', '.join(EVENT_TYPES)}")
     raw_type = values.pop("type")
     event_type = raw_type.strip().lower() if isinstance(raw_type, str) else ""
     if event_type not in EVENT_TYPES:
-        raise LineError(f"type is none of {', '.join(EVENT_TYPES)}, but {_preview(raw_type)}")
+        raise LineError(f"type must be one of {', '.join(EVENT_TYPES)}, not {_preview(raw_type)}")
     return event_type
 
 
@@ -136,7 +136,7 @@ def _parse_object(line: bytes) -> dict[str, Any]:
         )
     except json.JSONDecodeError as error:
         if text.strip() in ("[", "{"):
-            raise LineError("not a JSON object: an event must stand on one line") from None
+            raise LineError("not a JSON object: an event must be on one line (convert with `jq -c`)") from None
         hint = _describe_character(text, error.pos)
         raise LineError(f"not a JSON object: {error.msg}, at character {error.colno}{hint}") from None
     except RecursionError:
@@ -165,7 +165,7 @@ def _reject_duplicate_keys(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
     values: dict[str, Any] = {}
     for name, value in pairs:
         if name in values:
-            raise LineError(f"{name} is there twice")
+            raise LineError(f"{name} appears twice")
         values[name] = value
     return values
 
@@ -205,7 +205,7 @@ def _parse_enum(name: str, avro_type: dict[str, Any], value: Any) -> StrEnum:
     symbol = value.strip().upper() if isinstance(value, str) and value.isascii() else value
     # Every enum's last symbol, for decoders only.
     if symbol not in avro_type["symbols"] or symbol == Outcome.UNRECOGNIZED:
-        raise LineError(f"{name} is none of {', '.join(avro_type['symbols'][:-1])}, but {_preview(value)}")
+        raise LineError(f"{name} must be one of {', '.join(avro_type['symbols'][:-1])}, not {_preview(value)}")
     return ENUMS[avro_type["name"]](symbol)
 
 
@@ -219,7 +219,7 @@ def _parse_labels(name: str, value: Any) -> dict[str, str]:
 
 def _parse_string(name: str, value: Any) -> str:
     if not isinstance(value, str):
-        raise LineError(f"{name} is not a string, but {_preview(value)}")
+        raise LineError(f"{name} must be a string, not {_preview(value)}")
     _encode_utf8(name, value)
     return value
 
@@ -233,7 +233,7 @@ def _parse_integer(name: str, value: Any) -> int:
         number = _to_exact_int64(value.strip().replace("_", ""))
     if type(number) is not int or number not in _INT64:
         allowed = f" (allowed: {_RANGE_HINTS[name]})" if name in _RANGE_HINTS else ""
-        raise LineError(f"{name} is not a 64-bit integer, but {_preview(value)}{allowed}")
+        raise LineError(f"{name} must be a 64-bit integer, not {_preview(value)}{allowed}")
     return number
 
 
@@ -258,8 +258,8 @@ def _parse_bytes(name: str, value: Any) -> bytes:
         except LineError:  # also a ValueError
             raise
         except ValueError:
-            raise LineError(f"{name} has a number that JSON does not have") from None
-    raise LineError(f"{name} is neither a string nor a base64 object, nor another JSON object or array")
+            raise LineError(f"{name} contains NaN, Infinity or a number out of range") from None
+    raise LineError(f"{name} must be a string, a JSON object or array, or a base64 object")
 
 
 def _from_base64(name: str, text: Any) -> bytes:

@@ -72,7 +72,7 @@ class Registry:
             exists, avro_text, retry_reason = self._request_schema(schema_id)
             if retry_reason is None:
                 break
-            self._log(f"the schema registry at {self._display_url} {retry_reason}; schema {schema_id} is waited for")
+            self._log(f"the schema registry at {self._display_url} {retry_reason}; waiting for schema {schema_id}")
             self._sleep_unless_stopped(schema_id, wait_ms)
         if exists:  # a missing id may still be registered later
             self._schemas_by_id[schema_id] = avro_text
@@ -164,7 +164,9 @@ def _parse_urls(url: str) -> list[SplitResult]:
     except ValueError:
         is_valid = False
     if not is_valid:
-        raise UsageError("schema_registry_url is not a url: give http://host:port or https://host:port, with its path")
+        raise UsageError(
+            "schema_registry_url is not a valid URL: write http://host:port or https://host:port, with its path"
+        )
     return addresses
 
 

@@ -45,7 +45,7 @@ def test_a_record_that_is_none_ends_the_process_and_the_next_start_does_not_beli
     table.fill([(b"7", encode_record(record)), (CHECKPOINT_KEY, dict(rows())[CHECKPOINT_KEY])])
     (closed,) = (key for key in store.values if key[4:5] == b"c")
     store.values[closed] = b"damaged"
-    with pytest.raises(StoreError, match="The next start fills it"):
+    with pytest.raises(StoreError, match="Restart the processor to rebuild the store"):
         table.get_record("7")
     assert StoredTable(0, store, DECODER).read_checkpoint() is None
 

@@ -189,7 +189,7 @@ def test_the_address_may_stand_under_kafka_where_it_is_the_same() -> None:
     ],
 )
 def test_a_property_that_librdkafka_refuses_is_the_callers_mistake_in_one_line(kafka: dict[str, Any]) -> None:
-    with pytest.raises(UsageError, match=r"\[kafka\] do not fit") as raised:
+    with pytest.raises(UsageError, match=r"invalid setting under \[kafka\]") as raised:
         close(open_client(Consumer, config("reader", kafka=kafka)))
     assert "\n" not in str(raised.value)
 
@@ -272,7 +272,7 @@ def test_settings_that_have_worked_are_not_called_wrong(tmp_path: Path) -> None:
     """A file of the settings is missing for a moment, for example while certificates are renewed."""
     authorities = tmp_path / "ca.pem"
     settings = {"kafka": {"security.protocol": "ssl", "ssl.ca.location": str(authorities)}}
-    with pytest.raises(UsageError, match="do not fit"):
+    with pytest.raises(UsageError, match="invalid setting"):
         open_client(Producer, config("sender", **settings))
     authorities.write_bytes(certificate())
     close(open_client(Producer, config("sender", **settings)))

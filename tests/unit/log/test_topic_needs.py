@@ -173,7 +173,7 @@ def test_a_token_service_that_is_away_is_no_wrong_setup(monkeypatch):
     def without_a_token(config):
         raise KafkaException(KafkaError(KafkaError._AUTHENTICATION, "OAuth token not set within 10 seconds timeout"))
 
-    with pytest.raises(ClusterError, match="token_provider has given no token"):
+    with pytest.raises(ClusterError, match="token_provider returned no token"):
         open_client(without_a_token, {"client.id": "never opened"})
 
 

@@ -77,7 +77,7 @@ def test_a_void_run_right_after_the_stored_position_is_not_published(kafka, topi
     ("code", "raised", "message"),
     [
         (OUTAGE, ClusterError, "could not write to m."),
-        (KafkaError.UNKNOWN_TOPIC_OR_PART, ClusterError, "is not there any more"),
+        (KafkaError.UNKNOWN_TOPIC_OR_PART, ClusterError, "no longer exists"),
         (KafkaError.MSG_SIZE_TOO_LARGE, UsageError, "raise its max.message.bytes"),
     ],
 )

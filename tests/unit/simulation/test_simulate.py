@@ -351,6 +351,6 @@ def test_many_failures_are_told_in_one_line() -> None:
 def test_lines_that_are_no_events_are_told_with_their_reason() -> None:
     run = simulate(get_trace("poison_between_events"))
     assert [number for number, _ in run.not_events] == [1, 2]
-    assert "epoch is not a 64-bit integer" in run.not_events[1][1]
+    assert "epoch must be a 64-bit integer" in run.not_events[1][1]
     assert format_report(run)[2] == "naive_broken=False naive=7 OPEN | - | - | 7 HELD"
     assert as_json(run)["not_events"][1] == {"line": 2, "why": run.not_events[1][1]}

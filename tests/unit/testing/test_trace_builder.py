@@ -99,13 +99,13 @@ def test_a_trace_read_from_lines_goes_on_with_its_newest_call() -> None:
     [
         (
             lambda trace: trace.timeout(cause="DEADLIN"),
-            "a timeout cannot say that: cause is none of DEADLINE, CANCELLED",
+            "a timeout cannot say that: cause must be one of DEADLINE, CANCELLED",
         ),
-        (lambda trace: trace.timeout(epoch="one"), "epoch is not a 64-bit integer"),
-        (lambda trace: trace.call("8", tool="t", policy="REPLAI"), "policy is none of COMPENSATE, REPLAY"),
-        (lambda trace: trace.call("8", tool="t", arguments=12), "arguments is neither a string nor"),
-        (lambda trace: trace.success(1, payload=12), "payload is neither a string nor"),
-        (lambda trace: trace.success(1, execution_id=b"a"), "execution_id is not a string"),
+        (lambda trace: trace.timeout(epoch="one"), "epoch must be a 64-bit integer"),
+        (lambda trace: trace.call("8", tool="t", policy="REPLAI"), "policy must be one of COMPENSATE, REPLAY"),
+        (lambda trace: trace.call("8", tool="t", arguments=12), "arguments must be a string, a JSON"),
+        (lambda trace: trace.success(1, payload=12), "payload must be a string, a JSON"),
+        (lambda trace: trace.success(1, execution_id=b"a"), "execution_id must be a string"),
     ],
 )
 def test_an_impossible_event_is_refused_where_it_is_built(say: Callable[[Trace], Trace], why: str) -> None:

@@ -256,11 +256,11 @@ def test_a_body_that_is_json_is_its_canonical_text() -> None:
 @pytest.mark.parametrize(
     ("wrong", "why"),
     [
-        (line(CALL, timeout_ms="soon"), 'timeout_ms is not a 64-bit integer, but "soon" (allowed: 1 to 2592000000'),
-        (line(CALL, timeout_ms=True), "timeout_ms is not a 64-bit integer, but true (allowed"),
-        (line(CALL, call_id=7), "call_id is not a string, but 7"),
-        (line(CALL, tool="x" * 99_000, policy="stop"), 'policy is none of COMPENSATE, REPLAY, but "stop"'),
-        (line(TIMEOUT, cause="x" * 99_000), 'but "' + "x" * 59 + "…"),
+        (line(CALL, timeout_ms="soon"), 'timeout_ms must be a 64-bit integer, not "soon" (allowed: 1 to 2592000000'),
+        (line(CALL, timeout_ms=True), "timeout_ms must be a 64-bit integer, not true (allowed"),
+        (line(CALL, call_id=7), "call_id must be a string, not 7"),
+        (line(CALL, tool="x" * 99_000, policy="stop"), 'policy must be one of COMPENSATE, REPLAY, not "stop"'),
+        (line(TIMEOUT, cause="x" * 99_000), 'not "' + "x" * 59 + "…"),
         (line(CALL, "call_id", callid="7"), "tool_call has no field callid (did you mean call_id?)"),
         (line(CALL, "tool"), "tool is missing"),
         (line(CALL) + b",", "not a JSON object: Extra data, at character 77"),

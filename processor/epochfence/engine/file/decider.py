@@ -174,7 +174,10 @@ class Decider:
             return ArchiveCommandResult(has_more=not self._log.vacuum()), []
         if command == archive_commands.TRUNCATE_WAL:
             return ArchiveCommandResult(has_more=not self._log.truncate_wal()), []
-        raise UsageError(f"the processor of {self._path} is older than this command: end the programs that use it")
+        raise UsageError(
+            f"the processor of {self._path} is older than this command: stop the programs that use the log, then try "
+            "again"
+        )
 
     def _expire_calls(
         self, older_than_ms: int, trust_clock: bool = False

@@ -55,7 +55,9 @@ def _listen(path: Path) -> socket.socket:
         listener.listen(_LISTEN_BACKLOG)
     except OSError as error:
         listener.close()
-        raise UsageError(f"{path}: its folder allows no socket ({error.strerror}): name a file elsewhere") from None
+        raise UsageError(
+            f"{path}: cannot create a Unix socket in its directory ({error.strerror}): choose another directory"
+        ) from None
     finally:
         os.umask(old_umask)
     listener.setblocking(False)
@@ -246,7 +248,7 @@ class Server:
                     self._decide_batch([item])
                 return
             log.exception("an event has found a bug in this program, and is refused")
-            self._reject(batch, LogError(f"the event has found a bug in epochfence ({type(error).__name__}: {error})"))
+            self._reject(batch, LogError(f"the event triggered a bug in epochfence ({type(error).__name__}: {error})"))
             return
         self._respond(batch, result)
 

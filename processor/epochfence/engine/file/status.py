@@ -29,7 +29,7 @@ def serve_status(
     except OSError as error:
         reason = f"metrics_address: {metrics_address} cannot be bound: {error.strerror or error}"
         if required:
-            raise UsageError(f"{reason}. Another process may have it: choose another port, or leave it empty") from None
+            raise UsageError(f"{reason}. Choose a free port on this machine, or leave it empty") from None
         log.warning("no metrics", why=reason)
         yield should_stop
         return

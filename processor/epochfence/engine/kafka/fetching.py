@@ -185,7 +185,7 @@ class Fetcher:
         }
         reason = self._connection_watch.detect_stall(self._consumer, positions, self._reader_config)
         if reason is not None:
-            raise ClusterError(f"the consumer has lost the cluster: {reason}. A new start connects again")
+            raise ClusterError(f"the consumer has lost the cluster: {reason}. Restart the processor to reconnect")
 
     def _get_fetched_offset(self, task: PartitionTask, input_index: int) -> int:
         return max(task.merge.get_position(input_index), self._eof_offsets.get((input_index, task.partition_id), 0))
@@ -337,7 +337,7 @@ class Fetcher:
             return
         position.offset = fetched_to
         if probe_readable(self._reader_config, position):
-            raise ClusterError(f"{topic}[{partition}] is not fetched any more. A new start fetches it")
+            raise ClusterError(f"{topic}[{partition}] is not fetched any more. Restart the processor")
         raise PartitionFaultError(
             partition,
             f"{topic}[{partition}]: there are records up to offset {stable_offset}, but none from offset {fetched_to} "

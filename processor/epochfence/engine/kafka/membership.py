@@ -84,7 +84,9 @@ class Membership:
         self._times_unlisted = self._times_unlisted + 1 if is_group_stable and not is_listed else 0
         # Tolerate one miss, as the consumer may be about to join.
         if self._times_unlisted > 1:
-            raise ClusterError(f"the group {self._group} has forgotten this slot. A new start joins it again")
+            raise ClusterError(
+                f"the group {self._group} no longer has this slot as a member. Restart the processor to rejoin"
+            )
 
     def is_replaced(self, *, is_fenced: bool = False) -> bool:
         """Whether the group lists another member for the slot. Raises ClusterError if no broker answers."""

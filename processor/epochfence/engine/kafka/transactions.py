@@ -489,8 +489,8 @@ class Transactions:
         if hint := get_compression_hint(error):
             return UsageError(f"could not {step}: {error.str()}. {hint}")
         return ClusterError(
-            f"could not {step}, and the result is not known: {error.str()}. A new start continues, and no event "
-            "is lost or decided twice. If this happens again, run `epochfence doctor`"
+            f"could not {step}, and the result is not known: {error.str()}. Restart the processor: no event is lost "
+            "or decided twice. If this happens again, run `epochfence doctor`"
         )
 
 

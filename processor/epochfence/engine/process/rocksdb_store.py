@@ -58,7 +58,7 @@ class DiskStore:
             self._database = self._open()
             if self._was_open_during_reboot():
                 self._database.close()
-                self._database = self._recreate("the machine has stopped while it was open")
+                self._database = self._recreate("the machine rebooted while it was open")
             self._write_boot_id()
         except OSError as error:
             raise UsageError(f"store_directory: {error.strerror}: {directory}") from None
@@ -72,7 +72,10 @@ class DiskStore:
                 if _LOCK_ERROR_TEXT not in str(error):
                     return self._recreate(str(error))
                 if time.monotonic() > deadline:
-                    message = f"store_directory: another process has {self._directory}. One slot is for one process"
+                    message = (
+                        f"store_directory: another process has locked {self._directory}. Give each processor its own "
+                        "--slot"
+                    )
                     raise FencedError(message) from None
             time.sleep(_LOCK_POLL_INTERVAL_S)
 
@@ -146,7 +149,9 @@ class DiskStore:
             return operation()
         except Exception as error:  # noqa: BLE001 - as above
             self._has_failed = True
-            raise StoreError(f"the store in {self._directory} failed: {error}. The next start fills it") from None
+            raise StoreError(
+                f"the store in {self._directory} failed: {error}. Restart the processor to rebuild the store"
+            ) from None
 
 
 def _with_upper_bound(end: bytes) -> ReadOptions:

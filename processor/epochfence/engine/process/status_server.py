@@ -179,7 +179,7 @@ def _bind(settings: Settings, worker_index: int, metrics: Metrics) -> StatusServ
     except OSError as error:
         reason = f"metrics_address: {host}:{port} cannot be bound: {error.strerror or error}"
         if "metrics_address" in settings.model_fields_set:
-            raise UsageError(f"{reason}. Another process may have it: choose another port, or leave it empty") from None
+            raise UsageError(f"{reason}. Choose a free port on this machine, or leave it empty") from None
         log.warning("no metrics: set metrics_address to an address of this process's own", why=reason)
         return None
 

@@ -119,7 +119,7 @@ class TemporaryProcessor:
         if code is None:
             return
         error_type = _ERROR_BY_EXIT_CODE.get(code, EpochfenceError)
-        raise error_type(f"the processor left with exit code {code}{self._read_error_suffix()}")
+        raise error_type(f"the processor stopped with exit code {code}{self._read_error_suffix()}")
 
     def _read_error_suffix(self) -> str:
         lines = self._stderr_path.read_text("utf-8", "replace").strip().splitlines()

@@ -187,7 +187,8 @@ class Worker:
             if self._should_stop():
                 raise ClusterError("fenced, and stopped during the check. Another process may have this slot") from None
             raise ClusterError(
-                "fenced, and no running process with this slot was found. A new start continues from the last commit"
+                "fenced, and no running process with this slot was found. Restart the processor to continue from the "
+                "last commit"
             ) from None
 
     def _run_and_close(self) -> None:
@@ -215,11 +216,11 @@ class Worker:
             return ClusterError(f"the consumer cannot continue: {error.args[0].str()}")
         message = str(error) if isinstance(error, FencedError) else f"fenced ({error.args[0].str()})"
         if self._membership.is_replaced(is_fenced=isinstance(error, ConsumerFencedError)):
-            hint = "One slot is for one process: start others with another --slot"
+            hint = "Give each processor its own --slot"
             return FencedError(f"{message}: another process has this slot. {hint}")
         return ClusterError(
             f"{message}, and no other process with this slot was found. The usual cause is a pause longer than "
-            "transaction_timeout_ms. A new start continues from the last commit"
+            "transaction_timeout_ms. Restart the processor to continue from the last commit"
         )
 
     def _run_loop(self) -> None:
@@ -407,7 +408,7 @@ class Worker:
         if failed := self._partitions.failed_rewinds:
             # The partition was not lost after all, but it could not be rewound, so it must not be decided further.
             raise ClusterError(
-                f"partition {min(failed)} could not be read again from its last commit. A new start does that"
+                f"partition {min(failed)} could not be read again from its last commit. Restart the processor"
             )
         if not self._just_assigned:
             return False

@@ -99,7 +99,10 @@ class LogFile:
                 _create_private_file(path)
                 _wait_for_deleted_wal(path)
             elif not path.exists():
-                raise UsageError(f"there is no log at {path}: a client or `epochfence run` creates it")
+                raise UsageError(
+                    f"there is no log at {path}: check the path. A client or `epochfence run` creates the log on "
+                    "first use"
+                )
             self._db = _connect(path, writable)
             self._records = RecordStore(self._db)
             self._side_files: SideFiles | None = None
@@ -111,8 +114,8 @@ class LogFile:
                 self._load_topic_metadata()
                 if prefix is not None and self.prefix != prefix:
                     raise UsageError(
-                        f"{path} has topics with the prefix {self.prefix!r}, and topic_prefix is {prefix!r}: name "
-                        "another file, or that prefix"
+                        f"{path} has topics with the prefix {self.prefix!r}, but topic_prefix (--prefix) is "
+                        f"{prefix!r}: use the file's prefix, or choose another file"
                     )
             except BaseException:
                 self._db.close()
@@ -137,7 +140,7 @@ class LogFile:
         if application == 0 and version == 0 and self._query_value("SELECT count(*) FROM sqlite_master") == 0:
             return  # new, or its creation was interrupted
         if application != _APPLICATION_ID:
-            raise UsageError(f"{self.path} is a database of another program: name another file")
+            raise UsageError(f"{self.path} is a database of another program: choose another file")
         if version > FORMAT:
             raise UsageError(f"{self.path} was written by a newer epochfence: use that version")
 
@@ -150,7 +153,7 @@ class LogFile:
         self._db.execute("PRAGMA synchronous = EXTRA")
         if self._query_value("PRAGMA journal_mode = WAL") != "wal":
             raise UsageError(
-                f"{self.path}: the file system has no shared memory, which the log needs: name another file"
+                f"{self.path}: the file system has no shared memory, which the log needs: choose another file"
             )
         self._db.execute("PRAGMA fullfsync = ON")  # on macOS a plain fsync does not reach the disk
         self._db.execute(f"PRAGMA wal_autocheckpoint = {_WAL_PAGES}")
@@ -209,7 +212,7 @@ class LogFile:
 
     def _load_topic_metadata(self) -> None:
         if self._query_value("PRAGMA application_id") == 0:
-            raise UsageError(f"{self.path} holds no log yet")
+            raise UsageError(f"{self.path} holds no log yet: a client or `epochfence run` creates it")
         self.prefix: str = self._query_value("SELECT value FROM about WHERE name = 'topic prefix'")
         ids = dict(self._db.execute("SELECT name, id FROM topics"))
         self.topic_metadata = TopicFacts(
@@ -275,7 +278,10 @@ class LogFile:
             with sqlite_fork_guard, suppress(sqlite3.Error):  # `close` retries
                 self._db.rollback()
                 self._side_files.checkpoint_wal()
-            raise DiskError(f"{deleted} was deleted while the log was in use. Leave the files beside a log alone")
+            raise DiskError(
+                f"{deleted} was deleted while the log was in use. Do not delete a log's -wal, -shm, -lock or -socket "
+                "files"
+            )
 
     def sync(self) -> None:
         """Make all visible records durable. Raises DiskError on failure.
@@ -290,7 +296,7 @@ class LogFile:
         except OSError as error:
             if error.errno in _TOO_MANY_OPEN:
                 raise _too_many_files_error(self.path) from None
-            raise DiskError(f"the disk of {self.path} fails ({error.strerror}): see the system's log") from None
+            raise DiskError(f"disk I/O error on {self.path} ({error.strerror}): check the system log") from None
 
     def append(self, topic: str, partition: int, rows: Iterable[Row]) -> None:
         """Write records of any topic but `epoch-table`."""
@@ -526,9 +532,9 @@ def translate_file_errors(path: Path) -> Iterator[None]:
     except sqlite3.OperationalError as error:
         raise _translate_sqlite_error(path, error) from None
     except sqlite3.DatabaseError as error:
-        remedy = "name another file, or restore this one from a copy"
+        remedy = "choose another file, or restore this one from a copy"
         if "not a database" in str(error):
-            raise UsageError(f"{path} is no log: {remedy}") from None
+            raise UsageError(f"{path} is not an epochfence log: {remedy}") from None
         raise LogError(f"{path} is damaged ({error}): {remedy}") from None
 
 
@@ -545,7 +551,7 @@ def _translate_sqlite_error(path: Path, error: sqlite3.OperationalError) -> Epoc
     if name.startswith(("SQLITE_READONLY", "SQLITE_CANTOPEN", "SQLITE_PERM")):
         return _permission_error(path, error)
     if name.startswith("SQLITE_IOERR"):
-        return DiskError(f"the disk of {path} fails ({error}, {name}): see the system's log")
+        return DiskError(f"disk I/O error on {path} ({error}, {name}): check the system log")
     if name.startswith("SQLITE_BUSY"):
         return ClusterError(f"another program holds {path} ({error}): only epochfence may write to it")
     return ClusterError(f"{path}: {error}")
@@ -566,7 +572,9 @@ def _disk_full_error(path: Path) -> ClusterError:
 
 
 def _permission_error(path: Path, error: Exception) -> UsageError:
-    return UsageError(f"{path} cannot be opened or written ({error}): see whose file and folder it is")
+    return UsageError(
+        f"{path} cannot be opened or written ({error}): check the owner and permissions of the file and its directory"
+    )
 
 
 def _too_many_files_error(path: Path) -> ClusterError:

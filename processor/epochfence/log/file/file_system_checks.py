@@ -25,7 +25,10 @@ _BTIME_OFFSET = 80
 
 
 def unreachable_path_error(path: Path) -> UsageError:
-    return UsageError(f"{path} cannot be reached, because a folder above it is closed to this user: name another file")
+    return UsageError(
+        f"{path} cannot be reached: permission denied on a parent directory. Fix its permissions, or choose another "
+        "file"
+    )
 
 
 def validate_log_path(path: Path) -> None:
@@ -39,26 +42,26 @@ def validate_log_path(path: Path) -> None:
 def _validate_log_path(path: Path) -> None:
     directory = path.parent
     if not directory.is_dir():
-        raise UsageError(f"{path}: there is no folder {directory}")
+        raise UsageError(f"{path}: there is no directory {directory}. Create it, or choose another file")
     if not os.access(directory, os.W_OK | os.X_OK) or (path.exists() and not os.access(path, os.R_OK | os.W_OK)):
         raise UsageError(
-            f"{path}, or a file beside it, cannot be written, and the log needs both. Name another file, or check the "
-            "owner and the permissions of the folder"
+            f"{path}, or a file beside it, cannot be written, and the log needs both. Check the owner and permissions "
+            "of the file and its directory, or choose another file"
         )
     fs_type = read_file_system_type(directory)
     if _NETWORK_FS_TYPES.fullmatch(fs_type):
         raise UsageError(
-            f"{path} lies on a network file system ({fs_type}), where locks do not hold between machines and the log "
-            "would be damaged: name a file on a disk of this machine, or use a Kafka cluster for several machines"
+            f"{path} is on a network file system ({fs_type}), where locks do not hold between machines and the log "
+            "would be damaged: choose a file on a local disk, or use a Kafka cluster for several machines"
         )
     if _VM_SHARED_FS_TYPES.fullmatch(fs_type):
         raise UsageError(
-            f"{path} lies in a folder of the machine around this one ({fs_type}), where the log would be damaged: "
-            "name a file elsewhere; with Docker, in a named volume"
+            f"{path} is in a directory shared with the VM's host ({fs_type}), where the log would be damaged: choose "
+            "another directory. With Docker, use a named volume"
         )
     if is_single_file_mount(path):
         raise UsageError(
-            f"{path} is mounted without its folder. The log also needs the files beside it: mount the folder"
+            f"{path} is mounted without its directory. The log also needs the files beside it: mount the directory"
         )
     with suppress(FileNotFoundError):
         if path.stat().st_nlink > 1:

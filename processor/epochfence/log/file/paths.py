@@ -48,7 +48,7 @@ def resolve_log_path(address: str) -> Path:
     except (OSError, RuntimeError) as error:
         raise UsageError(f"{path}: {error}") from None
     if is_directory:
-        raise UsageError(f"{path} is a folder: name a file in it, as {SCHEME}{path / 'agent.epochfence'}")
+        raise UsageError(f"{path} is a directory: choose a file in it, such as {SCHEME}{path / 'agent.epochfence'}")
     return path
 
 

@@ -161,7 +161,10 @@ def connect_to_processor(path: Path, options: ProcessorOptions) -> socket.socket
             if killed_count == _MAX_START_ATTEMPTS:
                 raise
         if time.monotonic() > deadline_s:
-            raise ClusterError(f"another process has the log {path} and does not answer")
+            raise ClusterError(
+                f"another process has locked the log {path} and does not answer. Find it with `lsof` on "
+                f"{path.name}-lock, then resume or stop it"
+            )
         time.sleep(_RETRY_DELAY_S)
 
 

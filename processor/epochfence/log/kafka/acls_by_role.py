@@ -136,7 +136,7 @@ def _is_denied(allowed: frozenset[str] | None, acl: Acl) -> bool:
 def format_missing_acls(role: Role, missing: Sequence[Acl]) -> str:
     if not missing:
         return ""
-    return f"the cluster does not give the {role} the right {', '.join(map(str, missing))}"
+    return f"missing ACL for the {role} role: {', '.join(map(str, missing))}"
 
 
 def raise_for_missing_acls(role: Role, missing: Sequence[Acl]) -> None:

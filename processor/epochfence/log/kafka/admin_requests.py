@@ -129,7 +129,7 @@ def _is_leaderless(future: "Future[ListOffsetsResultInfo]") -> bool:
 
 def translate_kafka_error(action: str, error: KafkaError, required_acl: str = "") -> ClusterError | UsageError:
     if error.code() in UNAUTHORIZED_CODES:
-        return missing_acl_error(action, required_acl or f"the one behind {error.name()}")
+        return missing_acl_error(action, required_acl or f"unknown ({error.name()})")
     if hint := get_compression_hint(error):
         return UsageError(f"could not {action}: {error.str()}. {hint}")
     if error.code() in _INVALID_REQUEST_CODES:
@@ -151,8 +151,8 @@ def format_describe_acl(topic: str) -> str:
 
 def missing_acl_error(action: str, required_acl: str) -> AccessError:
     return AccessError(
-        f"could not {action}: the cluster does not allow it. A right is missing: {required_acl}. "
-        "`epochfence topics acls` prints what each role needs"
+        f"could not {action}: not authorized. Missing ACL: {required_acl}. `epochfence topics acls` prints what each "
+        "role needs"
     )
 
 
@@ -173,7 +173,7 @@ def lost_topic_error(topic: str, reason: str) -> ClusterError | UsageError:
         # The last report is old, so this is a new outage.
         first_s = now_s
     _missing_topics[topic] = first_s, now_s
-    message = f"{topic} is not there any more: {reason}. See `epochfence topics check`"
+    message = f"{topic} no longer exists: {reason}. See `epochfence topics check`"
     return UsageError(message) if now_s - first_s > _MISSING_TOPIC_GRACE_S else ClusterError(message)
 
 
@@ -184,6 +184,6 @@ def mark_topic_present(topic: str) -> None:
 
 def no_response_error(action: str, reason: str) -> ClusterError:
     return ClusterError(
-        f"could not {action}: the cluster does not answer ({reason}). Check that it runs, and check bootstrap_servers "
-        "and [kafka]. `epochfence broker start` starts one on this machine"
+        f"could not {action}: the cluster does not answer ({reason}). Check that Kafka is running, its address "
+        "(bootstrap_servers) and the [kafka] settings. For a local broker, run `epochfence broker start`"
     )

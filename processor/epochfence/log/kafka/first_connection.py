@@ -108,20 +108,20 @@ def _build_auth_error(config: Mapping[str, Any], auth_failure: KafkaError) -> Ac
     reason = _extract_reason(auth_failure)
     bootstrap = config["bootstrap.servers"]
     if auth_failure.code() == KafkaError._AUTHENTICATION:
-        user = config.get("sasl.username", "us")
+        user = config.get("sasl.username", "this client")
         return AccessError(
-            f"the cluster at {bootstrap} refuses {user}: {reason}. Under [kafka], check sasl.username, "
+            f"SASL authentication of {user} failed at {bootstrap}: {reason}. Under [kafka], check sasl.username, "
             "sasl.password and sasl.mechanism"
         )
     if _TLS_ALERT_TEXT in reason:
         return AccessError(
-            f"the cluster at {bootstrap} refuses our certificate, or needs one: {reason}. Under [kafka], check "
-            "ssl.certificate.location and ssl.key.location"
+            f"the cluster at {bootstrap} rejected the client certificate, or requires one: {reason}. Under [kafka], "
+            "check ssl.certificate.location and ssl.key.location"
         )
     reason = _diagnose_certificate(config) or reason
     return AccessError(
-        f"there is no TLS connection to the cluster at {bootstrap}: {reason}. Check bootstrap_servers, and "
-        "ssl.ca.location under [kafka], the file with the certificate's issuer"
+        f"the TLS handshake with {bootstrap} failed: {reason}. Check bootstrap_servers, and ssl.ca.location under "
+        "[kafka], which must point to the cluster's CA certificate"
     )
 
 
@@ -168,7 +168,10 @@ def _validate_security_protocol(config: Mapping[str, Any]) -> None:
             actual = listener.protocol
             if listener.mechanisms:
                 actual += f" with sasl.mechanism {' or '.join(listener.mechanisms)}"
-            raise AccessError(f"{host}:{port} speaks {actual}, and security.protocol under [kafka] is {configured}")
+            raise AccessError(
+                f"{host}:{port} speaks {actual}, and security.protocol under [kafka] is {configured}: check the port, "
+                "or change the setting"
+            )
         return
 
 

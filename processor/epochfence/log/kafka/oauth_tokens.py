@@ -40,7 +40,7 @@ class TokenProvider:
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything
             raise UsageError(
                 f"token_provider: {name} cannot be imported ({type(error).__name__}: {error}). Install its module, or "
-                "name the module's folder in PYTHONPATH"
+                "add the module's directory to PYTHONPATH"
             ) from None
         if not callable(self._function):
             raise UsageError(f"token_provider: {name} is not a function")
@@ -61,7 +61,8 @@ class TokenProvider:
                 if expires_s > time.time():
                     return token, expires_s
         raise AccessError(
-            f"token_provider: {self._name} must return a token and a time in the future, in seconds or ms since 1970"
+            f"token_provider: {self._name} must return a token and its expiry time, which must be in the future, in "
+            "seconds or ms since 1970"
         )
 
 

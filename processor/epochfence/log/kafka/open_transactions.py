@@ -122,7 +122,7 @@ class TransactionInspector:
             producers = self._admin.describe_producers(requested)
             if not self._can_describe(f"{self._prefix}doctor"):
                 required_acl = f"DESCRIBE on the transactional id {self._prefix}*"
-                raise AccessError(f"the processors' transactions cannot be seen: the right {required_acl} is missing")
+                raise AccessError(f"the processors' transactions cannot be seen: the ACL {required_acl} is missing")
             open_producers = [
                 (partition, producer)
                 for partition, state in producers.items()

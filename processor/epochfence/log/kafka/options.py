@@ -17,6 +17,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, RECORD_OVERHEAD_BYTES
+from epochfence.log.kafka.config_hints import add_config_hint
 from epochfence.log.kafka.oauth_tokens import get_token_cache
 from epochfence.log.topics import required_message_bytes
 from epochfence.logger import EscapingFilter
@@ -284,15 +285,13 @@ def open_client(client_class: Callable[[dict[str, Any]], Client], config: dict[s
         reason = error.args[0]
         message = " ".join(reason.str().split())
         if "OAuth token not set" in message:
-            raise ClusterError(
-                "token_provider has given no token within 10 s: check the service that it asks"
-            ) from None
+            raise ClusterError("token_provider returned no token within 10 s: check your identity provider") from None
         is_out_of_resources = reason.code() == KafkaError._CRIT_SYS_RESOURCE or "Failed to create thread" in message
         if is_out_of_resources or config_hash in _working_config_hashes:
             raise ClusterError(f"a Kafka client could not be opened on this machine: {message}") from None
-        raise UsageError(f"the settings under [kafka] do not fit: {message}") from None
+        raise UsageError(f"invalid setting under [kafka]: {add_config_hint(message)}") from None
     except (TypeError, ValueError) as error:  # a value of a wrong type, such as a list
-        raise UsageError(f"the settings under [kafka] do not fit: {error}") from None
+        raise UsageError(f"invalid setting under [kafka]: {error}") from None
     _working_config_hashes.add(config_hash)
     return client
 

@@ -94,7 +94,7 @@ class PartitionCountResolver:
                 if not list(history.read(self._decisions.name, end - 1, end)):
                     return False
         except Stopped:
-            raise no_response_error(f"read {self._decisions.name}", "its end did not come in time") from None
+            raise no_response_error(f"read {self._decisions.name}", "timed out before the end of the topic") from None
         return True
 
     def _open_history(self, partition: int, deadline_s: float) -> KafkaHistory:
@@ -110,7 +110,7 @@ class PartitionCountResolver:
         except AccessError:
             return None
         except Stopped:
-            raise no_response_error(f"read {self._decisions.name}", "no checkpoint came in time") from None
+            raise no_response_error(f"read {self._decisions.name}", "timed out waiting for a checkpoint") from None
         return None
 
     def _find_checkpoint_before(self, history: KafkaHistory, end: int) -> Checkpoint | None:

@@ -200,7 +200,7 @@ class PointLookup:
         if record is not None and record.offset == offset:
             event = self._decode_tool_call(record.key, record.value)
         if not isinstance(event, ToolCall):
-            raise LogError(f"{topic}[{partition}]@{offset} does not exist any more, or is no ToolCall")
+            raise LogError(f"{topic}[{partition}]@{offset} does not exist any more, or is not a ToolCall")
         return event
 
     def _read_first_and_prefetch(self, topic: str, partition: int, offset: int) -> CommittedRecord | None:

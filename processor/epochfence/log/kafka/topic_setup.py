@@ -374,7 +374,7 @@ def _compare_replication(cluster: _ClusterTopics, prefix: str, requested: int | 
         if is_acceptable:
             continue
         expected = str(requested) if requested else f"{minimum} or more"
-        remedy = "Kafka's kafka-reassign-partitions changes it"
+        remedy = "change it with kafka-reassign-partitions"
         differences.append(TopicDifference(topic_name(prefix, name), "replication", expected, str(replicas), remedy))
     return differences
 
