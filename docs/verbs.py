@@ -27,8 +27,8 @@ GUIDES = {
     "simulate": "simulator.md",
 }
 """Verbs that a guide explains. The page has their summary, exit codes and options."""
-HELP_ONLY = ("demo", "simulate", "explore")
-"""Verbs for experiments. The page describes them, and leaves their options to `--help`."""
+HELP_ONLY = ("demo", "simulate", "explore", "help", "completion")
+"""Verbs for experiments and for help. The page describes them, and leaves their options to `--help`."""
 
 
 def commands() -> Iterator[tuple[str, Any]]:

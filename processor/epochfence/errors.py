@@ -7,6 +7,7 @@ never an exception.
 
 import os
 import re
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, ClassVar
@@ -40,6 +41,14 @@ class UsageError(EpochfenceError):
     """An invalid option, setting, topic or file."""
 
     exit_code: ClassVar[int] = 2
+
+
+class SettingsError(UsageError):
+    """Invalid settings. Each problem is (setting, where it was set, advice)."""
+
+    def __init__(self, problems: list[tuple[str, str, str]]) -> None:
+        super().__init__("; ".join(f"invalid {source}: {advice}" for _, source, advice in problems))
+        self.problems = problems
 
 
 class MisplacedError(UsageError):
@@ -90,15 +99,17 @@ def translate_thread_start_error() -> Iterator[None]:
     except RuntimeError as error:
         if "new thread" not in str(error):
             raise
-        raise ClusterError(f"the system gives this process no more threads: {error}") from None
+        raise ClusterError(f"no more threads are available ({error}): check `ulimit -u` and memory limits") from None
 
 
 def format_install_command(extra_name: str) -> str:
-    """Return the pip command that installs an extra's dependencies.
+    """Return the command that installs an extra's dependencies into this environment.
 
     It lists them directly, because epochfence is on no package index and may come from a directory, a wheel or git.
     """
     from importlib.metadata import PackageNotFoundError, requires  # slow to import
+    from pathlib import Path
+    from shlex import quote
 
     try:
         requirements = [line.partition(";") for line in requires("epochfence") or ()]
@@ -106,9 +117,16 @@ def format_install_command(extra_name: str) -> str:
         requirements = []
     marker = f"extra == '{extra_name}'"
     packages = [f"'{spec.strip()}'" for spec, _, condition in requirements if marker in condition.replace('"', "'")]
-    if packages:
-        return f"pip install {' '.join(packages)}"
-    return f"pip install '.[{extra_name}]' in a checkout of epochfence"
+    if not packages:
+        return f"pip install '.[{extra_name}]' in a checkout of epochfence"
+    # pipx and `uv tool` keep private environments, which the user's pip does not reach.
+    environment = Path(sys.prefix)
+    installer = "pip install"
+    if (environment / "pipx_metadata.json").exists():
+        installer = f"pipx inject {quote(environment.name)}"
+    elif (environment / "uv-receipt.toml").exists():
+        installer = f"uv pip install --python {quote(sys.executable)}"
+    return f"{installer} {' '.join(packages)}"
 
 
 def require_posix() -> None:

@@ -13,13 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from pydantic import Field, ValidationError, ValidationInfo, field_validator
-from pydantic_core import PydanticCustomError
+from pydantic_core import ErrorDetails, PydanticCustomError
 from pydantic_settings import BaseSettings, InitSettingsSource, PydanticBaseSettingsSource, SettingsConfigDict
 
-from epochfence.errors import UsageError
+from epochfence.errors import SettingsError, UsageError
 from epochfence.logger import Logger
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.text.input import CONFIG_VARIABLE, expand_home, read_file
+from epochfence.text.wrong_units import explain_wrong_unit
 
 log = Logger()
 
@@ -38,6 +39,24 @@ _PATH_PROPERTIES = re.compile(r".*\.(location|keytab)")
 _ADDRESS_PATTERN = r"^$|^([^\s:\[\]/@]+|\[[0-9a-fA-F:.]+\]):[0-9]{1,5}$"
 _LOG_LOCATION_SETTINGS = ("bootstrap_servers", "log")
 """Mutually exclusive: the event log is either on Kafka or in a file."""
+_LONG_DURATIONS = ("retention_ms", "watchdog_grace_ms", "max_timeout_wait_ms")
+"""Checked for a wrong unit. The other times are short, or have a minimum that rejects seconds."""
+_FORMAT_ADVICE = {
+    "log": "write file:PATH, such as file:agent.epochfence. For Kafka, use --bootstrap-servers or `bootstrap_servers`",
+    "slot": "use 1 to 64 letters, digits, dots, hyphens or underscores",
+    "metrics_address": "write HOST:PORT, such as 127.0.0.1:9464, or an empty value to turn metrics off",
+    "token_provider": "write MODULE:FUNCTION, such as auth:fetch_token",
+    "bootstrap_servers": 'write one string, such as "kafka-1:9092,kafka-2:9092"',
+}
+_UNKNOWN_SETTING_ADVICE = {
+    r"(num_)?partitions": "use `epochfence topics apply --partitions N`",
+    r"replication(_factor)?": "use `epochfence topics apply --replication N`",
+    r"(kafka_)?brokers?": "did you mean `bootstrap_servers`?",
+    r"(kafka_)?(sasl|ssl|security)([._].*)?": "put Kafka client properties under [kafka], or in EPOCHFENCE_KAFKA",
+    r"epochfence|settings": "put settings at the top of the file, outside any table",
+    r"server|tools": "pass an MCP config as `epochfence mcp FILE`, not as the settings file",
+}
+"""Keyed by a pattern for the unknown name."""
 
 
 class Settings(BaseSettings):
@@ -158,11 +177,17 @@ class Settings(BaseSettings):
 def _unset_other_log_location(locations_by_source: Iterable[set[str]]) -> dict[str, None]:
     """Return an override that clears whichever of `bootstrap_servers` and `log` was not chosen.
 
-    The sources are in order of precedence, and the first to set either one chooses. Raise UsageError if it sets both.
+    The sources are keywords, variables and the file. The first to set either one chooses, and must not set both.
     """
-    for names in locations_by_source:
+    conflicts = (
+        "both bootstrap_servers= and log= were passed: give one of them",
+        "both EPOCHFENCE_BOOTSTRAP_SERVERS and EPOCHFENCE_LOG are set: run `unset EPOCHFENCE_LOG` to use Kafka, or "
+        "`unset EPOCHFENCE_BOOTSTRAP_SERVERS` to use the file",
+        f"{_get_settings_path()} sets both `bootstrap_servers` (Kafka) and `log` (a file): give one of them",
+    )
+    for names, conflict in zip(locations_by_source, conflicts, strict=True):
         if len(names) > 1:
-            raise UsageError("bootstrap_servers names a cluster and log a file: give one of them")
+            raise UsageError(conflict)
         if names:
             return dict.fromkeys(set(_LOG_LOCATION_SETTINGS) - names)
     return {}
@@ -186,7 +211,7 @@ def _read_settings_file() -> dict[str, Any]:
     except RecursionError:
         raise UsageError(f"cannot read {path}: it is nested too deep") from None
     except tomllib.TOMLDecodeError as error:
-        raise UsageError(f"cannot read {path}: {error}") from None
+        raise UsageError(f'cannot read {path}: {error}. It must be TOML, such as topic_prefix = "shop."') from None
 
 
 def _get_settings_path() -> Path:
@@ -201,7 +226,7 @@ def load_settings(**options: Any) -> Settings:
     """Load the settings. Options that are None are ignored.
 
     Raises UsageError for an invalid setting, without quoting its value, which may be secret. Unknown `EPOCHFENCE_*`
-    variables only cause a warning.
+    variables and times that look like seconds only cause a warning.
 
     Example:
 
@@ -215,13 +240,24 @@ def load_settings(**options: Any) -> Settings:
             _warn_if_unknown_variable(name)
     overrides = {name: value for name, value in options.items() if value is not None}
     try:
-        return Settings(**overrides)
+        settings = Settings(**overrides)
     except ValidationError as error:
-        raise UsageError(_format_validation_error(error, overrides)) from None
+        details = sorted(error.errors(), key=lambda detail: detail["type"] != "extra_forbidden")  # unknown names first
+        raise SettingsError([_explain_error(detail, overrides) for detail in details]) from None
     except ValueError:  # EPOCHFENCE_KAFKA is not valid JSON
         example = '{"security.protocol": "SSL"}'
         variable = _find_env_variable("kafka")
-        raise UsageError(f"{variable} cannot be read: it must be a JSON object, as {example}") from None
+        raise UsageError(f"{variable} cannot be read: it must be a JSON object, such as {example}") from None
+    for name in _LONG_DURATIONS:
+        if name in settings.model_fields_set:
+            _warn_if_wrong_unit(_format_source(name, overrides), getattr(settings, name))
+    return settings
+
+
+@cache  # logged once for each process
+def _warn_if_wrong_unit(source: str, value_ms: int) -> None:
+    if warning := explain_wrong_unit(source, value_ms):
+        log.warning(warning)
 
 
 @cache  # logged once for each process
@@ -231,28 +267,33 @@ def _warn_if_unknown_variable(variable: str) -> None:
         log.warning(f"{variable} is ignored: {_format_unknown_setting(name.lower())}")
 
 
-def _format_validation_error(error: ValidationError, overrides: dict[str, Any]) -> str:
-    messages = []
-    invalid_messages = []
-    for detail in error.errors():
-        name = ".".join(map(str, detail["loc"]))
-        if detail["type"] == "extra_forbidden":
-            messages.append(f"{_get_settings_path()}: {_format_unknown_setting(name)}")
-        else:
-            invalid_messages.append(f"{name}{_format_source(str(detail['loc'][0]), overrides)}: {detail['msg']}")
-    if invalid_messages:
-        messages.append("a setting does not fit: " + "; ".join(invalid_messages))
-    return "; ".join(messages)
+def _explain_error(detail: ErrorDetails, overrides: dict[str, Any]) -> tuple[str, str, str]:
+    """Return a problem for `SettingsError`."""
+    name = str(detail["loc"][0])
+    if detail["type"] == "extra_forbidden":
+        source = "keyword" if name in overrides else f"key in {_get_settings_path()}"
+        return name, source, _format_unknown_setting(name)
+    advice = _FORMAT_ADVICE.get(name) or detail["msg"].replace("Input should", "must").partition(", unable to")[0]
+    if name == "log" and "://" in str(detail["input"]):
+        advice = f"the log is a local file or Kafka, and cannot be a URL or a database server; {advice}"
+    elif name.endswith("_ms"):
+        advice += f" (in milliseconds; the default is {Settings.model_fields[name].default})"
+    elif detail["type"].startswith("bool"):
+        advice = "write true or false"
+    return name, _format_source(name, overrides), advice
 
 
 def _format_source(setting: str, overrides: dict[str, Any]) -> str:
-    """Return " in <variable or file>" for an error message, or "" for an explicit option."""
+    """Name a setting as the user wrote it: a keyword, a variable, or a key in a file."""
     if setting in overrides:
-        return ""
+        return f"keyword {setting}"
     variable = _find_env_variable(setting)
-    return f" in {variable if variable is not None and os.environ[variable] else _get_settings_path()}"
+    return variable if variable is not None and os.environ[variable] else f"{setting} in {_get_settings_path()}"
 
 
 def _format_unknown_setting(name: str) -> str:
-    suggestions = get_close_matches(name, Settings.model_fields, n=1)
-    return f"there is no setting `{name}`" + "".join(f"; did you mean `{suggestion}`?" for suggestion in suggestions)
+    hints = [advice for pattern, advice in _UNKNOWN_SETTING_ADVICE.items() if re.fullmatch(pattern, name)]
+    similar = get_close_matches(name.lower(), Settings.model_fields, cutoff=0.75)
+    similar += [setting for setting in Settings.model_fields if name in setting.split("_")]
+    hints += [f"did you mean `{setting}`?" for setting in similar]
+    return "; ".join([f"there is no setting `{name}`", *hints[:1]])

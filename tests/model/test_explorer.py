@@ -216,9 +216,9 @@ def test_explore_two_calls() -> None:
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        (["--policy", "HOPE"], "give COMPENSATE or REPLAY"),
-        (["--orphans", "IGNORE"], "give REPORT or COMPENSATE"),
-        (["--break", "everything"], "Promises: final, failure-honest"),
+        (["--policy", "HOPE"], "choose from COMPENSATE, REPLAY"),
+        (["--orphans", "IGNORE"], "choose from REPORT, COMPENSATE"),
+        (["--break", "everything"], "choose from final, failure-honest"),
         (
             ["--break", "answered"],
             "with these options the protocol does not need the promise answered. It needs: final",

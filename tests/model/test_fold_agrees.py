@@ -65,7 +65,8 @@ def product(
     poison = [decision["input"]["offset"] for decision in decisions if decision["reason"] == "UNDECODABLE"]
     said = run.stderr.decode("utf-8", "replace")
     assert run.returncode == bool(poison), said[-2_000:]
-    assert [int(number) for number in re.findall(r"^line \d+ \(offset (\d+)\) is no event: .", said, re.M)] == poison
+    offsets = re.findall(r"^line \d+ \(offset (\d+)\) is not a valid event: .", said, re.M)
+    assert list(map(int, offsets)) == poison
     return decisions
 
 

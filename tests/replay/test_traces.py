@@ -142,8 +142,8 @@ def test_a_trace_that_is_about_poison_says_so(tmp_path: Path) -> None:
     assert run.returncode == 0
     assert "REJECT UNDECODABLE" in run.stdout
     assert (
-        run.stderr
-        == "mine.jsonl: line 2 is no event (result has no field epochs (did you mean epoch?)): decided UNDECODABLE\n"
+        run.stderr == "mine.jsonl: line 2 is not a valid event (result has no field epochs (did you mean epoch?)): "
+        "decided UNDECODABLE\n"
     )
 
 

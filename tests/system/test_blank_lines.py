@@ -19,7 +19,7 @@ def test_fold():
     done = run(WITH_A_MISTAKE, "fold")
     decided = [(each["verdict"], each["input"]["offset"]) for each in map(json.loads, done.stdout.splitlines())]
     assert decided == [("OPEN", 1), ("COMMIT", 4), ("REJECT", 6)]
-    assert "line 7 (offset 6) is no event" in done.stderr
+    assert "line 7 (offset 6) is not a valid event" in done.stderr
 
 
 def test_simulate():

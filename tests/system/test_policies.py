@@ -157,4 +157,4 @@ def test_the_verb_as_json() -> None:
 def test_policies_go_with_no_trace(more: list[str]) -> None:
     done = run_verb("simulate", "--policies", *more)
     assert (done.returncode, done.stdout) == (2, b"")
-    assert b"--policies and --template need no trace" in done.stderr
+    assert b"use --policies or --template alone" in done.stderr

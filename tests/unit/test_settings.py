@@ -22,14 +22,15 @@ def test_a_key_that_there_is_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     with pytest.raises(UsageError) as raised:
         load_settings()
     assert str(raised.value) == (
-        "epochfence.toml: there is no setting `bootstrap_server`; did you mean `bootstrap_servers`?"
+        "invalid key in epochfence.toml: there is no setting `bootstrap_server`; did you mean `bootstrap_servers`?"
     )
     Path("epochfence.toml").write_text('colour = "red"\nretention_ms = 0\n')
     with pytest.raises(UsageError) as raised:
         load_settings()
     assert str(raised.value) == (
-        "epochfence.toml: there is no setting `colour`; "
-        "a setting does not fit: retention_ms in epochfence.toml: Input should be greater than or equal to 1"
+        "invalid key in epochfence.toml: there is no setting `colour`; "
+        "invalid retention_ms in epochfence.toml: must be greater than or equal to 1 "
+        "(in milliseconds; the default is 86400000)"
     )
 
 
@@ -97,8 +98,8 @@ def test_a_file_is_read_however_an_editor_saved_it(saved: Path, encoding: str, l
         (TEXT.encode("cp1252"), "line 2 is not in UTF-8"),
         (b"retention_ms 7000", "Expected '=' after a key in a key/value pair (at line 1"),
         (b"a = " + b"[" * 100_000, "nested too deep"),
-        (b"retention_ms = true", "retention_ms in epochfence.toml: Input should be a valid integer, not a boolean"),
-        (b"retention_ms = 1.5", "retention_ms in epochfence.toml: Input should be a valid integer"),
+        (b"retention_ms = true", "retention_ms in epochfence.toml: must be a valid integer, not a boolean"),
+        (b"retention_ms = 1.5", "retention_ms in epochfence.toml: must be a valid integer"),
         (b'store_directory = "~nobody-of-that-name/store"', "the home directory is not known"),
     ],
     ids=range(6),
@@ -152,7 +153,7 @@ def test_an_empty_variable_is_unset(saved: Path, monkeypatch: pytest.MonkeyPatch
 def test_a_variable_that_does_not_fit_is_named(saved: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     saved.write_text(TEXT)
     monkeypatch.setenv("EPOCHFENCE_RETENTION_MS", "true")
-    with pytest.raises(UsageError, match="retention_ms in EPOCHFENCE_RETENTION_MS: Input should be a valid integer"):
+    with pytest.raises(UsageError, match="invalid EPOCHFENCE_RETENTION_MS: must be a valid integer"):
         load_settings()
     assert load_settings(retention_ms=5).retention_ms == 5
     monkeypatch.setenv("EPOCHFENCE_RETENTION_MS", " 8000\r")

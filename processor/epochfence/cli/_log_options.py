@@ -19,6 +19,7 @@ from epochfence.audit.export_reading import attach_archive, open_export
 from epochfence.audit.search import read_tool_names, require_known_tool
 from epochfence.audit.time_ranges import TIME_FORMATS_HELP, TimeRange, parse_time_ms
 from epochfence.broker import find_log
+from epochfence.cli._options import blame_option
 from epochfence.errors import AccessError, EpochfenceError, UsageError
 from epochfence.log.discovery import format_log_options
 from epochfence.log.file.database import LogFile
@@ -50,10 +51,8 @@ def parse_time_range(since: str | None, until: str | None) -> TimeRange:
 
 
 def _parse_time_option(option: str, text: str | None) -> int | None:
-    try:
+    with blame_option(option):
         return None if text is None else parse_time_ms(text)
-    except UsageError as error:
-        raise UsageError(f"{option}: {error}") from None
 
 
 def format_current_options(bootstrap_servers: str | None, prefix: str | None) -> str:

@@ -1,8 +1,15 @@
 """Typer option definitions shared by several subcommands."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Annotated
 
 import typer
+
+from epochfence.errors import UsageError
+
+COMPLETION_VARIABLE = "_EPOCHFENCE_COMPLETE"
+"""Set by the shell's completion script. Typer derives the name from the program's."""
 
 ConfigFile = Annotated[
     str | None,
@@ -39,3 +46,12 @@ OutcomeOption = Annotated[
 ]
 NoBodies = Annotated[bool, typer.Option("--no-bodies", help="Redact arguments and results, for sharing.")]
 PartitionOption = Annotated[int | None, typer.Option(min=0, metavar="N", help="Read only this partition.")]
+
+
+@contextmanager
+def blame_option(option: str) -> Iterator[None]:
+    """Add the option's name to a UsageError from parsing its value."""
+    try:
+        yield
+    except UsageError as error:
+        raise UsageError(f"{option}: {error}") from None

@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.time_ranges import format_timestamp, parse_duration_ms
-from epochfence.cli._options import BootstrapServers, Prefix
+from epochfence.cli._options import BootstrapServers, Prefix, blame_option
 from epochfence.cli._progress import show_progress
 from epochfence.clients.journal.file import FileJournal
 from epochfence.errors import UsageError
@@ -37,14 +37,15 @@ def register(app: typer.Typer) -> None:
 def archive(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="Archive directory. Use the same one each time.")],
     older_than: Annotated[
-        str, typer.Option(metavar="AGE", help="Archive the calls that ended before this age, such as 90d. At least 1d.")
+        str,
+        typer.Option(metavar="AGE", help="Archive calls that ended longer ago than this, such as 90d. At least 1d."),
     ],
     apply: Annotated[bool, typer.Option("--apply", help="Archive the calls. The default is a dry run.")] = False,
     without_bodies: Annotated[
         bool,
         typer.Option(
             "--without-bodies",
-            help="Erase the arguments, answers, labels and error texts of these calls, also in earlier archives.",
+            help="Erase the arguments, results, labels and error messages of these calls, also in earlier archives.",
         ),
     ] = False,
     journal: Annotated[
@@ -68,7 +69,8 @@ def archive(
     - 1: old calls stay in the log. The output says why.
     - 4: the log or the archive is damaged. Nothing unverified was deleted.
     """
-    older_than_ms = parse_duration_ms(older_than)
+    with blame_option("--older-than"):
+        older_than_ms = parse_duration_ms(older_than)
     now_ms = wall_clock_ms()
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
@@ -77,7 +79,7 @@ def archive(
         if not without_bodies:
             raise UsageError("--journal needs --without-bodies")
         if not path.is_file():
-            raise UsageError(f"there is no journal at {path}")
+            raise UsageError(f"invalid --journal: {path} is not an existing file")
     with ExitStack() as stack:
         journals = []
         if apply:
@@ -155,4 +157,4 @@ def _explain_retained_calls(result: ArchiveResult, requested_cutoff_ms: int, *, 
             "so the log has dated it like the old ones"
         )
     elif result.cutoff_ms < requested_cutoff_ms - _HOUR_MS:
-        yield "the time is earlier than --older-than, because retention_ms is longer, or two clocks differ"
+        yield "the cutoff is earlier than --older-than, because retention_ms is longer, or two clocks differ"

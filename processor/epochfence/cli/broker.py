@@ -13,7 +13,7 @@ from epochfence.log.kafka.acls_by_role import ROLES
 from epochfence.operations.acls import apply_grants, build_grants, parse_principals
 from epochfence.settings import load_settings
 
-broker = typer.Typer(no_args_is_help=True, help="A single-node Apache Kafka for this machine.")
+broker = typer.Typer(no_args_is_help=True, help="Start, stop or inspect a local single-node Apache Kafka.")
 
 Directory = Annotated[
     Path | None,
@@ -61,7 +61,7 @@ def start(
 
 @broker.command(epilog="Example: epochfence broker stop")
 def stop(directory: Directory = None, as_json: Json = False) -> None:
-    """Stop the broker of this directory. Its data stays."""
+    """Stop the local broker. Its data is kept."""
     stopped = LocalBroker(directory).stop()
     if as_json:
         typer.echo(json.dumps({"running": False, "stopped": stopped}))
@@ -91,6 +91,6 @@ def _print_status(running: RunningBroker, as_json: bool) -> None:
     else:
         typer.echo(f"running at {running.bootstrap_servers} (pid {running.pid}, data in {running.directory})")
         if running.clients is not None:
-            typer.echo(f"it needs a user: give --config {running.clients}/ROLE.toml to the other subcommands")
+            typer.echo(f"authentication is on: pass --config {running.clients}/ROLE.toml to the other subcommands")
         elif running.directory != default_directory().expanduser().resolve():
             typer.echo(f"other subcommands find it with EPOCHFENCE_BROKER_DIR={quote(str(running.directory))}")

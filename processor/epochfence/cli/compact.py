@@ -24,7 +24,7 @@ def compact(bootstrap_servers: BootstrapServers = None, prefix: Prefix = None) -
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     if not is_file_address(address):
-        raise UsageError("this command is for a log in a file, and the log is a cluster: name a file with --log")
+        raise UsageError("`compact` works only on a file log, and the log is on Kafka: pass --log file:PATH")
     with show_progress() as progress:
         sizes = compaction.compact(resolve_log_path(address), settings.topic_prefix, progress)
     typer.echo(printable(f"{resolve_log_path(address)} had {sizes.before:,} bytes, and has {sizes.after:,}"))

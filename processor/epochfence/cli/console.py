@@ -13,7 +13,7 @@ from epochfence.audit.console.dashboard import LogFollower
 from epochfence.audit.console.pages import PageRenderer
 from epochfence.audit.time_ranges import parse_duration_ms
 from epochfence.cli._log_options import format_portable_options, open_live_log
-from epochfence.cli._options import BootstrapServers, Prefix
+from epochfence.cli._options import BootstrapServers, Prefix, blame_option
 from epochfence.cli._streams import WriteErrorPolicy, set_write_error_policy
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError, format_install_command
@@ -48,14 +48,16 @@ def console(
     try:
         from epochfence.audit.console.server import Console
     except ModuleNotFoundError as error:
-        raise UsageError(f"the console needs {error.name}: {format_install_command('console')}") from None
+        command = format_install_command("console")
+        raise UsageError(f"{error.name} is not installed: this needs the extra `console`: {command}") from None
     set_write_error_policy(WriteErrorPolicy.IGNORE)
     address = _ADDRESS_PATTERN.fullmatch(listen.strip())
     if address is None or int(address["port"]) > 65_535:
-        raise UsageError(f"--listen {listen!r:.80} is no address: write it as 127.0.0.1:9470")
+        raise UsageError(f"invalid --listen {listen!r:.80}: write HOST:PORT, such as 127.0.0.1:9470")
     host = address["host"] or address["ipv6"] or "127.0.0.1"
     access = AccessRules(host, os.environ.get(TOKEN_VARIABLE))
-    window_ms = parse_duration_ms(last)
+    with blame_option("--last"):
+        window_ms = parse_duration_ms(last)
     open_log = partial(open_live_log, bootstrap_servers, prefix)
     with _open_listener(host, int(address["port"])) as listener, LogFollower(open_log, window_ms) as follower:
         pages = PageRenderer(follower, format_portable_options(bootstrap_servers, prefix))

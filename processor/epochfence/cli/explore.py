@@ -39,7 +39,7 @@ def explore(
     idempotent: Annotated[bool, typer.Option("--idempotent", help="Let the tool run twice for one dispatch.")] = False,
     epochs: Annotated[int, typer.Option(min=2, max=8, metavar="N", help="Field `max_epochs` of the call.")] = 3,
     duplicates: Annotated[
-        int, typer.Option(min=0, max=9, metavar="N", help="Number of answers that arrive twice.")
+        int, typer.Option(min=0, max=9, metavar="N", help="Number of results that arrive twice.")
     ] = 1,
     deliveries: Annotated[int, typer.Option(min=1, max=9, metavar="N", help="How often a dispatch may arrive.")] = 2,
     steps: Annotated[int | None, typer.Option(min=1, metavar="N", help="Stop after this many steps.")] = None,
@@ -92,7 +92,8 @@ def explore(
     if seal:
         _validate_seal_options(context)
         _run_seal(states, json_output)
-    _validate_choices(policy, orphans, broken_promise)
+    policy = _parse_choice("--policy", policy, (Policy.COMPENSATE, Policy.REPLAY))
+    orphans = _parse_choice("--orphans", orphans, (Orphans.REPORT, Orphans.COMPENSATE))
     settings = ExplorationSettings(
         policy=Policy(policy),
         orphans=Orphans(orphans),
@@ -101,7 +102,7 @@ def explore(
         duplicates=duplicates,
         deliveries=deliveries,
         hostile=hostile,
-        broken=None if broken_promise is None else Promise(broken_promise),
+        broken=None if broken_promise is None else Promise(_parse_choice("--break", broken_promise, tuple(Promise))),
     )
     _validate_broken_promise(settings)
     if two_calls:
@@ -121,13 +122,11 @@ def _validate_seal_options(context: typer.Context) -> None:
             raise UsageError(f"{option.opts[0]} has no effect with --seal: leave it out")
 
 
-def _validate_choices(policy: str, orphans: str, broken_promise: str | None) -> None:
-    if policy not in (Policy.COMPENSATE, Policy.REPLAY):
-        raise UsageError(f"there is no policy {policy!r}: give COMPENSATE or REPLAY")
-    if orphans not in (Orphans.REPORT, Orphans.COMPENSATE):
-        raise UsageError(f"--orphans cannot be {orphans!r}: give REPORT or COMPENSATE")
-    if broken_promise is not None and broken_promise not in list(Promise):
-        raise UsageError(f"there is no promise {broken_promise!r}. Promises: {', '.join(Promise)}")
+def _parse_choice(option: str, text: str, choices: tuple[str, ...]) -> str:
+    for choice in choices:
+        if choice.lower() == text.lower():
+            return choice
+    raise UsageError(f"invalid {option} {text!r}: choose from {', '.join(choices)}")
 
 
 def _validate_broken_promise(settings: ExplorationSettings) -> None:

@@ -10,20 +10,19 @@ from typing import Annotated
 
 import typer
 
-from epochfence.cli._streams import print_json_line, read_stdin_lines
+from epochfence.cli._streams import notify, print_json_line, read_stdin_lines
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason
 from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.text.input import TextError
 from epochfence.text.printable import printable
+from epochfence.text.wrong_units import explain_wrong_unit
 from epochfence.wire.jsonl import encode_decision_line
 
 RetentionMs = Annotated[
     int | None,
-    typer.Option(
-        min=1, metavar="MS", help="Time until a closed call is forgotten. Default: the setting `retention_ms`."
-    ),
+    typer.Option(min=1, metavar="MS", help="Time until a closed call expires. Default: the setting `retention_ms`."),
 ]
 MaxBodyBytes = Annotated[
     int | None,
@@ -59,6 +58,9 @@ def fold(
     and events rejected for an invalid value.
     """
     options = {"retention_ms": retention_ms, "max_body_bytes": max_body_bytes, "rules_version": rules_version}
+    # Hand-written traces have tiny timestamps, so a retention below a second is deliberate here.
+    if retention_ms and retention_ms >= 1_000 and (warning := explain_wrong_unit("--retention-ms", retention_ms)):
+        notify(warning)
     line_fold = LineFold(resolve_parameters(options))
     line_count = 0
     undecodable_count = 0
@@ -75,7 +77,7 @@ def fold(
             print_json_line(encode_decision_line(decision, include_timestamp=False))
             is_event = decision.reason is not Reason.UNDECODABLE
             if line_fold.last_error is not None:
-                problem = f"is rejected as {decision.reason}" if is_event else "is no event"
+                problem = f"is rejected as {decision.reason}" if is_event else "is not a valid event"
                 message = f"line {line_count + 1} (offset {line_count}) {problem}: {line_fold.last_error}"
                 print(printable(message), file=sys.stderr)
             if not is_event:

@@ -48,7 +48,7 @@ def import_command(
             cluster_import.run(source)
     typer.echo(printable(f"imported {source.call_count:,} calls into {address}. Do not use the old log again."))
     if source.running_call_count:
-        typer.echo(f"{source.running_call_count:,} calls were running. The processor ends them, like overdue ones.")
+        typer.echo(f"{source.running_call_count:,} calls were running. The processor will time them out.")
     if cluster_import is not None:
         typer.echo("Start the processor, and wait until it is ready, before you start a client.")
         if source.manifest.registry_schemas:
@@ -58,4 +58,4 @@ def import_command(
                 f"The processor will forget the calls and keys that are older than its retention_ms, which is "
                 f"{settings.retention_ms:,} here. The old log kept them longer: set retention_ms before you start it."
             )
-    typer.echo("Journals go on, and read the new log from its beginning. Views must be built again.")
+    typer.echo("Existing journals stay valid, and read the new log from its beginning. Rebuild any views.")

@@ -12,7 +12,6 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from difflib import get_close_matches
 from functools import cache, wraps
 from importlib import import_module
 from pathlib import Path
@@ -22,11 +21,11 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 from typer.main import get_group
 
-from epochfence import __version__
-from epochfence.cli._options import ConfigFile, LogFile
+from epochfence.cli._options import COMPLETION_VARIABLE, ConfigFile, LogFile
+from epochfence.cli._parser_errors import report_parser_errors
+from epochfence.cli._shared_options import HELP_OPTIONS, move_shared_options
 from epochfence.cli._streams import ReaderLeftError, flush_output, install_streams
-from epochfence.engine.hot_path import get_hot_path_mode
-from epochfence.errors import EpochfenceError, UsageError
+from epochfence.errors import EpochfenceError, SettingsError, UsageError
 from epochfence.text.input import CONFIG_VARIABLE, expand_home
 from epochfence.text.printable import printable
 
@@ -46,7 +45,7 @@ COMMAND_GROUPS = {
     "Fence an MCP server": {"mcp": "Fence the tools of an MCP server."},
     "Set up and check the system": {
         "doctor": "Diagnose the cluster, topics, processor and calls, and suggest remedies.",
-        "broker": "A single-node Apache Kafka for this machine.",
+        "broker": "Start, stop or inspect a local single-node Apache Kafka.",
         "topics": "Create, check or print the topics, and print the ACLs of each role.",
         "run": "Run the processor: it reads every event and writes one decision for each, until SIGTERM or Ctrl-C.",
     },
@@ -70,6 +69,11 @@ COMMAND_GROUPS = {
         "fold": "Read events from standard input, and print the decision on each. No broker is needed.",
         "explore": "Model-check the protocol: explore every interleaving of one call's events, up to a bound.",
     },
+    "Get help": {
+        "help": "Print the help of a command.",
+        "version": "Print the version.",
+        "completion": "Print a shell completion script.",
+    },
 }
 """Help heading -> subcommand -> summary line. The summaries are duplicated here so that `--help` imports nothing.
 
@@ -78,6 +82,8 @@ The help and docs/reference/cli.md follow this order, with everyday tasks first.
 GROUP_BY_COMMAND = {command: group for group, commands in COMMAND_GROUPS.items() for command in commands}
 """Each key is also the name of the subcommand's module in this package."""
 
+_OPTION_BY_SETTING = {"log": "--log", "slot": "--slot", "metrics_address": "--metrics-address"}
+"""The options whose values `load_settings` can reject."""
 _KAFKA_ONLY_MODULES = ("epochfence.cli.topics", "epochfence.cli.demo", "epochfence.cli.publish")
 """Subcommands that need a cluster, so they have no `--log`."""
 
@@ -118,12 +124,15 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(function)
     def wrapper(*, config: str | None, log: str | None = None, **kwargs: Any) -> Any:
         if log is not None and kwargs.get("bootstrap_servers") is not None:
-            raise UsageError("--log names a file and --bootstrap-servers a cluster: give one of them")
+            raise UsageError("--log and --bootstrap-servers cannot be used together: give one of them")
         if log is not None and kwargs.get("from_dir") is not None:
-            raise UsageError("--log names a log and --from an export: give one of them")
+            raise UsageError("--log and --from cannot be used together: give one of them")
         kwargs = {name: _expand_paths(value) for name, value in kwargs.items()}
         with _override_environment(config, log):
-            return function(**kwargs)
+            try:
+                return function(**kwargs)
+            except SettingsError as error:
+                raise _blame_options(error, {**kwargs, "log": log}) from None
 
     # Typer discovers options from the signature and annotations, so extend both.
     extra_parameters = [
@@ -133,6 +142,15 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
     wrapper.__signature__ = signature.replace(parameters=[*signature.parameters.values(), *extra_parameters])  # type: ignore[attr-defined]
     wrapper.__annotations__ = {**function.__annotations__, **options}
     return wrapper
+
+
+def _blame_options(error: SettingsError, arguments: dict[str, Any]) -> SettingsError:
+    """Name the options that the user typed. They reach the settings as keywords or, like --log, as variables."""
+    problems = []
+    for setting, source, advice in error.problems:
+        option = _OPTION_BY_SETTING.get(setting)
+        problems.append((setting, option if option and arguments.get(setting) else source, advice))
+    return SettingsError(problems)
 
 
 def _expand_paths(value: object) -> object:
@@ -153,7 +171,7 @@ def _prepare_commands(sub_app: typer.Typer) -> None:
 
 def _hide_flag_metavars(command: Any) -> Any:
     """Typer would print `<bool>` after each flag in the help, as if the flag took a value."""
-    for parameter in command.get_params(typer.Context(command)):
+    for parameter in command.get_params(typer.Context(command, help_option_names=HELP_OPTIONS)):
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""
     for subcommand in getattr(command, "commands", {}).values():
@@ -174,12 +192,22 @@ class _LazyGroup(TyperGroup):
 
     _is_listing = False
 
-    def format_help(self, ctx: Any, formatter: Any) -> None:
+    @contextmanager
+    def _listing(self) -> Iterator[None]:
+        """Make `get_command` return only a name and a summary, which needs no import."""
         self._is_listing = True
         try:
-            super().format_help(ctx, formatter)
+            yield
         finally:
             self._is_listing = False
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        with self._listing():
+            super().format_help(ctx, formatter)
+
+    def shell_complete(self, ctx: Any, incomplete: str) -> Any:
+        with self._listing():
+            return super().shell_complete(ctx, incomplete)
 
     def get_help_option(self, ctx: Any) -> Any:
         option = super().get_help_option(ctx)
@@ -190,10 +218,14 @@ class _LazyGroup(TyperGroup):
     def list_commands(self, ctx: Any) -> list[str]:
         return list(GROUP_BY_COMMAND)
 
-    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        if args[0] not in GROUP_BY_COMMAND and (similar := get_close_matches(args[0], GROUP_BY_COMMAND, n=1)):
-            ctx.fail(f"No such command {args[0]!r}. Did you mean {similar[0]!r}?")
-        return super().resolve_command(ctx, args)
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        args = move_shared_options(args, lambda name: isinstance(self.get_command(ctx, name), TyperGroup))
+        with report_parser_errors(ctx):
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        with report_parser_errors(ctx):
+            return super().invoke(ctx)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name not in GROUP_BY_COMMAND:
@@ -213,15 +245,19 @@ app = typer.Typer(
     name="epochfence",
     cls=_LazyGroup,
     help="A fence in front of every tool call that has a durable effect. `epochfence demo` shows it at work.",
+    epilog="--config, --log, --bootstrap-servers, --prefix and --json may go before or after a command that has them.",
+    context_settings={"help_option_names": HELP_OPTIONS},
     no_args_is_help=True,
     add_completion=False,
     pretty_exceptions_enable=False,
 )
 
 
-def _print_version(requested: bool) -> None:
-    if requested:
-        typer.echo(f"epochfence {__version__} (hot path {get_hot_path_mode()})")
+def _print_version(context: typer.Context, requested: bool) -> None:
+    if requested and not context.resilient_parsing:  # which is set during shell completion
+        from epochfence.cli.version import print_version
+
+        print_version()
         raise typer.Exit()
 
 
@@ -248,6 +284,9 @@ def _freeze_gc_once() -> None:
 def main() -> None:
     """Run a subcommand and exit. An EpochfenceError becomes one line on stderr and its exit code."""
     install_streams()
+    if COMPLETION_VARIABLE in os.environ:
+        # Typer registers its shells only along with its own --install-completion option, which is turned off.
+        import_module("typer.completion").completion_init()
     # Pause garbage collection during imports. Modules live until exit, and scanning them would take a quarter of a
     # short subcommand's run time.
     gc.disable()

@@ -36,7 +36,7 @@ def publish(
             help="json: plain JSON. avro: Avro in the framing of the registry that `schema_registry_url` names.",
         ),
     ] = RecordFormat.JSON,
-    answers: Annotated[bool, typer.Option("--answers", help="Include the answers of the tools in outcomes.")] = False,
+    answers: Annotated[bool, typer.Option("--answers", help="Include the tools' results in outcomes.")] = False,
     decisions: Annotated[
         bool, typer.Option("--decisions", help="Also write each decision to the topic `published-decisions`.")
     ] = False,
@@ -70,7 +70,7 @@ def publish(
     resumes after a crash. Missing topics are created.
     """
     if bodies and not decisions:
-        raise UsageError("--bodies needs --decisions. For the answers in outcomes, use --answers")
+        raise UsageError("--bodies needs --decisions. To include results in outcomes, use --answers")
     if no_outcomes and not decisions:
         raise UsageError("--no-outcomes leaves nothing to publish: add --decisions")
     if no_outcomes and answers:

@@ -44,7 +44,7 @@ def simulate(
         bool,
         typer.Option(
             "--allow-undecodable",
-            help="Decide lines of --trace-file that are no events, as `fold` does. Without it they are an error.",
+            help="Decide lines of --trace-file that are not events, as `fold` does. Without it they are an error.",
         ),
     ] = False,
     control: Annotated[
@@ -76,7 +76,7 @@ def simulate(
     if policies or template:
         selects_traces = inject is not None or trace_file is not None or run_all
         if selects_traces or control is not None or (policies and template):
-            raise UsageError("--policies and --template need no trace and no --control, and exclude each other")
+            raise UsageError("use --policies or --template alone, without --inject, --trace-file, --all or --control")
         if policies and rules_version is not None:
             raise UsageError("--policies always uses the newest rules: leave out --rules-version")
         if template:
@@ -147,7 +147,7 @@ def _report_undecodable_lines(run: TraceResult) -> None:
             reason = ": it is empty"
         raise UsageError(f"no line of {run.trace.name} is an event{reason}")
     for line_index, reason in run.not_events:
-        message = f"{run.trace.name}: line {line_index + 1} is no event ({reason}): decided UNDECODABLE"
+        message = f"{run.trace.name}: line {line_index + 1} is not a valid event ({reason}): decided UNDECODABLE"
         typer.echo(printable(message), err=True)
 
 

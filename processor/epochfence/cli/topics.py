@@ -71,7 +71,7 @@ def apply(
         bool, typer.Option("--fix-config", help="Also correct topic settings, if no data can be lost by the change.")
     ] = False,
 ) -> None:
-    """Create missing topics and schemas. Existing topics are left unchanged.
+    """Create missing topics and schemas. Existing topics are changed only with --fix-config.
 
     Prints any remaining differences and then exits with 1.
     """
@@ -160,7 +160,7 @@ def print_topics(
 ) -> None:
     """Print topic definitions for provisioning with other tools. Needs no cluster.
 
-    The limits on a record follow from the setting `max_body_bytes`. The settings in `skip_topic_settings` are left out.
+    Record size limits follow from the setting `max_body_bytes`. The settings in `skip_topic_settings` are left out.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     definitions = topic_definitions.build_topic_definitions(

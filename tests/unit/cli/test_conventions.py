@@ -1,0 +1,132 @@
+"""What users of other tools expect: help, completion, options in any position, and errors that name the fix."""
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from epochfence.cli._shared_options import move_shared_options
+from epochfence.cli.main import app, main
+from epochfence.errors import UsageError, format_install_command
+from epochfence.settings import load_settings
+from epochfence.text.wrong_units import explain_wrong_unit
+
+
+@pytest.fixture(autouse=True)
+def no_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in [name for name in os.environ if name.startswith("EPOCHFENCE_")]:
+        monkeypatch.delenv(name)
+
+
+def run(line: str, exit_code: int = 0) -> str:
+    result = CliRunner().invoke(app, line.split(), catch_exceptions=False)
+    assert result.exit_code == exit_code, result.output
+    return result.output
+
+
+@pytest.mark.parametrize("command", ["", "fold", "topics", "topics apply", "mcp", "mcp serve"])
+def test_three_ways_to_the_same_help(command: str) -> None:
+    assert run(f"{command} -h") == run(f"help {command}") == run(f"{command} --help")
+
+
+def test_version() -> None:
+    assert run("version") == run("--version") == run("--log file:a version")
+
+
+def test_a_shared_option_works_in_any_position() -> None:
+    expected = run("topics print --prefix shop.")
+    assert run("--prefix shop. topics print") == run("topics --prefix=shop. print") == expected
+    assert run("--prefix other. topics print --prefix shop.") == expected
+
+
+@pytest.mark.parametrize(
+    ("typed", "parsed"),
+    [
+        ("--log a audit --json find -- --log", "audit find --log a --json -- --log"),
+        ("mcp --config a -- server --config b", "--config a mcp -- server --config b"),
+        ("--config a mcp --observe -- server --log b", "--config a mcp --observe -- server --log b"),
+        ("mcp -- --config a", "mcp -- --config a"),
+        ("--prefix audit undo help", "undo --prefix audit help"),
+    ],
+)
+def test_only_options_before_the_subcommand_move(typed: str, parsed: str) -> None:
+    assert move_shared_options(typed.split(), lambda name: name in ("audit", "mcp")) == parsed.split()
+
+
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("--json --bootstrap-server a topics print", "Did you mean '--bootstrap-servers'?"),
+        ("topics print --replication-factor 3", "Did you mean '--replication'?"),
+        ("topics --create", "Did you mean 'apply'?"),
+        ("help topics aply", "Did you mean 'apply'? See `epochfence topics --help`."),
+        ("send --producer.config a", "[kafka]"),
+        ("--log file:a topics print", "needs Kafka"),
+        ("verify", "Did you mean 'audit verify'?"),
+        ("fold events.jsonl", "`epochfence fold < FILE`"),
+        ("--log file:a mcp status", "Set EPOCHFENCE_LOG"),
+        ("--log", "needs a value"),
+        ("completion", "bash, zsh, fish"),
+    ],
+)
+def test_a_parser_error_is_one_line_with_a_hint(line: str, hint: str) -> None:
+    (message,) = run(line, exit_code=2).splitlines()
+    assert hint in message
+
+
+def test_completion(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    assert "_EPOCHFENCE_COMPLETE=complete_bash" in run("completion bash")
+    monkeypatch.setenv("_EPOCHFENCE_COMPLETE", "complete_bash")
+    monkeypatch.setenv("COMP_WORDS", "epochfence --prefix a topics ap")
+    monkeypatch.setenv("COMP_CWORD", "4")
+    monkeypatch.setattr("epochfence.cli.main.app", lambda: app(prog_name="epochfence"))
+    with pytest.raises(SystemExit):
+        main()
+    assert capsys.readouterr().out == "apply\n"
+
+
+@pytest.mark.parametrize("value", ["trips.db", "postgresql://me:secret@db/trips"])
+def test_an_invalid_log_names_its_source(value: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(UsageError, match=r"invalid --log: .*file:PATH") as raised:
+        run(f"--log {value} send")
+    assert "secret" not in str(raised.value)
+    with pytest.raises(UsageError, match="invalid keyword log: "):
+        load_settings(log=value)
+    monkeypatch.setenv("EPOCHFENCE_LOG", value)
+    with pytest.raises(UsageError, match="invalid EPOCHFENCE_LOG: "):
+        run("send")
+    monkeypatch.setenv("EPOCHFENCE_BOOTSTRAP_SERVERS", "kafka:9092")
+    with pytest.raises(UsageError, match="unset EPOCHFENCE_LOG"):
+        load_settings()
+
+
+def test_partitions_are_not_taken_for_a_typo() -> None:
+    with pytest.raises(UsageError, match="topics apply --partitions"):
+        load_settings(partitions=4)
+
+
+def test_seconds_in_place_of_milliseconds_get_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    for _ in range(2):
+        assert load_settings(retention_ms=172_800).retention_ms == 172_800
+    (warning,) = caplog.messages
+    assert "If you meant 2 days, write 172800000" in warning
+    assert "--retention-ms is in milliseconds" in run("fold --retention-ms 86400")
+    assert all(explain_wrong_unit("x", value) for value in (7, 300, 3_600, 604_800, 2_592_000, 31_536_000))
+
+
+@pytest.mark.parametrize("value", [100, 500, 1_000, 1_500, 90_000, 120_000, 3_600_000, 86_400_000, 2**63 - 1])
+def test_a_deliberate_time_gets_no_warning(value: int) -> None:
+    assert explain_wrong_unit("x", value) is None
+
+
+def test_explore_ignores_the_case_of_choices() -> None:
+    assert "REPLAY" in run("explore --policy replay --orphans report --states 1")
+
+
+def test_an_extra_is_installed_into_the_environment_of_pipx(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "pipx_metadata.json").touch()
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    assert format_install_command("console").startswith(f"pipx inject {tmp_path.name} 'starlette")
