@@ -265,7 +265,7 @@ def _(site):
     before = site.scrape()
     with site.held_loop():
         after = site.scrape_above("epochfence_input_lag_seconds", 1)
-        yield Cause(before, after, "although records wait", growing="epochfence_input_lag_seconds")
+        yield Cause(before, after, "despite a backlog", growing="epochfence_input_lag_seconds")
 
 
 @stages("TransactionsAbort")

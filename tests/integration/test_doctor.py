@@ -106,7 +106,7 @@ def test_the_way_from_no_topics_over_topics_of_another_team(sandbox: Sandbox) ->
         sandbox.delete(name)
     *missing, note = ask(sandbox).stdout.decode().splitlines()
     assert [line.endswith("run `epochfence topics print`") for line in missing] == [True] * 7
-    assert "no obstacle for a processor" in note
+    assert "no broker problem was found" in note
     refused = run_verb("run", *where(sandbox.cluster, sandbox.prefix)).stderr.decode()
     assert (refused.count("topic is missing"), f"{sandbox.prefix}results, " in refused) == (1, True)
     admin = AdminClient({"bootstrap.servers": sandbox.bootstrap})

@@ -39,7 +39,7 @@ def test_a_log_moves_to_kafka_and_back(cluster, prefix, tmp_path):
         processor = sandbox.processor()
         processor.start()
         processor.wait_ready()
-        with pytest.raises(UsageError, match="a processor runs"):
+        with pytest.raises(UsageError, match="a processor is running"):
             ClusterImport(settings, bootstrap)
         go_on(settings, incarnation)
         export(ClusterSource(settings, bootstrap), tmp_path / "backup")  # while the processor runs

@@ -221,7 +221,7 @@ def test_a_repair_that_stood_still_and_lost_its_place_writes_nothing(sandbox: Sa
     somebody.abort_transaction(30)
     _, said = held.communicate(timeout=60)
     assert held.returncode == FENCED, said.decode()
-    assert "it has lost its place in the group" in said.decode()
+    assert "it lost its consumer group membership" in said.decode()
     assert processor.wait_exit() == LOG  # the gap is there, as before
     assert len(sandbox.read("decisions")[1]) == 3
 
@@ -254,7 +254,7 @@ def test_a_repair_that_has_joined_again_beside_a_processor_writes_nothing(sandbo
     events = []
     monkeypatch.setattr(repair_module, "Consumer", Overtaken)
     settings = load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=sandbox.prefix)
-    with pytest.raises(FencedError, match="lost its place in the group"):
+    with pytest.raises(FencedError, match="lost its consumer group membership"):
         repair_module.ClusterRepairer(settings, sandbox.bootstrap).repair(None, print)
     assert len(sandbox.read("decisions")[1]) == 3
 

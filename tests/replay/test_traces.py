@@ -128,7 +128,7 @@ def test_a_typo_is_no_green_trace(tmp_path: Path) -> None:
     run = simulate("--trace-file", str(file))
     assert (run.returncode, run.stdout) == (2, "")
     assert run.stderr == (
-        "epochfence: mine.jsonl: line 2 is no event: timeout has no field caus (did you mean cause?). "
+        "epochfence: mine.jsonl: line 2 is not a valid event: timeout has no field caus (did you mean cause?). "
         "In total, 3 lines are not events. "
         "To run the trace with such lines, add --allow-undecodable (in Python: allow_undecodable=True)\n"
     )
@@ -166,14 +166,14 @@ def test_json() -> None:
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        (["--inject", "nobody"], "there are happy_success, timeout_then_compensate"),
+        (["--inject", "nobody"], "choose one of happy_success, timeout_then_compensate"),
         (["--control", "no-compensation"], "there is no-fence"),
         (["--inject", "happy_success", "--all"], "choose one of"),
         (["--inject", "happy_success", "--trace-file", "x"], "choose one of"),
         (["--trace-file", "no/such/file"], "cannot read the trace file no/such/file: No such file or directory"),
         (["--trace-file", "."], "cannot read the trace file .: Is a directory"),
         (["--trace-file", "/dev/null"], "no line of null is an event: it is empty"),
-        (["--trace-file", __file__], "line 1 is no event: not a JSON object"),
+        (["--trace-file", __file__], "line 1 is not a valid event: not a JSON object"),
         (["--trace-file", __file__, "--allow-undecodable"], "is an event: line 1: not a JSON object"),
         (["--allow-undecodable"], "--allow-undecodable needs --trace-file"),
     ],

@@ -236,7 +236,7 @@ def test_a_wrong_folder_or_age_is_refused(path, tmp_path):
         log.calls(["payment"])
         log.now_ms += 50 * DAY_MS
         log.archive(tmp_path / "archive", 5)
-        for folder, days, why in ("typo", 5, "name that folder"), (".", 5, "is no archive"), ("archive", 0, "at least"):
+        for folder, days, why in ("typo", 5, "that directory"), (".", 5, "not an archive"), ("archive", 0, "at least"):
             with pytest.raises(UsageError, match=why):
                 log.archive(tmp_path / folder, days)
         (tmp_path / "archive").rename(tmp_path / "moved")

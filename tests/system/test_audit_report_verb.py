@@ -178,7 +178,7 @@ def test_a_plain_word_is_not_quoted_for_a_shell() -> None:
         (("--json", "--html", "x.html"), "choose one"),
         (("--timelines", "x"), "--timelines needs --html"),
         (("--partition", "4"), "there is no partition 4"),
-        (("--since", "today"), "is no time"),
+        (("--since", "today"), "is not a valid time"),
         (("--since", "10m", "--until", "2h"), "range is empty"),
         (("--since", "1797552870"), "--since: '1797552870' is in seconds"),
     ],

@@ -25,7 +25,7 @@ def test_fold():
 def test_simulate():
     words = "simulate", "--trace-file", "/dev/stdin"
     assert "PROPERTY OK" in run(EVENTS, *words).stdout
-    assert "line 7 is no event" in run(WITH_A_MISTAKE, *words).stderr
+    assert "line 7 is not a valid event" in run(WITH_A_MISTAKE, *words).stderr
     assert "is an event: line 2:" in run("\nwrong", *words, "--allow-undecodable").stderr
 
 

@@ -110,7 +110,7 @@ def test_the_printed_command_touches_only_the_reviewed_calls(open_shop):
             async for _ in shop.operator.done("closed by ann", "refunded"):
                 pass
 
-            assert "--reviewed does not fit" in shop.run(*command[1:], "--tool", "charge", code=2)[1]
+            assert "--reviewed does not match" in shop.run(*command[1:], "--tool", "charge", code=2)[1]
             applied = run_verb(*command[1:])
             assert applied.returncode == 0, applied.stderr
             assert b"escalated or changed after the review: 3" in applied.stderr

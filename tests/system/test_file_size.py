@@ -131,7 +131,7 @@ def test_a_damaged_pack_is_an_error(path):
 def test_compact_refuses_a_log_in_use_and_creates_none(path):
     with pytest.raises(UsageError, match="there is no log"):
         compact(path)
-    with FastLog(path), exclusive_access(path), pytest.raises(UsageError, match="end the programs"):
+    with FastLog(path), exclusive_access(path), pytest.raises(UsageError, match="stop the programs"):
         compact(path)
 
 

@@ -90,9 +90,11 @@ def test_the_version_the_doctor_and_a_start_agree_on_whether_the_hot_path_is_com
     with start_verb("run", "--log", address(folder)) as processor:
         assert processor.stdout.readline().startswith(b"ready")
         doctor = run_verb("doctor", "--log", address(folder))
+        report = run_verb("doctor", "--json", "--log", address(folder))
         processor.send_signal(signal.SIGTERM)
         logged = [json.loads(line) for line in processor.communicate(timeout=60)[1].splitlines()]
-    assert f"the hot path of this installation is {state}" in doctor.stderr.decode()
+    assert json.loads(report.stdout)["hot_path"] == state
+    assert b"hot path" not in doctor.stdout + doctor.stderr
     assert [line["hot_path"] for line in logged if line["event"] == "ready"] == [state]
 
 
@@ -153,7 +155,7 @@ def test_a_repair_waits_for_no_processor(folder: Path) -> None:
         assert processor.stdout is not None
         assert processor.stdout.readline().startswith(b"ready")
         refused = run_verb("repair", "--apply", "--log", address(folder))
-        assert (refused.returncode, refused.stderr.count(b"a processor decides on this log")) == (2, 1)
+        assert (refused.returncode, refused.stderr.count(b"this log is locked by a processor")) == (2, 1)
         processor.send_signal(signal.SIGTERM)
 
 
@@ -163,7 +165,7 @@ def test_a_repair_reports_that_another_command_holds_the_lock(tmp_path: Path) ->
     with exclusive_access(path):
         refused = run_verb("repair", "--apply", "--log", f"file:{path}")
     assert refused.returncode == 2
-    assert b"another command works on this log" in refused.stderr
+    assert b"this log is locked by another command" in refused.stderr
 
 
 def fail_to_compensate(folder: Path, epoch: int) -> None:

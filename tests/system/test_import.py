@@ -62,7 +62,7 @@ def test_a_stopped_import_leaves_no_log_and_can_be_repeated(backup, tmp_path):
 )
 def test_a_part_of_a_log_is_refused(backup, tmp_path, asked):
     export(FileSource(backup[0] / "log"), tmp_path / "part", asked)
-    with pytest.raises(UsageError, match="is not a whole log"):
+    with pytest.raises(UsageError, match="is not a complete export"):
         restore(tmp_path / "part", tmp_path / "new")
     assert not (tmp_path / "new").exists()
 

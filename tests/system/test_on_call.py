@@ -196,7 +196,7 @@ def test_a_webhook_gets_old_and_new_calls_also_after_failures(folder):
             until(lambda: len(taken) == 5, "the new alarm")
             watcher.terminate()
             errors = watcher.communicate(timeout=60)[1]
-        assert b"the webhook answered 429" in errors
+        assert b"the webhook returned HTTP 429" in errors
         assert b"secret" not in errors
     assert {one["call_id"] for one in taken} == shop.NEEDING_A_PERSON | {"new"}
     assert (taken[4]["tool"], taken[4]["conversation"]) == ("shop/charge", "later")
@@ -233,7 +233,7 @@ def test_the_command_of_an_alarm_works_in_another_folder(folder, words):
 
 def test_another_file_is_not_overwritten_as_a_state_file(staged, tmp_path):
     (tmp_path / "notes").write_text("[1]")
-    assert "is no state file" in verb(staged, "watch", "--state", str(tmp_path / "notes"), code=2)
+    assert "is not a state file" in verb(staged, "watch", "--state", str(tmp_path / "notes"), code=2)
     assert (tmp_path / "notes").read_text() == "[1]"
 
 
@@ -319,10 +319,10 @@ def test_the_first_page_begins_with_the_calls_that_need_a_person(console):
     ("link", "status", "words"),
     [
         ("find?tool=chrage", 400, "Did you mean shop/charge?"),
-        ("find?text=x&since=today", 400, "is no time"),
-        ("waiting?page=0", 400, "is no page"),
-        ("call?id=nobody", 404, "no decision about call"),
-        ("conversation", 404, "no call of the conversation"),
+        ("find?text=x&since=today", 400, "is not a valid time"),
+        ("waiting?page=0", 400, "invalid page"),
+        ("call?id=nobody", 404, "no call found with the id"),
+        ("conversation", 404, "no calls found for conversation"),
         ("nothing", 404, "no such page"),
     ],
 )

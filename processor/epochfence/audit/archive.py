@@ -303,20 +303,20 @@ def read_decisions_in(log: Archive, partition: int, bounds: Bounds) -> Iterator[
         decision = require_decision(logged, topic, partition)
         if previous_seq is not None and decision.seq != previous_seq + 1:
             raise LogError(
-                f"{topic}[{partition}]@{logged.offset} has seq {decision.seq}, where {previous_seq + 1} should be: "
-                "the log is not whole there. `epochfence audit verify` lists all faults"
+                f"{topic}[{partition}]@{logged.offset} has seq {decision.seq}, expected {previous_seq + 1}: the log is "
+                "damaged. `epochfence audit verify` lists all faults"
             )
         previous_seq = decision.seq
         yield Decided(partition, logged.offset, logged.timestamp_ms, decision)
     if sealed.cut_off_seq is not None:
         raise LogError(
-            f"{topic}[{partition}]: seq {sealed.cut_off_seq} is missing, and nothing after it counts: the log is not "
-            "whole. `epochfence audit verify` lists all faults"
+            f"{topic}[{partition}]: seq {sealed.cut_off_seq} is missing, so later decisions are ignored: the log is "
+            "incomplete. `epochfence audit verify` lists all faults"
         )
     if None not in (previous_seq, expected_seqs.last) and previous_seq != expected_seqs.last:
         raise LogError(
-            f"{topic}[{partition}] ends with seq {previous_seq}, and ended with seq {expected_seqs.last} when it was "
-            "exported: it is not whole. `epochfence audit verify` lists all faults"
+            f"{topic}[{partition}] ends with seq {previous_seq}, but ended with seq {expected_seqs.last} when it was "
+            "exported: it is incomplete. `epochfence audit verify` lists all faults"
         )
 
 
@@ -325,13 +325,13 @@ def require_decision(logged: LoggedDecision, topic: str, partition: int) -> Deci
     decision = logged.decision
     if decision is None:
         raise LogError(
-            f"{topic}[{partition}]@{logged.offset} is no decision: {logged.error}. Only the processor may write there. "
-            "`epochfence audit verify` lists all faults"
+            f"{topic}[{partition}]@{logged.offset} is not a valid decision: {logged.error}. Only the processor may "
+            "write there. `epochfence audit verify` lists all faults"
         )
     if decision.rules_version > RULES_VERSION:
         raise UsageError(
-            f"{topic}[{partition}]@{logged.offset} was decided under rules_version {decision.rules_version}, and this "
-            f"version knows {RULES_VERSION}: use a newer epochfence"
+            f"{topic}[{partition}]@{logged.offset} was decided under rules_version {decision.rules_version}, but this "
+            f"version supports up to {RULES_VERSION}: use a newer epochfence"
         )
     return decision
 

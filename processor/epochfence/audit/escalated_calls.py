@@ -170,7 +170,8 @@ def read_unfinished_calls(log: Archive, partition: int) -> Iterator[tuple[LogRec
             yield record, decoder.decode_record(record.value) if is_call else None
         except DecodeError as error:
             raise LogError(
-                f"{topic}[{partition}]@{record.offset} cannot be read ({error}): `epochfence repair` builds it again"
+                f"{topic}[{partition}]@{record.offset} cannot be read ({error}): run `epochfence repair` to rebuild "
+                "the table"
             ) from error
 
 

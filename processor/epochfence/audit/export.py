@@ -103,9 +103,11 @@ def _get_topic_ids(topic_metadata: TopicFacts) -> dict[str, str]:
 
 
 def _create_empty_directory(directory: Path) -> None:
+    if directory.is_file():
+        raise UsageError(f"{directory} is not a directory: specify a new or empty directory")
     directory.mkdir(parents=True, exist_ok=True)
     if any(directory.iterdir()):
-        raise UsageError(f"{directory} is not empty: give a directory that is, or is not there yet")
+        raise UsageError(f"{directory} is not empty: specify a new or empty directory")
 
 
 class _RecordingSchemaLookup:

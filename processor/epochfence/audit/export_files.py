@@ -166,7 +166,7 @@ class ContainerReader:
             raise self._build_error(f"its block at byte {position} cannot be unpacked: {error}") from None
         if not decompressor.eof:
             raise self._build_error(
-                f"its block at byte {position} is not whole, or larger than {_MAX_BLOCK_BYTES} bytes"
+                f"its block at byte {position} is truncated, or larger than {_MAX_BLOCK_BYTES} bytes"
             )
         return data
 
@@ -292,7 +292,7 @@ class RecordDecoder:
                 header = self._headers[branch]
                 end = cursor + length
                 if length < 0 or branch < 0 or end > len(data):
-                    raise DecodeError(f"the value at byte {cursor} goes beyond the end, or is of no branch")
+                    raise DecodeError(f"the value at byte {cursor} is truncated or has an invalid union index")
                 if raw is None and header:
                     raw = header + data[cursor:end]
                 yield LogRecord(offset, timestamp_ms, key, raw)

@@ -194,13 +194,18 @@ def read_manifest(directory: Path) -> Manifest:
     """Read a manifest. Raises UsageError if there is none, or this version cannot read it."""
     path = directory / MANIFEST_FILE_NAME
     if path.exists() and not path.is_file():
-        raise UsageError(f"cannot read {path}: it is no file")
+        raise UsageError(f"cannot read {path}: it is not a regular file")
     try:
         text = decode_text(path.read_bytes())
     except FileNotFoundError:
         raise UsageError(
-            f"{directory} has no {MANIFEST_FILE_NAME}: it is no export, or one that was not finished. "
-            "`epochfence audit export` writes the manifest last"
+            f"{directory} has no {MANIFEST_FILE_NAME}, so it is not a finished export: check the path, or create an "
+            "export with `epochfence audit export DIR`"
+        ) from None
+    except NotADirectoryError:
+        raise UsageError(
+            f"{directory} is not a directory: specify the directory that `epochfence audit export` wrote. "
+            "To read a log file, use --log file:PATH"
         ) from None
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
@@ -209,7 +214,7 @@ def read_manifest(directory: Path) -> Manifest:
     version = _parse_format_version(path, text)
     if version != FORMAT_VERSION:
         raise UsageError(
-            f"{path} has format_version {version}, and this version reads {FORMAT_VERSION}: use a newer epochfence"
+            f"{path} has format_version {version}, but this version reads {FORMAT_VERSION}: use a newer epochfence"
         )
     try:
         manifest = Manifest.model_validate_json(text)
@@ -225,7 +230,7 @@ def _parse_format_version(path: Path, text: str) -> Any:
     try:
         document = json.loads(text)
     except (ValueError, RecursionError):
-        raise UsageError(f"{path} is no JSON") from None
+        raise UsageError(f"{path} is not valid JSON: restore it from a backup, or export again") from None
     is_manifest = isinstance(document, dict) and document.get("format") == FORMAT
     if not is_manifest or not isinstance(document.get("format_version"), int):
         raise UsageError(f"{path} is not the manifest of an export")
@@ -235,8 +240,8 @@ def _parse_format_version(path: Path, text: str) -> Any:
 def _validate_manifest(path: Path, manifest: Manifest) -> None:
     if manifest.rules_version > RULES_VERSION:
         raise UsageError(
-            f"{path}: its decisions were made under rules_version {manifest.rules_version}, and this version knows "
-            f"{RULES_VERSION}: use a newer epochfence"
+            f"{path}: its decisions were made under rules_version {manifest.rules_version}, but this version supports "
+            f"up to {RULES_VERSION}: use a newer epochfence"
         )
     partition_ids = [partition.number for partition in manifest.partitions]
     if not partition_ids:
@@ -254,4 +259,4 @@ def _validate_manifest(path: Path, manifest: Manifest) -> None:
         or not required <= set(topic_partitions) <= allowed
         or not topics_with_ids <= manifest.topic_ids.keys()
     ):
-        raise UsageError(f"{path} is damaged: its partitions, files and topics do not fit together")
+        raise UsageError(f"{path} is damaged: its partitions, files and topics are inconsistent")

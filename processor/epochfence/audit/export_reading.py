@@ -117,7 +117,7 @@ class SegmentedArchive:
         for path in list_segments(self._directory):
             segment = self._open_segment(path)
             if segment.facts != self.facts:
-                raise LogError(f"{path} belongs to another log than the last segment of {self._directory}")
+                raise LogError(f"{path} belongs to a different log than the last segment of {self._directory}")
             yield path, segment
 
 
@@ -317,7 +317,10 @@ def open_cluster(settings: Settings | None = None) -> Archive:
     if address is None:
         path = default_log_path()
         if not path.exists():
-            raise UsageError("no log is named: set bootstrap_servers or log, or their EPOCHFENCE_… variables")
+            raise UsageError(
+                "no log is configured: set EPOCHFENCE_LOG=file:PATH, or EPOCHFENCE_BOOTSTRAP_SERVERS=HOST:PORT for "
+                "Kafka"
+            )
         address = to_file_address(path)
     return attach_archive(open_source_log(settings, address))
 

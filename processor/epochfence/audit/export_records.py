@@ -60,10 +60,10 @@ class ExportFileReader:
         except OSError as error:
             raise LogError(f"{self._path}: a file of the export is missing ({error.strerror})") from None
         if not S_ISREG(file_stat.st_mode):
-            raise LogError(f"{self._path}: a file of the export is missing: a folder or a device has its name")
+            raise LogError(f"{self._path}: a file of the export is missing: this is not a regular file")
         size = file_stat.st_size
         if size != manifest_entry.size_bytes:
-            raise LogError(f"{self._path} has {size} bytes, and the manifest says {manifest_entry.size_bytes}")
+            raise LogError(f"{self._path} has {size} bytes, but the manifest says {manifest_entry.size_bytes}")
 
     def read(self, start: int, end: int) -> Iterator[LogRecord]:
         """Yield the records with offsets in [start, end). Raises LogError if the file contradicts the manifest."""
@@ -97,7 +97,7 @@ class ExportFileReader:
         except DecodeError as error:
             raise LogError(f"{self._path}: {error}") from None
         if is_from_start and count != self._manifest_entry.records:
-            raise LogError(f"{self._path} has {count} records, and the manifest says {self._manifest_entry.records}")
+            raise LogError(f"{self._path} has {count} records, but the manifest says {self._manifest_entry.records}")
 
     def _validate_offset(self, offset: int, previous_offset: int) -> None:
         if offset <= previous_offset or not self.bounds.earliest <= offset < self.bounds.high_watermark:
@@ -118,7 +118,7 @@ class ExportFileReader:
                 digest = hashlib.file_digest(file, "sha256").hexdigest()
             if digest != self._manifest_entry.sha256:
                 raise LogError(
-                    f"{self._path} was changed after it was exported: its SHA-256 is {digest}, and the manifest says "
+                    f"{self._path} was changed after it was exported: its SHA-256 is {digest}, but the manifest says "
                     f"{self._manifest_entry.sha256}"
                 )
             self._container = ContainerReader(self._path)

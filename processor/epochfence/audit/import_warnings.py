@@ -27,7 +27,7 @@ def find_kafka_import_blocker(export: Archive, manifest: Manifest) -> str | None
             records = export.partition(file.partition).read(manifest.prefix + file.topic, 0, 2)
             if next((record.offset for record in records), file.next_offset) == 1:
                 name = _format_topic_partition(file)
-                return f"{name} begins with the marker of an empty transaction, which a producer cannot repeat"
+                return f"{name} begins with the marker of an empty transaction, which a producer cannot reproduce"
     return None
 
 
@@ -36,7 +36,7 @@ def iter_import_warnings(directory: Path, manifest: Manifest, unknown_schemas: C
     export = ExportSource(directory)
     missing = describe_missing_data(export, export.partitions) or list(_describe_missing_records(manifest))
     if missing:
-        yield f"This export is no backup, and cannot be imported: {'; '.join(missing)}."
+        yield f"This export is not a backup and cannot be imported: {'; '.join(missing)}."
         return
     if unknown_schemas:
         examples = ", ".join(sorted(unknown_schemas)[:_MAX_EXAMPLES])
@@ -50,7 +50,7 @@ def iter_import_warnings(directory: Path, manifest: Manifest, unknown_schemas: C
         yield f"This export can be imported only into a file: {blocker}."
         return
     if gaps := count_skipped_offsets(manifest):
-        yield f"An import into Kafka is slower, because it must repeat {gaps:,} offsets of senders' transactions."
+        yield f"An import into Kafka is slower, because it must reproduce {gaps:,} offsets of senders' transactions."
     if manifest.registry_schemas:
         yield "On Kafka, the schema registry must have the same ids. manifest.json lists them with their schemas."
 
@@ -58,7 +58,7 @@ def iter_import_warnings(directory: Path, manifest: Manifest, unknown_schemas: C
 def _describe_missing_records(manifest: Manifest) -> Iterator[str]:
     truncated = [_format_topic_partition(file) for file in _get_input_files(manifest) if file.first_offset > 0]
     if examples := ", ".join(truncated[:_MAX_EXAMPLES]):
-        yield f"the oldest events are deleted, as in {examples}. A retention on the topics does that"
+        yield f"the oldest events are deleted, as in {examples}. Check the retention settings of the topics"
     # A partition has decisions (`ends_at`), but its table has no checkpoint.
     if any(partition.ends_at is not None and partition.table_seq is None for partition in manifest.partitions):
         yield "epoch-table has no checkpoint yet. Export again when the processor has written it"

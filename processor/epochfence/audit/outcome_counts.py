@@ -303,4 +303,6 @@ def _translate_disk_errors() -> Iterator[None]:
     try:
         yield
     except sqlite3.OperationalError as error:
-        raise UsageError(f"cannot write a temporary file ({error}): name a folder with room in TMPDIR") from None
+        raise UsageError(
+            f"cannot write a temporary file ({error}): set TMPDIR to a directory with free space"
+        ) from None

@@ -190,5 +190,5 @@ def require_known_tool(name: str, tools: Collection[str]) -> None:
     close_names = get_close_matches(short_name, {short_tool_name(tool).lower() for tool in tools}, n=3)
     similar = [tool for tool in tools if short_tool_name(tool).lower() in close_names or short_name in tool.lower()]
     suggestions = ", ".join(printable(tool) for tool in sorted(similar or tools)[:_MAX_SUGGESTIONS])
-    hint = f"Did you mean {suggestions}?" if similar else f"It has {suggestions if tools else 'no calls yet'}"
-    raise UsageError(f"the log has no call of a tool {name!r:.100}. {hint}")
+    hint = f"Did you mean {suggestions}?" if similar else f"Known tools: {suggestions or 'none yet'}"
+    raise UsageError(f"the log has no calls of the tool {name!r:.100}. {hint}")

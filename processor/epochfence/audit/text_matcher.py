@@ -18,13 +18,13 @@ _WORD_SEPARATOR = r"""[\s"=:,{}\\]+"""
 class TextMatcher:
     def __init__(self, text: str) -> None:
         if len(text) > MAX_QUERY_CHARS:
-            raise UsageError(f"the text is too long: it may have {MAX_QUERY_CHARS:,} characters")
+            raise UsageError(f"the search text is too long: the limit is {MAX_QUERY_CHARS:,} characters")
         words = list(filter(None, re.split(_WORD_SEPARATOR, text))) or [text]
         try:
             separated_words = _WORD_SEPARATOR.encode().join(_build_variants_pattern(word) for word in words)
             pattern = _build_variants_pattern(text) + (b"|" + separated_words if words[1:] else b"")
         except UnicodeEncodeError:
-            raise UsageError("the text is not UTF-8") from None
+            raise UsageError("the search text is not UTF-8") from None
         # Prefilter on the most selective word: prefer one with digits, then the longest.
         best_word = max(words, key=lambda word: (any(map(str.isdigit, word)), len(word)))
         self._prefilter_needles = _encode_variants(best_word)

@@ -45,7 +45,7 @@ def parse_duration_ms(text: str) -> int:
     """Parse a duration such as `90s`, `10m`, `2h`, `30d`, `2w` or `1h30m`. Raises UsageError if it is invalid."""
     stripped = text.strip()
     if not _DURATION_PATTERN.fullmatch(stripped):
-        raise UsageError(f"{text!r} is no duration: write it as 90s, 10m, 2h, 30d or 1h30m")
+        raise UsageError(f"{text!r} is not a valid duration: write it as 90s, 10m, 2h, 30d or 1h30m")
     return sum(int(number) * _UNITS_MS[unit] for number, unit in re.findall(r"([0-9]+)([smhdw])", stripped))
 
 
@@ -56,7 +56,7 @@ def _to_unix_ms(moment: datetime) -> int:
 def _parse_unix_ms(digits: str) -> int:
     if len(digits) == _MILLISECONDS_DIGITS or digits == "0":
         return int(digits)
-    meaning = _LIKELY_MEANING_BY_DIGITS.get(len(digits), "no time")
+    meaning = _LIKELY_MEANING_BY_DIGITS.get(len(digits), "not a valid time")
     raise UsageError(f"'{digits:.30}' is {meaning}, and would be read as milliseconds. Write {TIME_FORMATS_HELP}")
 
 
@@ -83,10 +83,12 @@ def _parse_iso(text: str) -> datetime:
     try:
         parsed = datetime.fromisoformat(re.sub(r"\s*(?:UTC|GMT|Z)$", "Z", text, flags=re.IGNORECASE))
     except ValueError:
-        raise UsageError(f"{text!r} is no time. Write {TIME_FORMATS_HELP}") from None
+        raise UsageError(f"{text!r} is not a valid time. Write {TIME_FORMATS_HELP}") from None
     if parsed.tzinfo is None:
         with_time = text if ":" in text else f"{text}T00:00"
-        raise UsageError(f"{text!r} has no zone: write {with_time}Z for UTC, or another zone as in {with_time}+02:00")
+        raise UsageError(
+            f"{text!r} has no time zone: write {with_time}Z for UTC, or another zone as in {with_time}+02:00"
+        )
     return parsed
 
 
@@ -123,7 +125,10 @@ class TimeRange(NamedTuple):
         if self.since_ms is not None and self.until_ms is not None and self.until_ms <= self.since_ms:
             end_text = format_timestamp(self.until_ms)
             start_text = format_timestamp(self.since_ms)
-            raise UsageError(f"the range is empty: it begins at {start_text}, and ends at {end_text}")
+            raise UsageError(
+                f"the range is empty: it begins at {start_text}, and ends at {end_text}. --since must be earlier than "
+                "--until"
+            )
         return self
 
 

@@ -92,14 +92,16 @@ class Change:
         if sum(value is not None for value in options) != 1:
             raise UsageError("a what-if makes exactly one change, so that every difference comes from it")
         if self.max_epochs is not None and not MIN_MAX_EPOCHS <= self.max_epochs <= MAX_MAX_EPOCHS:
-            raise UsageError(f"max_epochs is from {MIN_MAX_EPOCHS} to {MAX_MAX_EPOCHS}, not {self.max_epochs}")
+            raise UsageError(f"max_epochs must be from {MIN_MAX_EPOCHS} to {MAX_MAX_EPOCHS}, not {self.max_epochs}")
         if self.retention_ms is not None and self.retention_ms < 1:
-            raise UsageError(f"retention_ms is 1 or more, not {self.retention_ms}")
+            raise UsageError(f"retention_ms must be at least 1, not {self.retention_ms}")
         if self.move is not None:
             if self.move.what == self.move.before:
                 raise UsageError(f"{self.move.what} cannot be moved before itself")
             if self.move.what.partition != self.move.before.partition:
-                raise UsageError("an event cannot be moved to another partition, because its key gives the partition")
+                raise UsageError(
+                    "an event cannot be moved to another partition, because its key determines the partition"
+                )
         return self
 
     @property
@@ -146,13 +148,13 @@ def parse_position(text: str, archive: Archive) -> Position:
     """Parse `TOPIC:PARTITION:OFFSET` (topic prefix optional). Raises UsageError unless it names an input partition."""
     topic, *numbers = text.split(":")
     if len(numbers) != 2 or not all(number.isascii() and number.isdecimal() for number in numbers):
-        raise UsageError(f"{text!r} is no TOPIC:PARTITION:OFFSET, as in results:0:17")
+        raise UsageError(f"invalid position {text!r}: write TOPIC:PARTITION:OFFSET, as in results:0:17")
     partition, offset = (int(number[:20]) for number in numbers)
     topics = archive.facts.input_topics
     if topic not in topics:
         topic = archive.prefix + topic
     if topic not in topics:
-        raise UsageError(f"{text!r} names no input topic: they are {', '.join(topics)}")
+        raise UsageError(f"{text!r} names no input topic: choose from {', '.join(topics)}")
     if partition not in archive.partitions:
         available = ", ".join(map(str, archive.partitions))
         raise UsageError(f"{text!r} names a partition that does not exist: there are {available}")
@@ -163,7 +165,7 @@ def parse_move(text: str, archive: Archive) -> Move:
     """Parse `POSITION=before:POSITION`. Raises UsageError if it is invalid."""
     moved, separator, before = text.partition(_MOVE_SEPARATOR)
     if not separator:
-        raise UsageError(f"{text!r} is no move: write it as results:0:17=before:timeouts:0:3")
+        raise UsageError(f"invalid --move {text!r}: write it as results:0:17=before:timeouts:0:3")
     return Move(parse_position(moved, archive), parse_position(before, archive))
 
 
@@ -398,7 +400,10 @@ class _PartitionComparison:
                 self._replay_transaction(transaction)
         if self._unseen_positions:
             positions = ", ".join(map(str, sorted(self._unseen_positions)))
-            raise UsageError(f"no decision answers {positions}: there is no such record")
+            raise UsageError(
+                f"the log has no decision for {positions}: `epochfence audit timeline CALL_ID` shows the positions of "
+                "a call's events"
+            )
         self._result.differing += self._differences.values()
         self._result.not_folded += len(self._skipped_calls)
 
@@ -443,7 +448,7 @@ class _PartitionComparison:
             self._matcher.inputs.refresh_end_offsets()
             status, decoded, _ = self._matcher.match(decision)
         if decoded is None and status is not InputStatus.DELETED:
-            raise self._build_mismatch_error(decision, "it answers a record that does not exist")
+            raise self._build_mismatch_error(decision, "it refers to a record that does not exist")
         if is_marked_erased(decision) or decoded is None:
             return None
         is_no_longer_decodable = decoded.event is None and decision.reason is not Reason.UNDECODABLE

@@ -8,7 +8,6 @@ import typer
 from epochfence.broker import find_log
 from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._options import BootstrapServers, Prefix
-from epochfence.cli._streams import notify
 from epochfence.operations.diagnostics.doctor import run_checks
 from epochfence.settings import load_settings
 from epochfence.text.printable import printable, printable_json
@@ -43,5 +42,4 @@ def doctor(
             printer.print_text(printable(str(finding)))
         if report.is_healthy:
             printer.print_text(f"found no problem at {report.bootstrap}")
-        notify(f"the hot path of this installation is {report.details['hot_path']}")
     raise typer.Exit(code=0 if report.is_healthy else 1)

@@ -54,7 +54,7 @@ class Grant(NamedTuple):
 def parse_roles(names: Sequence[str]) -> list[Role]:
     unknown = [name for name in names if name not in ROLES]
     if unknown:
-        raise UsageError(f"there is no role {', '.join(unknown)}. Roles: {', '.join(ROLES)}")
+        raise UsageError(f"unknown --role {', '.join(unknown)}: choose from {', '.join(ROLES)}")
     return [role for role in ROLES if not names or role in names]
 
 
@@ -68,14 +68,16 @@ def parse_principals(roles: Sequence[Role], assignments: Sequence[str]) -> dict[
         role, equals, principal = assignment.partition("=")
         if equals and role in ROLES:
             if role not in by_role:
-                raise UsageError(f"{assignment!r} names a role that --role leaves out")
+                raise UsageError(f"--principal {assignment!r} is for a role that is not selected: add --role {role}")
         elif len(roles) == 1:
             role = roles[0]
             principal = assignment
         else:
-            raise UsageError(f"{assignment!r} needs a role: write ROLE=PRINCIPAL. Roles: {', '.join(ROLES)}")
+            raise UsageError(
+                f"--principal {assignment!r} needs a role: write ROLE=PRINCIPAL. Roles: {', '.join(ROLES)}"
+            )
         if not principal.strip():
-            raise UsageError(f"{assignment!r} names no principal")
+            raise UsageError(f"--principal {assignment!r} names no principal: write {role}=User:NAME")
         by_role[role].append(principal if ":" in principal else f"User:{principal}")
     return {role: principals or [f"User:{role}"] for role, principals in by_role.items()}
 
@@ -131,8 +133,8 @@ def _build_strimzi_user(principal: str, grants: Sequence[Grant], cluster: str) -
     match = _STRIMZI_PRINCIPAL.fullmatch(principal)
     if match is None:
         raise UsageError(
-            f"{principal!r} cannot be a KafkaUser: write User:name for a password or User:CN=name for a "
-            "certificate. A name has small letters, digits, `-` and `.`"
+            f"{principal!r} cannot be a KafkaUser: write User:name for a password or User:CN=name for a certificate. "
+            "The name may contain lowercase letters, digits, `-` and `.`"
         )
     rules = []
     for acl, operations in _group_by_resource(grant for grant in grants if grant.principal == principal).items():

@@ -62,7 +62,9 @@ async def find_call_id(connection: Connection, uuid: str) -> str | None:
     unresolved = sorted(record.call_id for record in calls if record.may_stand)
     if len(unresolved) > 1:
         examples = ", ".join(map(repr, unresolved[:_MAX_CALLS_SHOWN]))
-        raise UsageError(f"{len(unresolved):,} calls have this UUID, such as {examples}. Nothing was changed: name one")
+        raise UsageError(
+            f"{len(unresolved):,} calls have this UUID, such as {examples}. Nothing was changed: specify one call id"
+        )
     if not calls:
         return None
     return max(calls, key=lambda record: (record.may_stand, record.opened_at_ms)).call_id

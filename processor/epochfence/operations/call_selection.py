@@ -164,6 +164,6 @@ def _parse_token(token: str, log: Archive, call_filter: CallFilter) -> _ReviewTo
         if _format_token(review, log, call_filter) == token:
             return review
     raise UsageError(
-        "--reviewed does not fit this log, --tool, --cause, --ids, --since and --until. Nothing was changed: "
-        "run the command without --reviewed and --apply, and copy the command that it prints"
+        "--reviewed does not match this log and selection (--tool, --cause, --ids, --since, --until). Nothing was "
+        "changed: run the command without --reviewed and --apply, and copy the command that it prints"
     )

@@ -37,8 +37,8 @@ def exclusive_access(path: Path) -> Iterator[None]:
         lock = ProcessorLock.try_acquire(path)
     if lock is None:
         pid = fetch_processor_pid(path)
-        holder = "another command works on" if pid is None else f"a processor (process {pid}) decides on"
-        raise UsageError(f"{holder} {path}: end the programs that use it first, and wait five seconds")
+        holder = "another command" if pid is None else f"a processor (process {pid})"
+        raise UsageError(f"{path} is locked by {holder}: stop the programs that use it, wait five seconds, then retry")
     try:
         yield
     finally:

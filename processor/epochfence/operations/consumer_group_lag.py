@@ -101,8 +101,8 @@ def check_members(
     for member in members:
         if not member.group_instance_id:
             message = (
-                f"{get_member_name(member)} at {member.host} is in the processors' group, but is not "
-                "`epochfence run`: end it, or give it another group.id"
+                f"{get_member_name(member)} at {member.host} is in the processors' group, but is not `epochfence run`: "
+                "stop it, or give it another group.id"
             )
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.STRANGER, group, message)
     topics = {tp.topic for tp in topic_partitions}
@@ -115,19 +115,19 @@ def check_members(
             owners.setdefault(tp.partition, set()).add(get_member_name(member))
             owned.add((tp.topic, tp.partition))
     if (state := description.state.name) != "STABLE":
-        message = f"the partitions are being divided again ({state}): run this command again in a moment"
+        message = f"the group is rebalancing ({state}): run this command again in a moment"
         yield Diagnosis(Severity.WARNING, DiagnosisKind.ASSIGNMENT, group, message)
         return
     for partition, names in sorted(owners.items()):
         if len(names) > 1:
             message = (
-                f"its four inputs are divided between {', '.join(sorted(names))}, but one processor must read all "
-                "four: one of these is another program in the group, so end it"
+                f"its four input topics are split between {', '.join(sorted(names))}, but one processor must read all "
+                "four: stop the group member that is not `epochfence run`"
             )
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.ASSIGNMENT, f"partition {partition}", message)
     for tp in topic_partitions:
         if (tp.topic, tp.partition) not in owned:
-            message = "no processor has it, so it is not decided: restart the processors"
+            message = "no processor is assigned to it, so its events are not decided: restart the processors"
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.ASSIGNMENT, f"{tp.topic}[{tp.partition}]", message)
 
 
@@ -136,7 +136,7 @@ def check_deleted_inputs(inputs: Mapping[InputPartition, InputOffsets]) -> Itera
         if offsets.committed is not None and offsets.earliest > offsets.committed:
             message = (
                 f"the records from offset {offsets.committed} to {offsets.earliest - 1} were deleted before their "
-                "decision, so the processor does not start: `epochfence repair` shows the way out"
+                "decision, so the processor cannot start: run `epochfence repair` for a recovery plan"
             )
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.INPUT_DELETED, f"{topic}[{partition}]", message)
 
@@ -180,7 +180,7 @@ def check_lag(
         if lagging and not has_advanced:
             backlog = ", ".join(f"{topic} from offset {offsets.first_pending}" for topic, offsets in lagging)
             message = (
-                f"no event was decided for {interval_s:.0f} s although records wait ({backlog}): the processor's "
-                "/ready and log show whether it is starting, halted, or waits for a schema or a quota"
+                f"no event was decided for {interval_s:.0f} s despite a backlog ({backlog}): check the processor's "
+                "/ready and log to see whether it is starting, halted, or waiting for a schema or a quota"
             )
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.STANDSTILL, f"partition {partition}", message)

@@ -219,7 +219,7 @@ def select_partitions(topic_metadata: TopicFacts, partition: int | None) -> Iter
     """Return `[partition]`, or all partitions for None. Raises UsageError if it is out of range."""
     count = topic_metadata.partition_count
     if partition is not None and not 0 <= partition < count:
-        raise UsageError(f"there is no partition {partition}: they are 0 to {count - 1}")
+        raise UsageError(f"there is no partition {partition}: --partition must be from 0 to {count - 1}")
     return range(count) if partition is None else [partition]
 
 
@@ -316,7 +316,10 @@ class ClusterRepairer:
         deadline = time.monotonic() + _JOIN_TIMEOUT_S
         while not assignments:
             if time.monotonic() > deadline:
-                raise ClusterError(f"the group {self._group} gave no partitions within {_JOIN_TIMEOUT_S:.0f} s")
+                raise ClusterError(
+                    f"the group {self._group} assigned no partitions within {_JOIN_TIMEOUT_S:.0f} s: stop every "
+                    "processor and retry"
+                )
             consumer.poll(0.1)
         assigned_count, group_metadata = assignments[0]
         if assigned_count != self._topics.partition_count:
@@ -341,8 +344,8 @@ class ClusterRepairer:
                     transactions.commit(offsets, group_metadata)
         except (TransactionAbortedError, FencedError) as error:
             raise FencedError(
-                f"the repair was interrupted, because it has lost its place in the group ({error}). Partitions that it "
-                "had finished stay repaired. Stop every processor, and run the repair again"
+                f"the repair was interrupted because it lost its consumer group membership ({error}). Partitions that "
+                "it had finished stay repaired. Stop every processor, and run the repair again"
             ) from None
         finally:
             transactions.abort()

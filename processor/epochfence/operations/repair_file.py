@@ -54,8 +54,10 @@ class FileRepairer:
         if lock is None:
             pid = fetch_processor_pid(self._path)
             if pid is None:
-                raise UsageError("another command works on this log: end the programs that use it first")
-            raise UsageError(f"a processor decides on this log (process {pid}): end the programs that use it first")
+                raise UsageError("this log is locked by another command: stop the programs that use it, then retry")
+            raise UsageError(
+                f"this log is locked by a processor (process {pid}): stop the programs that use it, then retry"
+            )
         try:
             with LogFile(self._path, writable=True, prefix=self._prefix) as log:
                 plans = self._build_plans(log, partition)

@@ -91,7 +91,7 @@ def require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
     tools = sorted({record.tool for record in calls})
     if len(tools) > 1:
         tool_names = ", ".join(tools[:_MAX_TOOLS_SHOWN])
-        raise UsageError(f"--tool {name!r} fits {tool_names}. Nothing was changed: name one of them")
+        raise UsageError(f"--tool {name!r} matches {tool_names}. Nothing was changed: name one of them")
 
 
 def _is_resolvable(record: CallRecord) -> bool:

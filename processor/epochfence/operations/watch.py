@@ -215,7 +215,7 @@ class AlertDispatcher:
         queue.failed_rounds = queue.failed_rounds + 1 if last_error else 0
         queue.next_attempt_at_s = time.monotonic() + delay_s
         if last_error:
-            self._notify(f"{last_error}. Calls that it has not taken yet: {len(pending) - delivered_count:,}")
+            self._notify(f"{last_error}. Undelivered alerts: {len(pending) - delivered_count:,}")
 
     def _save_state(self, state: _AlertState) -> None:
         if self._state_file is not None:
@@ -236,7 +236,7 @@ def _state_to_json(state: _AlertState) -> dict[str, list[str]]:
 def _load_state(path: Path) -> _AlertState:
     """Load the state file, treating a missing one as empty. Raises UsageError if it is unreadable or invalid."""
     if path.exists() and not path.is_file():
-        raise UsageError(f"{path} is no plain file: name another one with --state")
+        raise UsageError(f"{path} is not a regular file: specify another file with --state")
     try:
         content = json.loads(path.read_bytes() or b'{"told": []}')
         delivered = set(map(_AlertId.parse, content["told"]))
@@ -246,4 +246,6 @@ def _load_state(path: Path) -> _AlertState:
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-        raise UsageError(f"{path} is no state file of `epochfence watch`: name another file, or delete it") from None
+        raise UsageError(
+            f"{path} is not a state file of `epochfence watch`: specify another file with --state"
+        ) from None

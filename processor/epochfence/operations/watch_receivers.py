@@ -57,7 +57,7 @@ class CommandReceiver:
 
     def __init__(self, command: str) -> None:
         if not command.strip():
-            raise UsageError("the command for alerts is empty")
+            raise UsageError("--exec is empty: pass the shell command to run for each alert")
         self._command = command
 
     def __call__(self, subject: AlertSubject) -> None:
@@ -84,9 +84,9 @@ class CommandReceiver:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             process.communicate()
-            raise NotTakenError(f"the command was ended after {RECEIVER_TIMEOUT_S:.0f} s") from None
+            raise NotTakenError(f"the command timed out after {RECEIVER_TIMEOUT_S:.0f} s") from None
         if process.returncode:
-            raise NotTakenError(f"the command ended with the code {process.returncode}")
+            raise NotTakenError(f"the command exited with code {process.returncode}")
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):
@@ -106,7 +106,10 @@ class WebhookReceiver:
         except ValueError:
             is_valid = False
         if not is_valid or not url.isascii() or not url.isprintable() or " " in url or "@" in parts.netloc:
-            raise UsageError("the webhook must be an address with http:// or https://, without a user and password")
+            raise UsageError(
+                "the webhook must be an http:// or https:// URL in ASCII, without spaces, a user or a password: check "
+                "--webhook or EPOCHFENCE_WEBHOOK"
+            )
         self._url = url
         self._opener = urllib.request.build_opener(_NoRedirect)
 
@@ -117,7 +120,7 @@ class WebhookReceiver:
             self._opener.open(request, timeout=RECEIVER_TIMEOUT_S).close()
         except urllib.error.HTTPError as error:
             error.close()
-            raise NotTakenError(f"the webhook answered {error.code}") from None
+            raise NotTakenError(f"the webhook returned HTTP {error.code}") from None
         except (OSError, HTTPException, UnicodeError) as error:
             cause = getattr(error, "reason", error)
             raise NotTakenError(f"the webhook cannot be reached ({type(cause).__name__})") from None

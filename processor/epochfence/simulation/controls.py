@@ -40,7 +40,7 @@ def parse_control(name: str) -> Control:
     try:
         return Control(name)
     except ValueError:
-        raise UsageError(f"no control is called {name!r}; there is {', '.join(Control)}") from None
+        raise UsageError(f"unknown control {name!r}: choose one of {', '.join(Control)}") from None
 
 
 class NoFence(LineFold):

@@ -50,7 +50,9 @@ def simulate(trace: NamedTrace, control: Control | None = None, parameters: Para
             continue
         decisions.append(fold.decide(line))
         if parse_ledger_response(decisions[-1]) is not None:
-            raise UsageError(f"line {number} is a request to a ledger, and a trace has only calls: use `fold` for it")
+            raise UsageError(
+                f"line {number} is a request to a ledger, which traces do not support: use `epochfence fold`"
+            )
     events: list[Event | None] = []
     parse_errors = []
     offsets = [number for number, line in enumerate(trace.lines) if line]

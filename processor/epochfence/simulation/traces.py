@@ -324,7 +324,7 @@ def get_trace(name: str) -> NamedTrace:
     for trace in ALL_TRACES:
         if trace.name == name:
             return trace
-    raise UsageError(f"no built-in trace is called {name!r}; there are {', '.join(trace.name for trace in ALL_TRACES)}")
+    raise UsageError(f"unknown built-in trace {name!r}: choose one of {', '.join(trace.name for trace in ALL_TRACES)}")
 
 
 def from_file(name: str, lines: Iterable[bytes], *, allow_undecodable: bool = False) -> NamedTrace:
@@ -357,7 +357,7 @@ def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool =
         line_number, reason = errors[0]
         total_suffix = f" In total, {len(errors)} lines are not events." if len(errors) > 1 else ""
         hint = "To run the trace with such lines, add --allow-undecodable (in Python: allow_undecodable=True)"
-        raise UsageError(f"{name}: line {line_number} is no event: {reason}.{total_suffix} {hint}")
+        raise UsageError(f"{name}: line {line_number} is not a valid event: {reason}.{total_suffix} {hint}")
     return trace
 
 

@@ -56,7 +56,7 @@ def parse_state(name: str) -> State:
         return State(name.strip().lower().replace("-", " ").replace("_", " "))
     except ValueError:
         names = ", ".join(state.replace(" ", "-") for state in State)
-        raise UsageError(f"{name!r:.60} is no outcome: choose one of {names}") from None
+        raise UsageError(f"unknown outcome {name!r:.60}: choose one of {names}") from None
 
 
 def state_after(decision: Decision) -> State | None:

@@ -81,7 +81,7 @@ def test_the_inputs_by_the_brokers_time() -> None:
 def test_a_decision_that_cannot_be_read_ends_the_reading() -> None:
     archive = acted_out(1, 10)
     archive.topics[DECISIONS][3] = archive.topics[DECISIONS][3]._replace(value=b"nonsense")
-    with pytest.raises(LogError, match=r"m\.decisions\[0\]@3 is no decision"):
+    with pytest.raises(LogError, match=r"m\.decisions\[0\]@3 is not a valid decision"):
         list(read_decisions(archive, 0))
 
 
@@ -89,7 +89,7 @@ def test_a_decision_that_is_missing_in_a_range_ends_the_reading() -> None:
     archive = acted_out(1, 10)
     times = [record.timestamp_ms for record in archive.topics[DECISIONS]]
     del archive.topics[DECISIONS][3]
-    where = r"m\.decisions\[0\]@4 has seq 5, where 4 should be"
+    where = r"m\.decisions\[0\]@4 has seq 5, expected 4"
     with pytest.raises(LogError, match=where):
         list(read_decisions(archive, 0))
     with pytest.raises(LogError, match=where):
@@ -101,7 +101,7 @@ def test_a_decision_that_is_missing_in_a_range_ends_the_reading() -> None:
 def test_a_first_decision_that_is_missing_where_none_was_deleted_ends_the_reading() -> None:
     archive = acted_out(1, 10)
     del archive.topics[DECISIONS][0]
-    with pytest.raises(LogError, match=r"m\.decisions\[0\]@1 has seq 2, where 1 should be"):
+    with pytest.raises(LogError, match=r"m\.decisions\[0\]@1 has seq 2, expected 1"):
         list(read_decisions(archive, 0))
 
 
@@ -121,7 +121,7 @@ def test_a_log_whose_front_was_deleted_begins_at_any_seq_and_a_repair_goes_on_wi
 
 def test_no_cluster_named_is_wrong_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
-    with pytest.raises(UsageError, match="set bootstrap_servers"):
+    with pytest.raises(UsageError, match="set EPOCHFENCE_LOG"):
         open_cluster(Settings())
 
 
@@ -215,3 +215,8 @@ def _files(module: str) -> list[Path]:
 def test_an_archive_in_memory_is_an_archive() -> None:
     archive: epochfence.audit.Archive = MemoryArchive()
     assert list(read_decisions(archive, 0)) == []
+
+
+def test_a_file_given_as_an_export_gets_advice():
+    with pytest.raises(UsageError, match=r"is not a directory: .* use --log file:PATH"):
+        open_export(Path(__file__))

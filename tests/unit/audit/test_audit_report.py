@@ -286,7 +286,7 @@ def test_an_escalated_call_waits_since_its_escalation() -> None:
 def test_a_damaged_decision_ends_it_with_its_place() -> None:
     archive = ghost_write()
     archive.topics[DECISIONS][2] = archive.topics[DECISIONS][2]._replace(value=b"nonsense")
-    with pytest.raises(LogError, match=r"m.decisions\[0\]@2 is no decision"):
+    with pytest.raises(LogError, match=r"m.decisions\[0\]@2 is not a valid decision"):
         make_report(archive)
 
 

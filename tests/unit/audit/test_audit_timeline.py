@@ -129,7 +129,7 @@ def test_a_damaged_decision_is_refused_with_its_place(tell: Tell) -> None:
     archive.topics[DECISIONS][2] = archive.topics[DECISIONS][2]._replace(value=b"nonsense")
     said = tell(archive, "7")
     assert (said.code, said.out) == (4, "")
-    assert "m.decisions[0]@2 is no decision" in said.err
+    assert "m.decisions[0]@2 is not a valid decision" in said.err
 
 
 def test_far_apart_inputs_are_fetched_one_by_one_and_near_ones_together() -> None:
@@ -176,9 +176,9 @@ def test_a_call_that_does_not_occur_in_a_range_is_a_sentence(tell: Tell) -> None
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        (("--since", "2026-12-01T10:00:00"), "has no zone"),
+        (("--since", "2026-12-01T10:00:00"), "has no time zone"),
         (("--since", "0", "--until", "0"), "range is empty"),
-        (("--until", "soon"), "is no time"),
+        (("--until", "soon"), "is not a valid time"),
     ],
 )
 def test_a_range_that_cannot_be_is_wrong_use(tell: Tell, options: tuple[str, ...], words: str) -> None:
@@ -243,7 +243,7 @@ def test_decisions_of_newer_rules_are_left_to_a_newer_version(tell: Tell) -> Non
     archive.edit(2, rules_version=4)
     said = tell(archive, "7")
     assert (said.code, said.out) == (2, "")
-    assert "was decided under rules_version 4, and this version knows 3" in said.err
+    assert "was decided under rules_version 4, but this version supports up to 3" in said.err
 
 
 def test_a_second_life_whose_opening_is_missing_is_said() -> None:

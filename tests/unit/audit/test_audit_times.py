@@ -58,21 +58,21 @@ def test_a_time_without_a_zone_is_that_of_the_clock_here(
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("2025-12-01T10:00:00", "has no zone: write 2025-12-01T10:00:00Z"),
-        ("2025-12-01", "has no zone: write 2025-12-01T00:00Z"),
+        ("2025-12-01T10:00:00", "has no time zone: write 2025-12-01T10:00:00Z"),
+        ("2025-12-01", "has no time zone: write 2025-12-01T00:00Z"),
         ("1764583200", "is in seconds, and would be read as milliseconds"),
         ("1764583200123456", "is in microseconds"),
         ("20251201", "is a date"),
         ("2025", "is a year"),
-        ("90", "is no time"),
-        ("yesterday", "is no time"),
-        ("", "is no time"),
-        ("-1", "is no time"),
-        ("10M", "is no time"),
-        ("1.5", "is no time"),
-        ("24:00", "is no time"),
-        ("١٢", "is no time"),
-        ("1" * 10_000, "is no time"),
+        ("90", "is not a valid time"),
+        ("yesterday", "is not a valid time"),
+        ("", "is not a valid time"),
+        ("-1", "is not a valid time"),
+        ("10M", "is not a valid time"),
+        ("1.5", "is not a valid time"),
+        ("24:00", "is not a valid time"),
+        ("١٢", "is not a valid time"),
+        ("1" * 10_000, "is not a valid time"),
         ("1969-12-31T23:59:59Z", "before 1970"),
         ("999999999w", "before 1970"),
     ],
@@ -93,7 +93,7 @@ def test_a_duration_as_people_say_it(text: str, duration_ms: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "90", "m", "1.5h", "1 h 30", "10min"])
 def test_a_wrong_duration_is_refused(text: str) -> None:
-    with pytest.raises(UsageError, match="is no duration"):
+    with pytest.raises(UsageError, match="is not a valid duration"):
         parse_duration_ms(text)
 
 

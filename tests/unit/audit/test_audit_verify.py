@@ -348,7 +348,7 @@ def test_decisions_of_newer_rules_are_left_to_a_newer_version(verify: Verify) ->
     archive.edit(C, rules_version=4)
     said = verify(archive)
     assert (said.code, said.out) == (2, "")
-    assert f"{D}2 was decided under rules_version 4, and this version knows 3" in said.err
+    assert f"{D}2 was decided under rules_version 4, but this version supports up to 3" in said.err
 
 
 @pytest.mark.parametrize("decided_at_ms", [0, -1, 2**62])

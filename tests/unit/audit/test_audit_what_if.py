@@ -267,7 +267,7 @@ def test_an_input_that_is_missing_is_a_contradiction(topic: str) -> None:
 def test_a_decision_that_is_missing_is_a_contradiction() -> None:
     archive = ghost_write()
     del archive.topics["m.decisions"][2]
-    where = r"m\.decisions\[0\]@3 has seq 4, where 3 should be"
+    where = r"m\.decisions\[0\]@3 has seq 4, expected 3"
     with pytest.raises(LogError, match=where):
         what_if(archive, Change(max_epochs=2))
     with pytest.raises(LogError, match=where):
@@ -277,14 +277,14 @@ def test_a_decision_that_is_missing_is_a_contradiction() -> None:
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (Change(without=(Position(RESULTS, 0, 9),)), r"no decision answers m.results:0:9"),
+        (Change(without=(Position(RESULTS, 0, 9),)), r"no decision for m.results:0:9"),
         (Change(move=Move(Position(RESULTS, 0, 9), Position(TIMEOUTS, 0, 0))), "there is no record at m.results:0:9"),
-        (Change(move=Move(Position(RESULTS, 0, 0), Position(TIMEOUTS, 0, 9))), "no decision answers m.timeouts:0:9"),
+        (Change(move=Move(Position(RESULTS, 0, 0), Position(TIMEOUTS, 0, 9))), "no decision for m.timeouts:0:9"),
         (Change(move=Move(Position(RESULTS, 0, 0), Position(RESULTS, 0, 0))), "before itself"),
         (Change(), "exactly one change"),
         (Change(max_epochs=3, retention_ms=5), "exactly one change"),
         (Change(max_epochs=1), "from 2 to 100"),
-        (Change(retention_ms=0), "1 or more"),
+        (Change(retention_ms=0), "at least 1"),
     ],
 )
 def test_a_change_that_cannot_be_is_wrong_use(change: Change, words: str) -> None:
@@ -299,7 +299,7 @@ def test_positions_as_a_person_writes_them() -> None:
     for text in ("results:0", "results:0:-1", "results:0:x", "decisions:0:1", "results:1:1", "", ":0:1"):
         with pytest.raises(UsageError):
             parse_position(text, archive)
-    with pytest.raises(UsageError, match="is no move"):
+    with pytest.raises(UsageError, match="invalid --move"):
         parse_move("results:0:1", archive)
 
 
@@ -394,8 +394,8 @@ def test_json(tell: Tell) -> None:
         (("--last-writer", "--max-epochs", "3"), 2, "choose one change"),
         (("--policy", "WAIT"), 2, "invalid --policy 'WAIT': choose COMPENSATE or REPLAY"),
         (("--orphans", "unrecognized"), 2, "invalid --orphans 'unrecognized': choose REPORT or COMPENSATE"),
-        (("--without", "results:0:9"), 2, "no decision answers m.results:0:9"),
-        (("--without", "results"), 2, "is no TOPIC:PARTITION:OFFSET"),
+        (("--without", "results:0:9"), 2, "no decision for m.results:0:9"),
+        (("--without", "results"), 2, "write TOPIC:PARTITION:OFFSET"),
         (("--max-epochs", "3", "--call", "nobody\x1b"), 1, r"about call 'nobody\x1b'"),
         (("--last-writer", "--call", "nobody"), 1, "about call 'nobody'"),
     ],

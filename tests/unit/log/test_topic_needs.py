@@ -116,7 +116,7 @@ def test_a_setting_of_a_single_broker(name, value, topics, said):
 
 def test_a_service_without_transactions_is_named():
     (finding,) = check_api_versions({22: 4, 28: 3, 11: 9, 3: 12})
-    assert "does not offer transactions" in finding.message
+    assert "does not support transactions" in finding.message
 
 
 def printed(*options, **variables):

@@ -76,6 +76,6 @@ def test_a_receiver_that_is_away_gets_its_all_clear_later_and_the_other_gets_it_
 @pytest.mark.parametrize("text", ["[]", '{"told": [1]}', '{"told": ["7"]}', '{"told": [], "uncleared": 1}'])
 def test_another_file_is_no_state_file_and_stays_as_it_is(tmp_path, text):
     (tmp_path / "state").write_text(text)
-    with pytest.raises(UsageError, match="no state file"):
+    with pytest.raises(UsageError, match="not a state file"):
         watcher(MemoryArchive(), state=tmp_path / "state")
     assert (tmp_path / "state").read_text() == text

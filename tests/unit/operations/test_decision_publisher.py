@@ -221,7 +221,7 @@ def test_a_log_that_is_created_again_meanwhile_is_refused(kafka):
 def test_once_does_not_succeed_if_the_topic_was_replaced_at_the_end(kafka):
     kafka.cancel("a", "b")
     kafka.before(f"deliver {TOPIC}", None, lambda: kafka.create(TOPIC))
-    with pytest.raises(ClusterError, match="was created again"):
+    with pytest.raises(ClusterError, match="was deleted and recreated"):
         kafka.publish()
     kafka.publish()
     assert kafka.keys() == ["b", "a", "b"]

@@ -24,7 +24,7 @@ def test_every_record_gets_its_offset():
     for present in product((0, 1), repeat=9):
         records = [LogRecord(offset, 5, b"k", b"v") for offset in compress(range(9), present)]
         if present[:2] == (0, 1):
-            with pytest.raises(UsageError, match="cannot get its offset 1"):
+            with pytest.raises(UsageError, match="cannot restore the record at offset 1"):
                 list(plan_write_steps(records, 0))
             continue
         partition = []
@@ -73,5 +73,5 @@ def test_export_says_at_once_that_import_will_refuse(change, options, why, tmp_p
     said = run_audit(monkeypatch, capfd, archive, "export", str(tmp_path), *options).err
     assert "cannot be imported" in said
     assert why in said
-    with pytest.raises(UsageError, match="not a whole log"):
+    with pytest.raises(UsageError, match="not a complete export"):
         ImportSource(tmp_path, "m.", lambda words: None)

@@ -59,7 +59,7 @@ def test_another_file_is_refused_and_stays_as_it_is(tmp_path):
         database.execute("CREATE TABLE stories (text)")
     for path in tmp_path.iterdir():
         before = path.read_bytes()
-        with pytest.raises(UsageError, match="is not a file of `epochfence publish`"):
+        with pytest.raises(UsageError, match="is not a state file of `epochfence publish`"):
             OutcomeStore(path, "topics", stores_results=False)
         assert path.read_bytes() == before
 

@@ -122,7 +122,7 @@ def test_a_directory_is_refused_before_anything_happens(kafka, tmp_path, caplog,
 def test_nothing_is_announced_or_written_until_both_topics_are_set_up(kafka, caplog):
     kafka.cancel("a")
     kafka.state.write_text("an order\n" * 100)
-    with pytest.raises(UsageError, match="is not a file of"):
+    with pytest.raises(UsageError, match="is not a state file of"):
         kafka.publish()
     assert (caplog.text, kafka.keys()) == ("", [])
     kafka.state.unlink()

@@ -202,7 +202,7 @@ def test_an_archive_of_one_unread_decision_stops_it_until_the_state_is_deleted(k
     kafka.partition(DECISIONS).first = 3
     kafka.cancel("b")
     for _ in range(2):
-        with pytest.raises(LogError, match=r"@2, the next decision to publish, is gone|seq 2 to 2 are archived"):
+        with pytest.raises(LogError, match=r"@2, the next decision to publish, was archived|seq 2 to 2 are archived"):
             kafka.follow()
     assert kafka.keys(topic) == ["a"]
     (kafka.state if topic == OUTCOMES else kafka.positions).unlink()
@@ -223,7 +223,7 @@ def test_a_log_that_has_lost_its_last_decision_is_refused(kafka):
     kafka.publish()
     kafka.publish()
     kafka.partition(DECISIONS).records.pop()
-    with pytest.raises(LogError, match=r"the next decision to publish, is gone|ends before seq 2"):
+    with pytest.raises(LogError, match=r"the next decision to publish, was archived|ends before seq 2"):
         kafka.follow()
 
 

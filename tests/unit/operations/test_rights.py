@@ -102,7 +102,7 @@ def test_principals_are_assigned_to_their_roles() -> None:
     for wrong in ("g", "admin=g", "gateway="):
         with pytest.raises(UsageError, match=wrong):
             parse_principals(["planner", "gateway"], [wrong])
-    with pytest.raises(UsageError, match=r"no role boss.*planner"):
+    with pytest.raises(UsageError, match=r"unknown --role boss.*planner"):
         parse_roles(["boss"])
 
 

@@ -116,7 +116,7 @@ def test_an_impossible_event_is_refused_where_it_is_built(say: Callable[[Trace],
 def test_a_file_with_a_typo_is_refused_by_its_line(tmp_path: Path) -> None:
     file = tmp_path / "late.jsonl"
     file.write_bytes(LATE.to_jsonl().replace(b'"cause"', b'"caus"'))
-    with pytest.raises(UsageError, match=r"late\.jsonl: line 2 is no event: timeout has no field caus"):
+    with pytest.raises(UsageError, match=r"late\.jsonl: line 2 is not a valid event: timeout has no field caus"):
         Trace.read(file)
     assert Trace.read(file, allow_undecodable=True).fenced.decisions[1].reason is Reason.UNDECODABLE
 
@@ -129,5 +129,5 @@ def test_a_trace_without_a_call_is_refused() -> None:
 
 
 def test_a_control_that_there_is_not() -> None:
-    with pytest.raises(UsageError, match="no control is called 'no-fences'; there is no-fence, "):
+    with pytest.raises(UsageError, match="unknown control 'no-fences': choose one of no-fence, "):
         LATE.check("no-fences")

@@ -34,7 +34,7 @@ class AccessRules:
     def __init__(self, host: str, token: str | None) -> None:
         hint = f"set {TOKEN_VARIABLE}, for example to the output of `openssl rand -hex 16`"
         if not token and not is_loopback(host):
-            raise UsageError(f"other machines can reach {host}, and the pages show arguments and answers: {hint}")
+            raise UsageError(f"other machines can reach {host}, and the pages show arguments and results: {hint}")
         if token and len(token) < _MIN_TOKEN_LENGTH:
             raise UsageError(f"the token needs at least {_MIN_TOKEN_LENGTH} characters: {hint}")
         self._token = token.encode(errors="surrogateescape") if token else None
@@ -44,7 +44,10 @@ class AccessRules:
         host = headers.get("host", "")
         origin = headers.get("origin")
         if self._token is None and not is_loopback(_parse_hostname(host)):
-            return HTTPStatus.FORBIDDEN, f"Open the console as localhost. Under another name it needs {TOKEN_VARIABLE}."
+            return (
+                HTTPStatus.FORBIDDEN,
+                f"Open the console as localhost. To use another host name, set {TOKEN_VARIABLE}.",
+            )
         is_cross_origin = headers.get("sec-fetch-site") in ("cross-site", "same-site")
         is_navigation = headers.get("sec-fetch-dest") == "document"
         if origin not in (None, f"http://{host}", f"https://{host}") or (is_cross_origin and not is_navigation):

@@ -102,7 +102,7 @@ class LogFollower:
                 work()
             except Exception as error:
                 if not isinstance(error, EpochfenceError):
-                    log.exception("the console has found a bug in itself")
+                    log.exception("internal error in the console")
                 self._errors[work] = error
                 self._first_poll_done.set()
                 self._closed.wait(5 * _POLL_INTERVAL_S)

@@ -69,7 +69,7 @@ class Page(NamedTuple):
 def _parse_page_number(query: Mapping[str, str]) -> int:
     text = query.get("page", "1")
     if not re.fullmatch("[1-9][0-9]{0,5}", text):
-        raise UsageError(f"{text!r:.40} is no page: give a number from 1 to 999999")
+        raise UsageError(f"invalid page {text!r:.40}: use a number from 1 to 999999")
     return int(text)
 
 
@@ -132,7 +132,7 @@ class PageRenderer:
         call_filter = OutcomeFilter(tool, state, bool(query.get("unanswered")), bool(query.get("finished")))
         time_range = TimeRange(parse_time_ms(since)) if since else ALL_TIME
         if not text and call_filter == OutcomeFilter() and not since:
-            raise UsageError("give a text, or choose calls by tool, outcome or time")
+            raise UsageError("enter a search text, or filter by tool, outcome or time")
         limit = min(_parse_page_number(query) * PAGE_SIZE, _MAX_SEARCH_RESULTS)
         result = find_calls(log, text, call_filter, time_range, limit=limit, anywhere=bool(query.get("anywhere")))
         heading = f"Calls with {text}" if text else "Calls"
@@ -149,14 +149,14 @@ class PageRenderer:
         conversation_id = query.get("id", "")
         summaries = read_conversation(log, conversation_id, ALL_TIME)
         if not summaries:
-            raise NotFoundError(f"there is no call of the conversation {conversation_id!r:.300}")
+            raise NotFoundError(f"no calls found for conversation {conversation_id!r:.300}")
         return self._render_call_list(f"Conversation {conversation_id}", summaries, query, is_conversation=True)
 
     def render_call(self, log: Archive, query: Query) -> str:
         call_id = query.get("id", "")
         history = read_timeline(log, call_id)
         if history is None:
-            raise NotFoundError(f"there is no decision about call {call_id!r:.300}")
+            raise NotFoundError(f"no call found with the id {call_id!r:.300}")
         return timeline.page(history.shown(self._log_options), served=True)
 
     def render_error(self, text: str, query: Query, *, is_search: bool) -> str:

@@ -626,7 +626,9 @@ def prove(
     try:
         verify_partitions(proof, archive, partition_ids, at_rest, progress, on_disk)
     except sqlite3.Error as error:
-        raise UsageError(f"cannot write a temporary file ({error}): set TMPDIR to a folder with more room") from None
+        raise UsageError(
+            f"cannot write a temporary file ({error}): set TMPDIR to a directory with free space"
+        ) from None
     _check_undos(proof, archive.facts.decisions_topic)
     return proof
 
@@ -824,7 +826,8 @@ class _PartitionVerifier:
         if decision.rules_version > RULES_VERSION:
             raise UsageError(
                 f"{self._log.facts.decisions_topic}[{self._partition}]@{logged.offset} was decided under rules_version "
-                f"{decision.rules_version}, and this version knows {RULES_VERSION}: use a newer epochfence to verify it"
+                f"{decision.rules_version}, but this version supports up to {RULES_VERSION}: use a newer epochfence to "
+                "verify it"
             )
         self._counter.count(decision)
         state = self._replay.state

@@ -192,8 +192,8 @@ class FileArchiver:
         while response.has_more:
             if time.monotonic() > deadline_s:
                 raise ClusterError(
-                    f"a program reads {self._path} for a long time, so old bodies are still in the file and in its "
-                    "-wal: run the command again when that program has ended"
+                    f"another program is still reading {self._path}, so old bodies are still in the file and in its "
+                    "-wal: run the command again after that program exits"
                 )
             time.sleep(0.2)
             response = send_command(archive_commands.TRUNCATE_WAL, encode_command_arguments())
@@ -264,6 +264,6 @@ def make_command_sender(path: Path, settings: Settings, last_parameters: Paramet
                         return ArchiveCommandResult(bool(message.partition), message.offset)
                     if isinstance(message, messages.AppendNack):
                         raise message.error
-        raise ClusterError(f"the processor of {path} has ended or does not answer: run the command again")
+        raise ClusterError(f"the processor of {path} has exited or is not responding: run the command again")
 
     return send_command

@@ -67,7 +67,7 @@ class ArchiveResult:
 
 def validate_age(older_than_ms: int) -> None:
     if older_than_ms < MIN_ARCHIVE_AGE_MS:
-        raise UsageError("--older-than is at least 1d, because clients rely on a memory of one day")
+        raise UsageError("--older-than must be at least 1d, because clients rely on one day of deduplication")
 
 
 def read_checkpoints(log: Archive, partition: int, start: int, end: int) -> Iterator[tuple[int, Checkpoint]]:
@@ -78,7 +78,9 @@ def read_checkpoints(log: Archive, partition: int, start: int, end: int) -> Iter
             checkpoint = decoder.peek(record.value).checkpoint
         except DecodeError:
             location = f"{log.facts.decisions_topic}[{partition}]@{record.offset}"
-            raise LogError(f"{location} is no decision, so it stays: `epochfence audit verify` shows more") from None
+            raise LogError(
+                f"{location} is not a valid decision, so it was not archived: run `epochfence audit verify` for details"
+            ) from None
         if checkpoint is not None:
             yield record.offset + 1, checkpoint
 
@@ -104,25 +106,28 @@ class SegmentWriter:
         """
         directory, path = self.directory, self.last_segment
         if directory.exists() and not directory.is_dir():
-            raise UsageError(f"{directory} is no folder")
+            raise UsageError(f"{directory} is not a directory: specify a new or empty directory for the archive")
         if directory.exists() and not os.access(directory, os.R_OK | os.X_OK):
-            raise UsageError(f"{directory} cannot be read: run the command as the owner of this folder")
+            raise UsageError(f"{directory} cannot be read: run the command as the owner of this directory")
         if path is None:
             ignored_names = _TEMP_NAME, "lost+found"
             if directory.exists() and any(entry.name not in ignored_names for entry in directory.iterdir()):
-                raise UsageError(f"{directory} is not empty, and is no archive: name a new folder")
+                raise UsageError(f"{directory} is not empty and is not an archive: specify a new or empty directory")
             if recorded_directory is not None and list_segments(recorded_directory):
-                raise UsageError(f"the archive of this log is in {recorded_directory}: name that folder, or move it")
+                raise UsageError(
+                    f"the archive of this log is in {recorded_directory}: specify that directory, or move it to "
+                    f"{directory}"
+                )
             return
         last_segment = ExportSource(path)
         if last_segment.facts != self._log.facts:
-            raise UsageError(f"{directory} has the archive of another log: name a new folder")
+            raise UsageError(f"{directory} has the archive of another log: specify a new or empty directory")
         for partition in self._log.partitions:
             first, end = last_segment.partition(partition).bounds(self._decisions_topic)
             if not first <= self.read_start_offset(partition) <= end:
                 raise UsageError(
-                    f"{path} does not end where the log begins: a segment is missing, or the log is an older "
-                    "copy. Move the folder away to begin a new archive"
+                    f"{path} does not end where the log begins: a segment is missing, or the log is an older copy. "
+                    "Restore what is missing, or move the directory aside to start a new archive"
                 )
 
     @contextmanager
@@ -134,7 +139,9 @@ class SegmentWriter:
             descriptor = os.open(self.directory, os.O_RDONLY | os.O_CLOEXEC)
             try:
                 if not try_lock(descriptor):
-                    raise UsageError(f"another `epochfence archive` writes to {self.directory}")
+                    raise UsageError(
+                        f"another `epochfence archive` is writing to {self.directory}: wait for it to finish"
+                    )
                 self._remove_leftovers()
                 try:
                     yield
@@ -182,7 +189,7 @@ class SegmentWriter:
         progress(f"segment {name}: verifying")
         contradiction = prove(ExportSource(temp_path)).contradiction
         if contradiction is not None:
-            raise LogError(f"the old records do not verify, so they stay where they are: {contradiction}")
+            raise LogError(f"the old records failed verification and were not archived: {contradiction}")
         temp_path.rename(path)
         sync_to_disk(self.directory)
         return path

@@ -121,7 +121,7 @@ class TableReader:
 
     def _unreadable_record_error(self, partition: int, record: LogRecord) -> LogError:
         where = f"{self._topics.table_topic}[{partition}]@{record.offset}"
-        return LogError(f"{where} cannot be read, so nothing is archived: `epochfence repair` builds the table again")
+        return LogError(f"{where} cannot be read, so nothing is archived: run `epochfence repair` to rebuild the table")
 
 
 def get_next_call_offset(checkpoint: Checkpoint) -> int:

@@ -36,7 +36,7 @@ def check_cluster(admin: AdminClient, settings: Settings, bootstrap: str, report
     report.details["brokers"] = sorted(metadata.brokers)
     report.details["controller"] = None if controller is None else controller.id
     if controller is None:
-        message = "the cluster has no controller, so no topic and no leader can change: check the controllers"
+        message = "the cluster has no controller, so it cannot create topics or elect leaders: check the controllers"
         report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.CONTROLLER, "controller", message)])
     prefix = settings.topic_prefix
     log_topics = [topic_name(prefix, name) for name in load_topic_specs()]
@@ -65,12 +65,14 @@ def _check_replicas(topic: TopicMetadata, prefix: str) -> Iterator[Diagnosis]:
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.PARTITION_OFFLINE, subject, message)
         elif spec is not None and len(partition.isrs) < _get_min_isr(spec.min_insync_replicas.cluster, partition):
             message = (
-                f"{len(partition.isrs)} of {len(partition.replicas)} copies are in sync, so no record can be written "
+                f"{len(partition.isrs)} of {len(partition.replicas)} replicas are in sync, so no record can be written "
                 f"with acks=all: start broker {brokers}"
             )
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.TOO_FEW_IN_SYNC, subject, message)
         elif out_of_sync:
-            message = f"the copies on broker {brokers} are not in sync: check that it runs and is not too slow"
+            message = (
+                f"the replicas on broker {brokers} are not in sync: check that the broker is running and not overloaded"
+            )
             yield Diagnosis(Severity.WARNING, DiagnosisKind.UNDER_REPLICATED, subject, message)
 
 
@@ -88,8 +90,8 @@ def _check_internal_topics(metadata: ClusterMetadata) -> Iterator[Diagnosis]:
         replica_count = min((len(partition.replicas) for partition in partitions), default=0)
         if 0 < replica_count < _SAFE_REPLICATION_FACTOR:
             message = (
-                f"it has {replica_count} copies on {len(metadata.brokers)} brokers, and every commit needs it: give it "
-                f"{_SAFE_REPLICATION_FACTOR} with Kafka's kafka-reassign-partitions"
+                f"its replication factor is {replica_count} on {len(metadata.brokers)} brokers, and every commit "
+                f"depends on it: raise it to {_SAFE_REPLICATION_FACTOR} with kafka-reassign-partitions"
             )
             yield Diagnosis(Severity.WARNING, DiagnosisKind.INTERNAL_TOPIC, name, message)
 

@@ -78,7 +78,7 @@ def check_api_versions(max_versions: Mapping[int, int]) -> Iterator[Diagnosis]:
     missing = {feature for key, (version, feature) in _REQUIRED_APIS.items() if max_versions.get(key, -1) < version}
     for feature in sorted(missing):
         consequence = "no new log can be created" if feature == "ids of topics" else "no processor can work"
-        message = f"it does not offer {feature}, so {consequence} on it: use another cluster or service tier"
+        message = f"it does not support {feature}, so {consequence} on it: use another cluster or service tier"
         yield Diagnosis(Severity.CRITICAL, DiagnosisKind.BROKER, "cluster", message)
 
 
@@ -112,5 +112,5 @@ def check_quotas(quotas: list[Quota], client_id: str) -> Iterator[Diagnosis]:
     for quota in sorted(applicable, key=lambda quota: any(quota.entity.values()))[:_MAX_QUOTAS_SHOWN]:
         subject = ", ".join(f"{kind} {name}" if name else f"every {kind}" for kind, name in quota.entity.items())
         limits = ", ".join(f"{name} is {value:,.0f}" for name, value in sorted(quota.limits.items()))
-        message = f"{limits}. If this quota applies to the processor, it decides no faster than the quota allows"
+        message = f"{limits}. If this quota applies to the processor, it limits its throughput"
         yield Diagnosis(Severity.NOTE, DiagnosisKind.QUOTA, subject, message)

@@ -88,7 +88,7 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
     except UsageError:
         # Missing topics or partitions are already reported, and the remaining checks need them.
         if meets_requirements:
-            message = "its brokers show no obstacle for a processor. The other checks need the topics"
+            message = "no broker problem was found. The remaining checks were skipped because they need the topics"
             report.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "cluster", message)])
         return report
     report.details["partition_count"] = topic_metadata.partition_count
@@ -155,7 +155,10 @@ def _check_schema_registry(settings: Settings) -> Iterator[Diagnosis]:
         display_url = url.strip().rpartition("@")[2].removeprefix("http://").removeprefix("https://")
         reason = _probe_url(url.strip().rstrip("/") + "/schemas/types")
         if reason is not None:
-            message = f"the schema registry does not answer ({reason}), and events that need it wait: start it"
+            message = (
+                f"the schema registry is unavailable ({reason}), so events that need it are blocked: check that it is "
+                "running, and that schema_registry_url is correct"
+            )
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.REGISTRY, display_url, message)
 
 
@@ -195,7 +198,7 @@ def _check_readiness(settings: Settings, slots: set[str]) -> Iterator[Diagnosis]
         if message is not None:
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.NOT_READY, subject, message)
         for client in throttled:
-            message = f"a quota throttles its {client}, so decisions come later: ask for a higher {client}_byte_rate"
+            message = f"a quota throttles its {client}, so decisions are delayed: raise its {client}_byte_rate"
             yield Diagnosis(Severity.WARNING, DiagnosisKind.QUOTA, subject, message)
 
 
@@ -210,7 +213,7 @@ def _fetch_readiness(url: str) -> tuple[str | None, list[str]]:
         return f"it is not ready ({reason}): see its log", _parse_list_field(body, "throttled")
     except (OSError, ValueError) as error:
         reason = _describe_error(error)
-        return f"it does not answer ({reason}): check that it runs, and that metrics_address is right", []
+        return f"it is not responding ({reason}): check that it is running, and that metrics_address is correct", []
 
 
 def _parse_list_field(body: bytes, field: str) -> list[str]:
@@ -234,10 +237,13 @@ def _check_file(settings: Settings, path: Path, report: DoctorReport, whole_file
         }
         report.add(_check_file_system(path, report.details["file"]["free_bytes"]))
         if not whole_file and path.stat().st_size > _INTEGRITY_CHECK_MAX_BYTES:
-            message = "it is large, so it was not searched for damage: `epochfence doctor --whole-file` does that"
+            message = "the integrity check was skipped because the file is large: run `epochfence doctor --whole-file`"
             report.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, str(path), message)])
         elif corruption := log.check_integrity():
-            message = f"SQLite finds damage ({corruption}): restore it from a copy, or export what can be read"
+            message = (
+                f"SQLite reports corruption ({corruption}): restore a backup, or try `epochfence audit export DIR` to "
+                "save what is readable"
+            )
             report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), message)])
             return
     report.add(check_waiting_calls(settings, to_file_address(path), wall_clock_ms()))
@@ -251,5 +257,5 @@ def _check_file_system(path: Path, free_bytes: int) -> Iterator[Diagnosis]:
         yield Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), str(error))
     if free_bytes < _LOW_DISK_SPACE_BYTES:
         free_mib = free_bytes >> 20
-        message = f"its disk has {free_mib:,} MiB left, and the log grows: make room, or run `epochfence archive`"
+        message = f"its disk has {free_mib:,} MiB left: free some space, or run `epochfence archive`"
         yield Diagnosis(Severity.WARNING, DiagnosisKind.FILE, str(path), message)

@@ -84,15 +84,15 @@ def _suggest_fix(transaction: OpenTransaction, age_s: float) -> str:
     options = f"--topic {transaction.topic} --partition {transaction.partition}"
     abort_command = f"`kafka-transactions.sh abort {options} --start-offset {transaction.start_offset}`"
     if transaction.state in _ABORTED_STATES:
-        return f"its coordinator has aborted it, but the partition does not know that. End it with {abort_command}"
+        return f"its coordinator has aborted it, but the partition has no abort marker. End it with {abort_command}"
     if transaction.transactional_id is None:
         return (
-            "no coordinator will end it, and none remembers its result. If its producer was told of a commit, save "
-            f"its records first with a read_uncommitted consumer. {abort_command} discards them and frees the partition"
+            "no coordinator will end it, and its result is unknown. If its producer's commit succeeded, save its "
+            f"records first with a read_uncommitted consumer. {abort_command} discards them and frees the partition"
         )
     return (
-        f"its coordinator has ended it ({transaction.state or 'with an unknown result'}), but the partition does not "
-        "know how. Do not abort it, because committed records could be lost. On the local broker, "
+        f"its coordinator has ended it ({transaction.state or 'with an unknown result'}), but the partition has no "
+        "commit or abort marker. Do not abort it, because committed records could be lost. On the local broker, "
         "`epochfence broker stop` and `epochfence broker start` end it correctly. On other clusters, the topic "
         "__transaction_state has its result"
     )
@@ -106,8 +106,8 @@ def _describe_transaction(transaction: OpenTransaction, age_s: float, offsets: I
     if offsets is not None:
         offset_details = f", last stable offset {offsets.stable}, high watermark {offsets.high_watermark}"
     return (
-        f"producer {transaction.producer_id} ({name}) has had a transaction open since {since} ({age_s:.0f} s) "
-        f"from offset {transaction.start_offset}{offset_details}, and the records behind it wait"
+        f"producer {transaction.producer_id} ({name}) has had a transaction open since {since} ({age_s:.0f} s) from "
+        f"offset {transaction.start_offset}{offset_details}, which blocks later records"
     )
 
 
@@ -118,7 +118,7 @@ def check_stable_offsets(
     listing_error: str,
 ) -> Iterator[Diagnosis]:
     """Infer open transactions from a stuck last stable offset. The fallback for when they cannot be listed."""
-    message = f"open transactions could not be listed ({listing_error}): only records that wait behind them are shown"
+    message = f"open transactions could not be listed ({listing_error}): only the records that they block are shown"
     yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "transactions", message)
     for (topic, partition), offsets in sorted(after.items()):
         if offsets.held_back and before[topic, partition].stable == offsets.stable:

@@ -26,7 +26,7 @@ def check_rejected_inputs(settings: Settings, address: str, now_ms: int) -> Iter
     """Scan each partition's newest decisions, and any partitions added after setup. Raises ClusterError."""
     topic = topic_name(settings.topic_prefix, DECISIONS)
     deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
-    message = "not all of it was searched for rejected inputs: `epochfence audit rejected` does that"
+    message = "the search for rejected inputs was incomplete: run `epochfence audit rejected` for a full search"
     incomplete_scan = Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, message)
     try:
         log = open_source_log(settings, address, lambda: time.monotonic() > deadline_s)

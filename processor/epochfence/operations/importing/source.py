@@ -41,8 +41,8 @@ class ImportSource:
         self.decoder = OutputDecoder(self._export.lookup)
         if self.manifest.prefix != prefix:
             raise UsageError(
-                f"the topics of {directory} have the prefix {self.manifest.prefix!r}, and topic_prefix is {prefix!r}. "
-                "The chain covers the names of the topics: set topic_prefix to that of the export"
+                f"{directory} was exported with the topic prefix {self.manifest.prefix!r}, but topic_prefix is "
+                f"{prefix!r}. An import cannot rename topics: pass --prefix {self.manifest.prefix!r}"
             )
         self._require_complete(directory, describe_missing_data(self._export, self._export.partitions))
         proof = prove(
@@ -64,7 +64,7 @@ class ImportSource:
 
     def _require_complete(self, directory: Path, missing: list[str]) -> None:
         if missing:
-            raise UsageError(f"{directory} is not a whole log: {'; '.join(missing)}. Nothing was written")
+            raise UsageError(f"{directory} is not a complete export: {'; '.join(missing)}. Nothing was written")
 
     def _build_timeout_records(self, partition: int) -> list[LogRecord]:
         """Build a Timeout for each in-flight call, so that no gateway runs its tool again in the new log.
@@ -137,7 +137,9 @@ class ImportSource:
         schema_fingerprint = value[2:FRAME_BYTES]
         encode = checkpoint_encoders().get(schema_fingerprint)
         if encode is None or not value.endswith(encode(checkpoint)):
-            raise UsageError("the export has decisions in a form that this version cannot write: use a newer one")
+            raise UsageError(
+                "the export has decisions in a format that this version cannot write: use a newer epochfence"
+            )
         return value.removesuffix(encode(checkpoint)) + encode(_replace_topic_ids(checkpoint, target_metadata))
 
 

@@ -59,7 +59,7 @@ class ClusterImport:
 
     def _require_no_processors(self) -> None:
         if has_members(self._admin, f"{self._prefix}processor"):
-            raise UsageError("a processor runs on these topics: stop it and all clients. Nothing was written")
+            raise UsageError("a processor is running on these topics: stop it and all clients. Nothing was written")
 
     def _was_interrupted(self) -> bool:
         """Return whether an unfinished import left any topic set to CreateTime."""
@@ -99,7 +99,7 @@ class ClusterImport:
         count = source.topic_metadata.partition_count
         if count != self._topic_metadata.partition_count:
             raise UsageError(
-                f"the export has {count} partitions, and the topics have {self._topic_metadata.partition_count}: "
+                f"the export has {count} partitions, but the topics have {self._topic_metadata.partition_count}: "
                 f"create them with `epochfence topics apply --partitions {count}`. Nothing was written"
             )
         if source.kafka_import_blocker is not None:

@@ -30,7 +30,9 @@ def require_empty_log(path: Path) -> None:
         with LogFile(path) as log:
             partitions = range(log.topic_metadata.partition_count)
             if any(log.end_offset(topic, partition) for topic in TOPICS for partition in partitions):
-                raise UsageError(f"the log {path} is not empty: name a new file. Nothing was written")
+                raise UsageError(
+                    f"the log {path} is not empty: specify a new file with --log file:PATH. Nothing was written"
+                )
 
 
 def import_to_file(source: ImportSource, path: Path) -> None:
@@ -57,7 +59,10 @@ def import_to_file(source: ImportSource, path: Path) -> None:
 def _require_no_wal(path: Path) -> None:
     """Reject a leftover write-ahead log, which SQLite would apply to the new file."""
     if path.with_name(f"{path.name}-wal").exists():
-        raise UsageError(f"{path}-wal exists: a program has this log open, or its main file is lost. Name a new file")
+        raise UsageError(
+            f"{path}-wal exists: a program has this log open, or its main file is lost. Specify a new file with --log "
+            "file:PATH"
+        )
 
 
 def _write_schemas(source: ImportSource, log: LogFile) -> None:

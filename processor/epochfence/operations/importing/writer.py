@@ -53,8 +53,8 @@ def plan_write_steps(records: Iterable[LogRecord], end_offset: int) -> Iterator[
         # An aborted transaction takes at least two offsets: a record and its marker.
         if gap < 0 or gap == 1:
             raise UsageError(
-                f"a record cannot get its offset {record.offset}, because its partition ends at {end_offset}: "
-                "an import was stopped inside a transaction. Delete the topics, create them again, and import again"
+                f"cannot restore the record at offset {record.offset}, because its partition ends at {end_offset}: an "
+                "import was stopped inside a transaction. Delete the topics, create them again, and import again"
             )
         if gap:
             filler = record._replace(key=None, value=None)
@@ -142,7 +142,10 @@ class ImportWriter:
             if error is not None:
                 self._failures.append(translate_kafka_error(f"write to {topic}", error, f"WRITE on the topic {topic}"))
             elif offset is not None and (message.offset(), message.timestamp()[1]) != (offset, timestamp_ms):
-                reason = f"{topic}[{partition}]@{offset} got another offset or time: another program writes there"
+                reason = (
+                    f"{topic}[{partition}]@{offset} was written with a different offset or timestamp: another program "
+                    "may be writing to the topic"
+                )
                 self._failures.append(ClusterError(f"{reason}. Delete the topics, and import again"))
 
         def produce() -> None:

@@ -88,7 +88,10 @@ class PositionFile:
             raise UsageError(f"cannot open {path}: {error}. Name another file with --state") from None
         if not try_lock(self._lock):
             self._lock.close()
-            raise UsageError(f"another `epochfence publish` uses {path}: one is enough")
+            raise UsageError(
+                f"another `epochfence publish` uses {path}: stop it first, or use a separate --state for a different "
+                "log"
+            )
 
     def close(self) -> None:
         self._lock.close()

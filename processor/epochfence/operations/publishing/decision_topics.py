@@ -148,14 +148,14 @@ class DecisionTopics:
             return None
         if header_ids.source != ids.source:
             raise UsageError(
-                f"{self.target} has the decisions of an earlier topic {self.source}, so consumers would take new "
-                f"ones for repeats: delete {self.target}, and the next start fills it again"
+                f"{self.target} has the decisions of an earlier topic {self.source}, so consumers would mistake new "
+                f"ones for duplicates: delete {self.target} and restart to republish"
             )
         if is_avro(last_record.value() or b"") != self._is_avro:
             old_format = "json" if self._is_avro else "avro"
             raise UsageError(
-                f"{self.target} has records in the format {old_format}, and its consumers would stop at another: use "
-                f"--format {old_format}, or delete the topic, and the next start fills it again"
+                f"{self.target} has records in the format {old_format}, and mixing formats would break its consumers: "
+                f"use --format {old_format}, or delete the topic and restart to republish"
             )
         return position
 
@@ -167,4 +167,4 @@ class DecisionTopics:
             # Make the publisher retry: it will recreate the target topic or report the missing log.
             raise ClusterError(f"{self.source} or {self.target} cannot be described: {error}") from None
         if [str(topic.topic_id) for topic in descriptions] != state.described_ids:
-            raise ClusterError(f"{self.source} or {self.target} was created again")
+            raise ClusterError(f"{self.source} or {self.target} was deleted and recreated")

@@ -80,7 +80,10 @@ def publish_topics(
     With `follow`, outages after startup are retried instead.
     """
     if options.is_avro and settings.schema_registry_url is None:
-        raise UsageError("--format avro needs the setting schema_registry_url")
+        raise UsageError(
+            "--format avro needs the setting schema_registry_url: set it in epochfence.toml, or set "
+            "EPOCHFENCE_SCHEMA_REGISTRY_URL"
+        )
     if options.state is not None:
         check_state_option(options.state)
     prefix = settings.topic_prefix
@@ -262,12 +265,15 @@ class _OutcomePublisher:
         positions = {partition: saved.get(partition, first) for partition, (first, _) in bounds.items()}
         for partition, (first, end) in bounds.items():
             if not first <= positions[partition] <= end:
-                raise LogError(f"{topic}[{partition}]@{positions[partition]}, the next decision to publish, is gone")
+                raise LogError(
+                    f"{topic}[{partition}]@{positions[partition]}, the next decision to publish, was archived or "
+                    "deleted"
+                )
         if truncated := [partition for partition, (first, _) in bounds.items() if partition not in saved and first > 0]:
             log.warning(
                 "earlier decisions are archived or deleted, so their calls are left out",
                 partitions=",".join(map(str, truncated)),
-                what_to_do="`epochfence audit` reads the archive's folder too",
+                what_to_do="`epochfence audit` also reads the archive",
             )
         return positions
 

@@ -100,7 +100,9 @@ class OutcomeStore:
             db.execute("PRAGMA locking_mode = EXCLUSIVE")
             is_publisher_file = db.execute("PRAGMA application_id").fetchone() == (_APPLICATION_ID,)
             if not is_publisher_file and db.execute("SELECT 1 FROM sqlite_master").fetchone():
-                raise UsageError(f"{self._path} is not a file of `epochfence publish`: name another one with --state")
+                raise UsageError(
+                    f"{self._path} is not a state file of `epochfence publish`: specify another file with --state"
+                )
             db.execute("BEGIN EXCLUSIVE")
             db.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
             for name, columns in _TABLES.items():
@@ -143,10 +145,18 @@ class OutcomeStore:
                 yield self._database
         except sqlite3.Error as error:
             if error.sqlite_errorcode == sqlite3.SQLITE_BUSY:
-                raise UsageError(f"another `epochfence publish` uses {self._path}: one is enough") from None
+                raise UsageError(
+                    f"another `epochfence publish` uses {self._path}: stop it first, or use a separate --state for a "
+                    "different log"
+                ) from None
             if error.sqlite_errorcode == sqlite3.SQLITE_NOTADB:
-                raise UsageError(f"{self._path} is not a file of `epochfence publish`, or is damaged") from None
-            raise StoreError(f"{self._path}: {error}. If it is damaged, delete it: a start fills it again") from None
+                raise UsageError(
+                    f"{self._path} is not a state file of `epochfence publish`, or is damaged: specify another file "
+                    "with --state"
+                ) from None
+            raise StoreError(
+                f"{self._path}: {error}. If it is damaged, delete it: it is rebuilt at the next start"
+            ) from None
 
     def load_positions(self) -> dict[int, int]:
         """Return the next offset to read for each partition of `decisions`."""
