@@ -48,6 +48,7 @@ from epochfence.operations.diagnostics.rejected_inputs import check_rejected_inp
 from epochfence.operations.diagnostics.waiting_calls import check_waiting_calls
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
+from epochfence.text.time_units import suspect_seconds
 
 SAMPLE_INTERVAL_S = 3.0
 """Longer than a commit takes. `commit_interval_ms` is added to it."""
@@ -65,6 +66,7 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
     file cannot be opened. A missing ACL raises AccessError, because partial checks could overlook a problem.
     """
     report = DoctorReport(bootstrap, {"hot_path": get_hot_path_mode()})
+    report.add(_check_retention(settings.retention_ms))
     if is_file_address(bootstrap):
         _check_file(settings, resolve_log_path(bootstrap), report, whole_file)
         return report
@@ -94,6 +96,13 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
     report.details["partition_count"] = topic_metadata.partition_count
     _check_processing(admin, settings, bootstrap, topic_metadata, report)
     return report
+
+
+def _check_retention(retention_ms: int) -> Iterator[Diagnosis]:
+    """Flag a retention under a day, unless it is whole minutes. It may be intended, so it does not fail `doctor`."""
+    message = suspect_seconds("retention_ms", retention_ms, min_plausible_ms=86_400_000)
+    if message and retention_ms % 60_000:
+        yield Diagnosis(Severity.NOTE, DiagnosisKind.SETTING, "settings", message)
 
 
 def _check_processing(

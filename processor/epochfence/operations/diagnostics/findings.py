@@ -51,6 +51,8 @@ class DiagnosisKind(StrEnum):
     WAITING_CALLS = "WAITING_CALLS"
     FILE = "FILE"
     """A problem with a SQLite log or its file system."""
+    SETTING = "SETTING"
+    """A valid setting that is probably a mistake."""
     NOT_EXAMINED = "NOT_EXAMINED"
 
 
