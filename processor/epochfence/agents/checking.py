@@ -39,7 +39,7 @@ from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 
 _BLOCKS_UNDO = (MismatchConsequence.ESCALATES, MismatchConsequence.ESCALATES_IF_READ)
-_NO_CALLS_MESSAGE = "The log has no call of this agent, so nothing was checked. Is it the log that the agent uses?"
+_NO_CALLS_MESSAGE = "The log has no call of this agent, so nothing was checked. Pass the agent's log as connection=."
 
 
 class ToolFinding(NamedTuple):
@@ -149,9 +149,11 @@ def check_tools(
 
 def _open_log(log: Archive | None, connection: Settings | str | None) -> Archive:
     if isinstance(log, str | PathLike):
-        raise UsageError("log is an address or a path: write connection=ADDRESS, or open_export(FOLDER)")
+        raise UsageError(
+            "log= does not take an address or a path: write connection=ADDRESS, or log=open_export(DIRECTORY)"
+        )
     if log is not None and connection is not None:
-        raise UsageError("check_tools reads one log: give log or connection, and not both")
+        raise UsageError("check_tools reads one log: pass log= or connection=, not both")
     if log is not None:
         return log
     if not isinstance(connection, str):

@@ -7,10 +7,12 @@ that has the tool and delegates to it.
 import inspect
 import math
 from collections.abc import Callable, Iterable
+from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar, overload
 
 from epochfence.agents import framework_tools, tool_copies
+from epochfence.agents.durations import to_seconds, warn_if_wrong_unit
 from epochfence.agents.history.recorded_result import RECORDED_RESULT, RecordedResult
 from epochfence.agents.identity.key_option import KeyOption, to_key_function, validate_key_option
 from epochfence.agents.legacy.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
@@ -26,6 +28,7 @@ from epochfence.agents.tool_options import (
     find_fenced_tool,
 )
 from epochfence.agents.undo_signature import check_callback
+from epochfence.agents.usage_hints import explain_arguments, suggest_name
 from epochfence.calls.tools import SETTLE_MS, InDoubt, validate_in_doubt
 from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.tool_errors.classification import is_refusal
@@ -59,15 +62,15 @@ def fenced(function: Function, /) -> Function: ...
 def fenced(
     *,
     undo: Callable[[Undo], object] | None = ...,
-    timeout: float = 30,
+    timeout: float | timedelta = 30,
     key: KeyOption | None = None,
     no_effect: NoEffectOption = (),
     idempotent: bool = False,
-    settle: float = 10,
+    settle: float | timedelta = 10,
     resource: ArgumentsCallback | None = None,
     before: ArgumentsCallback | None = None,
     lookup: Callable[[Undo], object] | None = None,
-    max_timeout: float | None = None,
+    max_timeout: float | timedelta | None = None,
     refused: Callable[[Any], object] | None = None,
     labels: ArgumentsCallback | None = None,
     unlogged: str | Iterable[str] = (),
@@ -78,20 +81,21 @@ def fenced(
 ) -> Callable[[Function], Function]: ...
 
 
+@explain_arguments("@fenced(undo=FUNCTION, …), with each option by name")
 def fenced(
     function: Any = None,
     /,
     *,
     undo: Callable[[Undo], object] | None = UNSET,
-    timeout: float = 30,
+    timeout: float | timedelta = 30,
     key: KeyOption | None = None,
     no_effect: NoEffectOption = (),
     idempotent: bool = False,
-    settle: float = _DEFAULT_SETTLE,
+    settle: float | timedelta = _DEFAULT_SETTLE,
     resource: ArgumentsCallback | None = None,
     before: ArgumentsCallback | None = None,
     lookup: Callable[[Undo], object] | None = None,
-    max_timeout: float | None = None,
+    max_timeout: float | timedelta | None = None,
     refused: Callable[[Any], object] | None = None,
     labels: ArgumentsCallback | None = None,
     unlogged: str | Iterable[str] = (),
@@ -121,6 +125,8 @@ def fenced(
       `lookup`, or a retry if it is `idempotent`. The caller waits up to `max_timeout`.
     - `max_attempts`: the maximum number of attempts per call, including the first. By default only time limits them.
 
+    Each time may be a timedelta. A number that looks like milliseconds, such as `timeout=30000`, logs a warning.
+
     Example:
 
         from epochfence.agents import Fence, fenced, this_call
@@ -148,9 +154,9 @@ def fenced(
     former_names = _parse_former_names(was)
     validate_in_doubt(in_doubt)
     if max_attempts is not None and (type(max_attempts) is not int or max_attempts < 1):
-        raise UsageError(f"max_attempts is {max_attempts!r:.40}: it must be a whole number from 1, or None")
+        raise UsageError(f"max_attempts is {max_attempts!r:.40}: it must be an integer of at least 1, or None")
     if in_doubt == "finish":
-        _validate_finish_options(undo, timeout, max_timeout)
+        _validate_finish_options(undo, timeout_ms, max_timeout_ms)
         _validate_retry_safety(idempotent, error_matchers)
 
     def decorate(target: Any) -> Any:
@@ -176,8 +182,10 @@ def fenced(
             in_doubt=in_doubt,
         )
         fenced_tool = _wrap_tool(tool)
+        label = str(name or getattr(target, "name", None) or getattr(target, "__name__", ""))
+        warn_if_wrong_unit(label, timeout=timeout, settle=settle, max_timeout=max_timeout)
         if in_doubt == "finish" and lookup is not None and not idempotent and not tool.has_settle:
-            _warn_default_settle(name or getattr(target, "name", None) or getattr(target, "__name__", ""))
+            _warn_default_settle(label)
         return fenced_tool
 
     return decorate if function is None else decorate(function)
@@ -188,7 +196,7 @@ def _warn_default_settle(tool: object) -> None:
         "this tool is sent again if its lookup finds nothing, so a search that lags longer than the default settle "
         "doubles its effect",
         tool=tool,
-        what_to_do="state settle=, in seconds: the longest time until lookup shows a request",
+        what_to_do="set settle= to the longest time, in seconds, that a write can take to become visible to lookup",
     )
 
 
@@ -199,21 +207,21 @@ def _validate_retry_safety(idempotent: object, no_effect: tuple[object, ...]) ->
     for error in no_effect:
         if isinstance(error, type) and (issubclass(TimeoutError, error) or issubclass(ConnectionResetError, error)):
             raise UsageError(
-                f"no_effect={error.__name__} includes a timeout or a broken connection, after which the effect may be "
-                "there: name only the backend's refusals, or write no_effect=is_refusal"
+                f"no_effect={error.__name__} includes a timeout or a broken connection, after which the call may "
+                "still have taken effect. List only the backend's refusals, or write no_effect=is_refusal"
             )
 
 
-def _validate_finish_options(undo: object, timeout: float, max_timeout: float | None) -> None:
+def _validate_finish_options(undo: object, timeout_ms: int, max_timeout_ms: int | None) -> None:
     if undo is UNSET:
         raise UsageError(
-            'in_doubt="finish" also needs undo=: it is for a rollback, and for a doubt that nothing can end. Write '
-            "undo=None if nothing can undo the tool"
+            'in_doubt="finish" also needs undo=, for rollbacks and for calls that cannot be finished. '
+            "Pass undo=FUNCTION, or undo=None if there is none"
         )
-    if max_timeout is not None and max_timeout < timeout:
+    if max_timeout_ms is not None and max_timeout_ms < timeout_ms:
         raise UsageError(
-            f"max_timeout is the caller's whole wait, and {max_timeout} is less than timeout={timeout}: raise it, or "
-            "leave it out for twice timeout + settle"
+            f"max_timeout={max_timeout_ms / 1000:g} is less than timeout={timeout_ms / 1000:g}, but it limits the "
+            "total wait for all attempts. Raise it, or omit it to use the default"
         )
 
 
@@ -224,10 +232,10 @@ def _parse_former_names(was: Any) -> tuple[str, ...]:
     return names
 
 
-def _to_ms(option: str, seconds: float) -> int:
-    require_type(int, float, **{option: seconds})
+def _to_ms(option: str, duration: float | timedelta) -> int:
+    seconds = to_seconds(option, duration)
     if not math.isfinite(seconds) or seconds < 0:
-        raise UsageError(f"{option} is {seconds}: it must be a number of seconds from 0")
+        raise UsageError(f"{option} is {seconds}: it must be a finite number of seconds, 0 or more")
     return int(seconds * 1000)
 
 
@@ -235,7 +243,10 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
     if name is not None:
         require_type(str, name=name)
     if callbacks["before"] is not None and callbacks["resource"] is None:
-        raise UsageError("before= needs resource=: another call could change the state before this one starts")
+        raise UsageError(
+            "before= needs resource=: another call could change the state before this one starts. Add "
+            "resource=lambda args: …, returning the name of the data that the tool changes"
+        )
     for option, function in ({"undo": None if undo is UNSET else undo, "lookup": lookup} | callbacks).items():
         if function is None:
             continue
@@ -243,7 +254,7 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
         unwrapped = function.func if isinstance(function, partial) else function
         unwrapped = inspect.unwrap(unwrapped if inspect.isroutine(unwrapped) else type(unwrapped).__call__)
         if inspect.isgeneratorfunction(unwrapped) or inspect.isasyncgenfunction(unwrapped):
-            raise UsageError(f"{option} is a generator function, so a call of it would run nothing: remove its yield")
+            raise UsageError(f"{option} is a generator function, so calling it would run nothing: remove its yield")
         if option in ("key", "refused", "labels") and inspect.iscoroutinefunction(unwrapped):
             raise UsageError(f"{option} must be a plain function, not `async def`")
         try:
@@ -251,7 +262,7 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
         except ValueError:  # some functions in C have no signature
             continue
         except TypeError as error:
-            expected = "the answer" if option == "refused" else "a dict of the tool's arguments"
+            expected = "the tool's result" if option == "refused" else "a dict of the tool's arguments"
             fix = ""
             if option in ("undo", "lookup"):
                 expected = "an epochfence.agents.Undo"
@@ -264,12 +275,15 @@ def _wrap_tool(tool: FencedTool) -> Any:
         return tool_copies.make_fenced_copy(tool.function, framework_tools.WrapOptions(tool, _wrap_tool))
     function = tool.function
     if tool_copies.is_tool_collection(function):
-        raise UsageError(f"a {type(function).__name__} has many tools: load them, and fence each that has an effect")
+        raise UsageError(
+            f"a {type(function).__name__} has many tools: load them, and apply fenced(…) to each one that writes"
+        )
     if not inspect.isroutine(function):
         raise UsageError(f"{function!r:.60} is not a function: write @fenced below the framework's own decorator")
     unknown = [name for name in tool.unlogged if not tool.parameters.accepts(name)]
     if unknown:
-        raise UsageError(f"unlogged names {min(unknown)!r}, and {function.__name__} has no such parameter")
+        hint = suggest_name(min(unknown), tool.signature.parameters)
+        raise UsageError(f"unlogged names {min(unknown)!r}, but {function.__name__} has no such parameter. {hint}")
     validate_key_option(tool)
     check_callback(tool, "undo", tool.undo)
     check_callback(tool, "lookup", tool.lookup)
@@ -306,8 +320,13 @@ def _find_fence(tool: FencedTool) -> FenceInterface | RecordedResult:
     for fence in (*enclosing_fences, *reversed(FENCE_OVERRIDES), *reversed(tool.fences), *reversed(OPEN_FENCES)):
         if fence.has(tool):
             return fence
+    name = tool.function.__name__
+    if OPEN_FENCES:
+        raise UsageError(
+            f"{tool.name} is fenced, but no Fence is open with it. Add this function to the list: Fence.open([…, "
+            f"{name}])"
+        )
     raise UsageError(
-        f"{tool.name} is fenced, and no Fence is open with it: Fence.open([{tool.function.__name__}], …). If a fence "
-        "has a function of the same name, this one was defined again within another function. In a unit test, "
-        "`with epochfence.testing.unfenced():` calls the tool directly"
+        f"{tool.name} is fenced, but no Fence is open. Call it inside `async with Fence.open([{name}])` or `with "
+        f"Fence.start([{name}])`. In a unit test, use `with epochfence.testing.unfenced():`"
     )

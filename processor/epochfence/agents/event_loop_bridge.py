@@ -47,7 +47,7 @@ class RuntimeBridge:
         """Raise MisplacedError in a forked child."""
         if not self.owner.is_current_process:
             raise MisplacedError(
-                "this fence was opened before the process was forked, and its event loop is not here: open a fence in "
+                "this fence was opened before the process was forked, so the child cannot use it: open a fence in "
                 "each process, after the fork"
             )
 
@@ -67,8 +67,8 @@ class RuntimeBridge:
         self.require_same_process()
         if find_running_loop() is self.owner.loop:
             raise MisplacedError(
-                f"{operation} is a plain function, and was called in the event loop of its fence, which would wait for "
-                "itself: make it `async def`, or call it in a thread"
+                f"{operation} would block the event loop of its fence and deadlock: {_suggest_async(operation)}, or "
+                "call it in a thread with asyncio.to_thread"
             )
         coroutine = make_coroutine()
         try:
@@ -78,6 +78,15 @@ class RuntimeBridge:
         except SupersededError as error:
             call_sites.record_fatal_error(error)
             raise
+
+
+def _suggest_async(operation: str) -> str:
+    if operation == "fence.transaction":
+        return "write `async with fence.transaction(…)`"
+    if operation.startswith("fence."):
+        return f"write `await {operation.removesuffix('_blocking')}(…)`"
+    is_tool_name = " " not in operation  # as opposed to "the conversation"
+    return "make it `async def`" if is_tool_name else "use the async API"
 
 
 def _record_unavailable(operation: str, error: ClusterError | ConnectionClosedError) -> FenceAwayError:

@@ -28,11 +28,13 @@ from contextlib import (
     suppress,
 )
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from types import EllipsisType, TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
+from epochfence.agents.durations import to_milliseconds, to_seconds, warn_if_wrong_unit
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history import call_descriptions, missed_reader
@@ -51,6 +53,7 @@ from epochfence.agents.scope.transactions import TransactionBlock
 from epochfence.agents.sync_wrappers import call_wrapper
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import OPEN_FENCES, UNSET, FencedTool, find_fenced_tool
+from epochfence.agents.usage_hints import UnsupportedMethod, explain_arguments, explain_context
 from epochfence.calls import Calls, TakenBack
 from epochfence.calls.bounded_close import UNWIND_TIMEOUT_S, close_within
 from epochfence.calls.labels import belongs_to_agent
@@ -90,10 +93,10 @@ class FenceOptions(TypedDict, total=False):
     connection: ConnectionArgument
     journal: JournalArgument
     name: str | None
-    answer_timeout_ms: int
-    wait_timeout_ms: int
+    answer_timeout_ms: int | timedelta
+    wait_timeout_ms: int | timedelta
     on_attention: AttentionFunction | None
-    close_timeout: float | None
+    close_timeout: float | timedelta | None
     show_errors: bool
 
 
@@ -120,6 +123,7 @@ class Fence(LegacyRunMixin):
         assert not seats
     """
 
+    @explain_arguments("use `async with Fence.open([tool])`, or `with Fence.start([tool])`", suggest_keywords=False)
     def __init__(
         self, core: RuntimeBridge, agent: str, tools: dict[str, FencedTool], owners: Mapping[str, object]
     ) -> None:
@@ -137,6 +141,8 @@ class Fence(LegacyRunMixin):
     # ---- open and close -----------------------------------------------------------------------------------------
 
     @classmethod
+    @explain_arguments("Fence.open([tool, …], connection=…)")
+    @explain_context("use `async with`, or Fence.start() in synchronous code")
     @asynccontextmanager
     async def open(
         cls,
@@ -145,10 +151,10 @@ class Fence(LegacyRunMixin):
         connection: ConnectionArgument = None,
         journal: JournalArgument = None,
         name: str | None = None,
-        answer_timeout_ms: int = 60_000,
-        wait_timeout_ms: int = WAIT_TIMEOUT_MS,
+        answer_timeout_ms: int | timedelta = 60_000,
+        wait_timeout_ms: int | timedelta = WAIT_TIMEOUT_MS,
         on_attention: AttentionFunction | None = None,
-        close_timeout: float | None = None,
+        close_timeout: float | timedelta | None = None,
         show_errors: bool = True,
     ) -> "AsyncIterator[Fence]":
         """Open a fence. Pass all of the program's fenced tools, so that it can also undo earlier processes' calls.
@@ -165,9 +171,11 @@ class Fence(LegacyRunMixin):
           work. By default, closing waits for running tools, and up to a minute for undos.
         - `show_errors`: if False, the model sees only the class of exceptions not declared in `no_effect`.
 
-        Raises UsageError if a function is not decorated with `fenced`, or has no `undo`.
+        Each time may be a timedelta. Raises UsageError if a function is not decorated with `fenced`, or has no `undo`.
         """
-        _validate_close_timeout(close_timeout)
+        close_timeout_s = _parse_close_timeout(close_timeout)
+        timeouts = {"answer_timeout_ms": answer_timeout_ms, "wait_timeout_ms": wait_timeout_ms}
+        warn_if_wrong_unit("Fence", close_timeout=close_timeout, **timeouts)
         limit_wait_at_exit(None)  # clear a previous fence's timeout
         tools_by_name, instances = collect_tools(tools)
         agent_prefix = "" if name is None else f"{name}/"
@@ -177,7 +185,7 @@ class Fence(LegacyRunMixin):
             if isinstance(journal, str | os.PathLike):
                 journal = stack.enter_context(await run_in_thread(FileJournal, Path(journal)))
             options: dict[str, Any] = {"name": name or "agent", "agent": agent_prefix, "on_attention": on_attention}
-            options |= {"answer_timeout_ms": answer_timeout_ms, "wait_timeout_ms": wait_timeout_ms}
+            options |= {option: to_milliseconds(value) for option, value in timeouts.items()}
             runtime_context = Calls.open(log_connection, runtime_tools, journal=journal, **options)
             # Entered before the runtime so that it unwinds after it: tools still running at shutdown must be able to
             # find this fence for their nested calls.
@@ -195,8 +203,8 @@ class Fence(LegacyRunMixin):
                 # Only after a clean exit: an application that failed may have lost the results that it was given.
                 stack.push_async_callback(fence._record_step_outcomes)
             finally:
-                if close_timeout is not None:
-                    await close_within(close_timeout, stack.pop_all(), runtime, fence._monitor)
+                if close_timeout_s is not None:
+                    await close_within(close_timeout_s, stack.pop_all(), runtime, fence._monitor)
 
     @classmethod
     def start(cls, tools: Iterable[object], **options: Unpack[FenceOptions]) -> "Fence":
@@ -216,7 +224,8 @@ class Fence(LegacyRunMixin):
             stack.enter_context(close_at_exit(fence.close))
             stack.enter_context(host_warnings.close_on_celery_shutdown(fence.close))
             fence._needs_unclosed_check = True
-            fence._close = partial(_close_threaded_fence, stack.pop_all(), options.get("close_timeout"))
+            close_timeout_s = _parse_close_timeout(options.get("close_timeout"))
+            fence._close = partial(_close_threaded_fence, stack.pop_all(), close_timeout_s)
         return fence
 
     async def _record_step_outcomes(self) -> None:
@@ -241,6 +250,10 @@ class Fence(LegacyRunMixin):
             self._bridge.call_soon(self._bridge.step_outcomes.discard_returned)
         self.close()
 
+    __aenter__ = UnsupportedMethod(
+        "this fence is already open: use `with Fence.start(…)` or `async with Fence.open(…)`"
+    )
+
     def health(self) -> Health:
         """Report whether calls can start and how much work is pending. Thread-safe, and does no I/O."""
         health = self._monitor.health()
@@ -250,6 +263,8 @@ class Fence(LegacyRunMixin):
 
     # ---- steps and conversations ----------------------------------------------------------------------------------
 
+    @explain_arguments('fence.step("CONVERSATION", step=1, tool_call_id="ID")')
+    @explain_context("use a plain `with`, also in async code")
     def step(
         self,
         scope: str,
@@ -276,7 +291,10 @@ class Fence(LegacyRunMixin):
         deduplicate = repeats == "same"
         return call_sites.enter_step(self, identity, deduplicate=deduplicate, undo_if_cancelled=on_cancel == "undo")
 
-    def transaction(self, name: str, *, timeout: float = 60, covers_reader: bool | None = None) -> TransactionBlock:
+    @explain_arguments('fence.transaction("NAME", timeout=SECONDS)')
+    def transaction(
+        self, name: str, *, timeout: float | timedelta = 60, covers_reader: bool | None = None
+    ) -> TransactionBlock:
         """Return a `with` or `async with` block whose calls are undone, newest first, on error, timeout or crash.
 
         Reusing the name of a committed transaction replays its results. Exceeding `timeout` (in seconds) raises
@@ -289,9 +307,10 @@ class Fence(LegacyRunMixin):
         if covers_reader is not None and not isinstance(covers_reader, bool):
             raise UsageError(f"covers_reader is {covers_reader!r:.60}: it must be True or False")
         require_type(str, name=name)
-        require_type(int, float, timeout=timeout)
+        timeout_ms = int(to_seconds("timeout", timeout) * 1000)
+        warn_if_wrong_unit("fence.transaction", timeout=timeout)
         self._bridge.require_same_process()
-        return TransactionBlock(self, self._bridge, name, int(timeout * 1000), covers_reader)
+        return TransactionBlock(self, self._bridge, name, timeout_ms, covers_reader)
 
     async def undo(self, call_id: str) -> TakenBack:
         """Undo a call and its nested calls once, whatever their state, and report what was and was not undone.
@@ -452,7 +471,9 @@ class Fence(LegacyRunMixin):
         conversation = site.conversation()
         turn = None if root_call.turn is None else root_call.turn()
         if conversation is None or turn is None or turn.run is not root_call.exclusive_run:
-            raise UsageError("an exclusive run needs the id of its conversation, and a turn with the same run")
+            raise UsageError(
+                "an exclusive run needs a conversation id, and a turn whose `run` is the ModelCall's `exclusive_run`"
+            )
         await TurnLog(self._bridge.runtime.log, self._agent_prefix, conversation, turn, bookmark=None).begin_run()
 
     async def missed(
@@ -587,11 +608,13 @@ async def _hold_open(
         fence_future.set_exception(error)
 
 
-def _validate_close_timeout(seconds: float | None) -> None:
-    if seconds is not None:
-        require_type(int, float, close_timeout=seconds)
-        if not 0 <= seconds < math.inf:
-            raise UsageError(f"close_timeout is {seconds}: it must be a number of seconds from 0, or None")
+def _parse_close_timeout(close_timeout: float | timedelta | None) -> float | None:
+    if close_timeout is None:
+        return None
+    seconds = to_seconds("close_timeout", close_timeout)
+    if not 0 <= seconds < math.inf:
+        raise UsageError(f"close_timeout is {seconds}: it must be a finite number of seconds, 0 or more, or None")
+    return seconds
 
 
 def _close_threaded_fence(exit_stack: ExitStack, close_timeout: float | None) -> None:

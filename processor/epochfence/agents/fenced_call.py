@@ -195,7 +195,7 @@ class FencedCall:
         resource_names = _to_resource_names(tool, resources)
         labels = self._evaluate_option(tool.labels) or {}
         if not isinstance(labels, Mapping):
-            raise UsageError(f"{tool.name}: its labels= must give a dict of texts, not a {type(labels).__name__}")
+            raise UsageError(f"{tool.name}: labels= must return a dict of strings, not a {type(labels).__name__}")
         run_attempt = partial(self._run_attempt, run_tool)
         request = Request(self._runtime_tool, arguments.body, run_attempt, self._identity, self._conversation)
         request.needs_thread = needs_thread(run_tool) or (tool.before is not None and needs_thread(tool.before))
@@ -346,7 +346,9 @@ def _to_resource_names(tool: FencedTool, resources: Any) -> list[Any]:
     else:
         resource_names = [resources]
     if any(name is None or name == "" for name in resource_names):
-        raise UsageError(f"{tool.name}: its resource= gave an empty name")
+        raise UsageError(
+            f"{tool.name}: resource= returned None or an empty name. Return a non-empty string for each resource"
+        )
     return resource_names
 
 

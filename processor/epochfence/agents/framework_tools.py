@@ -22,6 +22,7 @@ from typing import Any
 
 from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.undo_signature import check_callback
+from epochfence.agents.usage_hints import suggest_name
 from epochfence.clients.function_runner import call_function
 from epochfence.errors import UsageError
 from epochfence.system.annotations import wraps
@@ -176,4 +177,4 @@ async def call_fenced_stub(stub: Callable[..., Awaitable[Any]], arguments: dict[
 
 def build_unknown_tool_error(name: str, available: Iterable[str]) -> UsageError:
     """Build the error for a name missing from a toolset. Ignoring a typo would leave the real tool unfenced."""
-    return UsageError(f"fenced(name={name!r}) names no tool of its toolset: {', '.join(available):.300}")
+    return UsageError(f"fenced(name={name!r}) names no tool of its toolset. {suggest_name(name, available)}")

@@ -393,7 +393,7 @@ def _build_identity(request: ToolCallRequest) -> CallIdentity:
     """Identify a call by its thread, its model message, and its position among calls with the same id."""
     thread_id = langgraph_runs.get_thread_id(request.runtime.config)
     if thread_id is None:
-        raise UsageError('give the agent a checkpointer, and its run config={"configurable": {"thread_id": …}}')
+        raise UsageError('give the agent a checkpointer, and invoke it with config={"configurable": {"thread_id": …}}')
     tool_call_id = request.tool_call["id"]
     name_and_args = request.tool_call["name"], request.tool_call["args"]
     messages = get_messages(request.state)

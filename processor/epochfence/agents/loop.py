@@ -119,7 +119,7 @@ class ToolLoop:
     ) -> None:
         require_type(str, conversation=conversation)
         if not conversation:
-            raise UsageError("the id of the conversation is empty")
+            raise UsageError("conversation is empty: pass a stable id, such as that of the chat or session")
         if not isinstance(messages, list):
             raise UsageError(f"messages must be the list that the loop appends to, not a {type(messages).__name__}")
         if api not in _FORMATS:

@@ -19,7 +19,7 @@ with extra("mcp"):
 def require_version(package: str, installed: str, *, minimum: tuple[int, int]) -> None:
     """Raise ImportError if `package` is too old, suggesting the extra of the same name."""
     if tuple(map(int, re.findall(r"\d+", installed))) < minimum:
-        problem = f"{package} {installed} is too old for the fence"
+        problem = f"{package} {installed} is too old for epochfence"
         command = format_install_command(package)
         raise ImportError(f"{problem}: this needs the extra `{package}`: {command}", name=package)
 

@@ -69,10 +69,10 @@ with extra("openai-agents"):
 log = Logger()
 
 _UNSUPPORTED_OPTIONS = {
-    "timeout": "@fenced(timeout=…) has the deadline",
-    "timeout_behavior": "@fenced(timeout=…) has the deadline",
-    "timeout_error_function": "the fence tells the model what has happened",
-    "failure_error_function": "the fence tells the model what has happened",
+    "timeout": "set the deadline with @fenced(timeout=…)",
+    "timeout_behavior": "set the deadline with @fenced(timeout=…)",
+    "timeout_error_function": "remove it, because the fence reports failures to the model",
+    "failure_error_function": "remove it, because the fence reports failures to the model",
 }
 _WRAPPED_MARKER = "_is_in_a_fence"
 
@@ -123,7 +123,7 @@ def fenced_tool(
     """
     if isinstance(function, FunctionTool):
         if options:
-            raise UsageError(f"{function.name} is a FunctionTool already: give {', '.join(options)} to function_tool")
+            raise UsageError(f"{function.name} is already a FunctionTool: pass {', '.join(options)} to function_tool")
         sdk_tool = copy.copy(function)
         tool = fence.tool_of(function) or fence.tool_of(getattr(function, "__wrapped__", None))
         _wrap_tool(sdk_tool, lambda context: fence, tool, scope)
@@ -133,7 +133,9 @@ def fenced_tool(
     tool = fence.tool_of(function)
     if tool is None:
         label = getattr(function, "__name__", function)
-        raise UsageError(f"{label!r:.60} is not a tool of this fence: Fence.open([…])")
+        raise UsageError(
+            f"{label!r:.60} is not a tool of this fence: decorate it with @fenced, and list it in Fence.open([…])"
+        )
     sdk_tool = function_tool(function, failure_error_function=None, **options)
     _wrap_tool(sdk_tool, lambda context: fence, tool, scope)
     return sdk_tool
@@ -228,7 +230,9 @@ def _build_identity(context: ToolContext[Any], scope: ConversationGetter | None)
     conversation: str | None
     conversation = scope(context) if scope else group_id or getattr(get_current_trace(), "group_id", None)
     if not conversation:
-        raise UsageError("name the conversation, which is the group_id: Runner.run(…, run_config=fenced_run(fence, …))")
+        raise UsageError(
+            "set the conversation id (group_id) with Runner.run(…, run_config=fenced_run(fence, CONVERSATION))"
+        )
     digest_fields = [context.turn_input, context.tool_name, context.tool_arguments]
     digest_input = json.dumps(digest_fields, sort_keys=True, default=repr)
     if turn_ids := _find_turn_ids(context):
@@ -287,9 +291,9 @@ def fenced_run(
     """
     require_type(str, conversation=conversation)
     if not conversation:
-        raise UsageError("the id of the conversation is empty")
+        raise UsageError("conversation is empty: pass a stable id, such as that of the chat or session")
     if options.setdefault("group_id", conversation) != conversation:
-        raise UsageError("the conversation is the run's group_id: leave group_id out")
+        raise UsageError("group_id differs from the conversation id: omit group_id, because fenced_run sets it")
     user_filter = options.pop("call_model_input_filter", None)
     turn_ids = TurnIds.declared(turn, after, create_exclusive_run(exclusive=exclusive))
     input_filter = _RestoringFilter(fence, conversation, session, restoring.checked(restore), turn_ids, user_filter)

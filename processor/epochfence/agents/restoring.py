@@ -316,7 +316,10 @@ def _build_unknown_conversation_report(conversation: str) -> TakenBack:
 
 def _require_conversation(history: History) -> str:
     if history.conversation is None:
-        raise UsageError("this history names no conversation, so its later calls cannot be found")
+        raise UsageError(
+            "this history names no conversation, so its later calls cannot be found. Pass the conversation id that "
+            "the agent ran with"
+        )
     return history.conversation
 
 

@@ -10,18 +10,33 @@ from epochfence.clients.bodies import require_serializable_return
 from epochfence.errors import UsageError
 
 
+def list_tools(tools: Iterable[object]) -> list[object]:
+    try:
+        iterator = iter(tools)
+    except TypeError:
+        raise TypeError(f"tools must be a list: write [{getattr(tools, '__name__', 'tool')}]") from None
+    return list(iterator)
+
+
 def collect_tools(tools: Iterable[object]) -> tuple[dict[str, FencedTool], dict[str, object]]:
     """Validate the tools. Return them by name, and the `self` of each method passed bound to exactly one instance."""
     by_name: dict[str, FencedTool] = {}
     by_name_or_alias: dict[str, FencedTool] = {}
     instances: dict[str, list[object]] = {}
-    for candidate in tools:
+    for candidate in list_tools(tools):
+        if type(candidate) is str:
+            raise UsageError(
+                "tools must be a list of @fenced functions, not of strings. To name the log, use connection="
+            )
         tool = find_fenced_tool(candidate)
         if tool is None:
             label = getattr(candidate, "__name__", candidate)
-            raise UsageError(f"{label!r:.60} is not fenced: put @fenced(undo=…) above it")
+            raise UsageError(
+                f"{label!r:.60} is not fenced: put @fenced(undo=…) above it, or omit it from the fence's list if it "
+                "only reads"
+            )
         if by_name.setdefault(tool.name, tool) is not tool:
-            raise UsageError(f"two tools are called {tool.name}: give one another name with @fenced(name=…)")
+            raise UsageError(f"two tools are called {tool.name}: rename one with @fenced(name=…)")
         for name in (tool.name, *tool.was):
             other = by_name_or_alias.setdefault(name, tool)
             if other is not tool:

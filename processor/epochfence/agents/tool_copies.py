@@ -50,7 +50,7 @@ def make_fenced_copy(obj: Any, options: WrapOptions) -> Any:
     copier = _find_copier(obj)
     assert copier is not None
     if not is_tool_collection(obj) and find_fenced_tool(obj) is not None:
-        raise UsageError(f"{obj.name} is fenced already: fence the tool or its function, and not both")
+        raise UsageError(f"{obj.name} is fenced already: fence the tool or its function, not both")
     return copier(obj, options)
 
 
@@ -162,7 +162,8 @@ class _ErrorWatcher:
 def _reject_client_retries(server: Any, name: str, options: WrapOptions) -> None:
     if getattr(server, "max_retry_attempts", 0) and not options.declaration.idempotent:
         raise UsageError(
-            f"the client of {name} would send a lost request again, and the fence would not see that: leave out "
+            f"the client of {name} retries lost requests without the fence's knowledge, which can duplicate an "
+            "effect: remove "
             "max_retry_attempts, or write idempotent=True if a second request has no second effect"
         )
 

@@ -183,7 +183,7 @@ class ToolInvocation:
             self.tool.warn_once(
                 "this tool's answer cannot be stored, so a repeated call and the undo do not get it",
                 why=stored[NOT_STORED],
-                what_to_do="return JSON values, a dataclass or a Pydantic model. An iterator is read outside the fence",
+                what_to_do="return JSON values, a dataclass or a Pydantic model. Convert an iterator to a list",
             )
         elif CONVERTED in stored:
             self.tool.warn_once("this tool's answer is stored as JSON values, so a repeated call gets another type")

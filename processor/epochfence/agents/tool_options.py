@@ -154,8 +154,8 @@ class FencedTool:
         """Raise UsageError if `undo` was not given."""
         if self.undo is UNSET:
             raise UsageError(
-                f"{self.name} is fenced and has no undo: write @fenced(undo=…), or undo=None if nothing can undo it, "
-                "and a person is asked about each call that is given up"
+                f"{self.name} is fenced and has no undo: write @fenced(undo=…). If it cannot be undone, write "
+                "undo=None, which escalates each aborted call to an operator"
             )
 
     def warn_once(self, message: str, **more: str) -> None:

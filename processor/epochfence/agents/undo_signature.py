@@ -90,7 +90,9 @@ def _format_fix(option: str, callback: object, name: str, tool_parameters: list[
     hint = ", or pass it a part of undo.args"
     if name in tool_parameters:
         hint = f", and match by undo.uuid too if another call can have the same {name}"
-    return f"write {option}=lambda undo: {callee}({value}){hint}. If it does take the Undo, annotate it so"
+    return (
+        f"write {option}=lambda undo: {callee}({value}){hint}. If it does take the Undo, annotate the parameter as Undo"
+    )
 
 
 def _find_function(callback: Any) -> FunctionType | None:

@@ -49,7 +49,7 @@ def provide_test_cluster(directory: Path, default: str = "container") -> Iterato
         "given": use_existing_cluster,
     }
     if kind not in providers:
-        pytest.fail(f"{CLUSTER_KIND_VARIABLE} must be one of {', '.join(providers)}, it is {kind!r}", pytrace=False)
+        pytest.fail(f"{CLUSTER_KIND_VARIABLE} must be one of {', '.join(providers)}, not {kind!r}", pytrace=False)
     with providers[kind]() as cluster:
         yield cluster
 
@@ -106,7 +106,9 @@ def run_container_broker() -> Iterator[Cluster]:
             broker.start()
     except (engine_error, OSError) as error:
         reason = str(error).splitlines()[0]
-        skip_or_fail(f"no container engine runs {image}: {reason}. {CLUSTER_KIND_VARIABLE}=local needs Java and none")
+        skip_or_fail(
+            f"cannot start {image}: {reason}. Start Docker, or set {CLUSTER_KIND_VARIABLE}=local to run Kafka on Java"
+        )
     try:
         wait_until_ready(f"127.0.0.1:{port}", START_TIMEOUT_S, lambda: _raise_if_exited(broker))
         yield Cluster(f"127.0.0.1:{port}", "container")

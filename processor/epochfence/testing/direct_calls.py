@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from epochfence.agents.scope.call_sites import CallIdentity, CallSite, StepState, enter_site
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
+from epochfence.agents.usage_hints import explain_arguments, explain_context
 from epochfence.calls import RunningCall
 from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.token import FenceToken
@@ -75,6 +76,8 @@ class PassThroughFence:
         return enter_site(CallSite(self, step, conversation=lambda: None, running_tool=call))
 
 
+@explain_arguments("`with unfenced():`, which applies to all tools")
+@explain_context("use a plain `with`, also in async code")
 @contextmanager
 def unfenced() -> Iterator[None]:
     """Make fenced tools behave as ordinary functions for the duration of the block, in all threads.

@@ -43,7 +43,11 @@ class EndlessUndoDetector:
         del self._failures_by_call[event.call_id]
         if not any(map(_is_test_sleeping, asyncio.all_tasks())):
             cause = f"{reason.removeprefix(ERROR_PREFIX)}: {detail}"
-            loop.abort(UndoKeepsFailingError(f"the test waits, and the undo of {event.call_id} keeps failing: {cause}"))
+            loop.abort(
+                UndoKeepsFailingError(
+                    f"the test would wait forever, because the undo of {event.call_id} keeps failing: {cause}"
+                )
+            )
 
 
 def _is_test_sleeping(task: "asyncio.Task[Any]") -> bool:

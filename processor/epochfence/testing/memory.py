@@ -10,6 +10,7 @@ from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 
+from epochfence.agents.usage_hints import explain_context
 from epochfence.audit.archive import default_extents
 from epochfence.audit.verification.findings import Proof
 from epochfence.audit.verification.verifier import prove
@@ -86,6 +87,7 @@ class MemoryCluster:
 
     # ---- Used by tests -----------------------------------------------------------------------------------------------
 
+    @explain_context("use `async with`")
     @asynccontextmanager
     async def connect(self) -> "AsyncIterator[MemoryConnection]":
         """Open a client connection for the duration of the block."""

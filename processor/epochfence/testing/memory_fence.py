@@ -10,18 +10,21 @@ import inspect
 from collections import Counter, defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from datetime import timedelta
 from enum import StrEnum
 from typing import Any, cast
 from unittest.mock import patch
 
+from epochfence.agents.durations import to_seconds, warn_if_wrong_unit
 from epochfence.agents.fence import Fence
 from epochfence.agents.scope.call_sites import this_call
-from epochfence.agents.tool_collection import collect_tools
+from epochfence.agents.tool_collection import collect_tools, list_tools
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool, Undo
+from epochfence.agents.usage_hints import explain_context, suggest_name
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.function_runner import call_function
 from epochfence.clients.lazy_results import await_fully
-from epochfence.errors import UsageError, require_type
+from epochfence.errors import UsageError
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.stories import Story
@@ -73,9 +76,15 @@ class MemoryFence(Fence):
     _injector: "_FaultInjector"
 
     @classmethod
+    @explain_context("use `async with`, or MemoryFence.start() in synchronous code")
     @asynccontextmanager
     async def open(
-        cls, tools: Iterable[object], *, timeout: float | None = None, settle: float | None = None, **options: Any
+        cls,
+        tools: Iterable[object],
+        *,
+        timeout: float | timedelta | None = None,
+        settle: float | timedelta | None = None,
+        **options: Any,
     ) -> "AsyncIterator[MemoryFence]":
         """Open the fence. `timeout` and `settle` (seconds) override those of all its tools until it closes.
 
@@ -83,7 +92,8 @@ class MemoryFence(Fence):
         """
         if "connection" in options:
             raise UsageError("a MemoryFence has its own log in memory: leave out connection=")
-        tools = list(tools)
+        tools = list_tools(tools)
+        warn_if_wrong_unit("MemoryFence", timeout=timeout, settle=settle)
         cluster = MemoryCluster()
         injector = _FaultInjector()
         alerts: list[Story] = []
@@ -136,7 +146,7 @@ class MemoryFence(Fence):
         tool = self.tool_of(tool_ref)
         if tool is None:
             name = getattr(tool_ref, "__name__", tool_ref)
-            raise UsageError(f"{name!r:.60} is no tool of this fence, which has: {', '.join(self.tools)}")
+            raise UsageError(f"{name!r:.60} is not a tool of this fence. {suggest_name(str(name), self.tools)}")
         self._injector.faults_by_tool[tool.name].append(fault)
 
     async def _wait_for_undos(self) -> None:
@@ -149,12 +159,11 @@ class MemoryFence(Fence):
         return record.status is Status.COMPENSATING and record.tool in map(self.in_log, self.tools)
 
 
-def _build_time_overrides(timeout: float | None, settle: float | None) -> dict[str, Any]:
+def _build_time_overrides(timeout: float | timedelta | None, settle: float | timedelta | None) -> dict[str, Any]:
     overrides: dict[str, Any] = {}
     for option, seconds in {"timeout": timeout, "settle": settle}.items():
         if seconds is not None:
-            require_type(int, float, **{option: seconds})
-            overrides[f"{option}_ms"] = int(seconds * 1000)
+            overrides[f"{option}_ms"] = int(to_seconds(option, seconds) * 1000)
     return overrides
 
 
@@ -180,7 +189,7 @@ class _FaultInjector:
                 raise UndoKeepsFailingError(f"the undo of {name} keeps failing: {error!r}") from error
         unused = [f"{fault}({name})" for name, faults in self.faults_by_tool.items() for fault in faults]
         if unused:
-            raise AssertionError(f"no call has met the fault {', '.join(unused)}, so the test did not exercise it")
+            raise AssertionError(f"the fault {', '.join(unused)} was never triggered: call the tool after injecting it")
 
     def _wrap_tool(self, tool: FencedTool) -> Callable[..., Any]:
         function = tool.function

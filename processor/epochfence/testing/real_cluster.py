@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
+from epochfence.agents.usage_hints import explain_context
 from epochfence.audit.archive import ClusterSource
 from epochfence.audit.verification.findings import Proof
 from epochfence.audit.verification.verifier import prove
@@ -38,6 +39,7 @@ class RealCluster:
     settings: Settings
     _processor: TemporaryProcessor
 
+    @explain_context("use `async with`")
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[KafkaConnection]:
         """Open a client connection for the duration of the block.

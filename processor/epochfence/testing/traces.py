@@ -202,7 +202,7 @@ class Trace:
         try:
             parse_event_line(line, len(self.lines))
         except LineError as error:
-            raise UsageError(f"a {event_type} cannot say that: {error}") from None
+            raise UsageError(f"invalid {event_type}: {error}") from None
         return Trace(self.name, (*self.lines, line))
 
     def _find_last_call_id(self) -> str:
@@ -211,7 +211,7 @@ class Trace:
                 event = parse_event_line(line, index).event
                 if type(event) is ToolCall:
                     return event.call_id
-        raise UsageError(f"the trace {self.name!r} has no call yet: begin with .call(…), or say call_id=…")
+        raise UsageError(f"the trace {self.name!r} has no call yet: begin with .call(…), or pass call_id=…")
 
 
 def _encode_body(body: str | bytes | None) -> Any:

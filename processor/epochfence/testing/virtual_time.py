@@ -154,7 +154,7 @@ class _PacingSelector(selectors.DefaultSelector):
         if events:
             return events
         if until_timer_s == math.inf:
-            raise NothingWillComeError("every task waits, and no event can wake one")
+            raise NothingWillComeError("deadlock: every task waits, and no timer or I/O is pending that could wake one")
         self._unapplied_s = self._idle_s = 0.0
         self._loop.jump(until_timer_s)
         return []

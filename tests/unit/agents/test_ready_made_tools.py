@@ -369,7 +369,7 @@ def test_a_toolset_needs_the_name_of_one_of_its_tools():
     with pytest.raises(UsageError, match="say which one"):
         shop.fenced(toolset)
     agent = pydantic_ai.Agent("test", toolsets=[shop.fenced(toolset, name="bock")])
-    with pytest.raises(UsageError, match="names no tool of its toolset: book"):
+    with pytest.raises(UsageError, match=r"names no tool of its toolset.*book"):
         asyncio.run(agent.run("please"))
 
 

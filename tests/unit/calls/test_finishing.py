@@ -747,9 +747,9 @@ async def test_a_step_that_only_waits_for_the_undo_of_a_key_runs_it_anew_beside_
     [
         ({"undo": None, "in_doubt": "retry"}, 'write in_doubt="finish" or in_doubt="undo"'),
         ({"in_doubt": "finish"}, "undo=None"),
-        ({"undo": None, "in_doubt": "finish", "timeout": 30, "max_timeout": 10}, "leave it out"),
+        ({"undo": None, "in_doubt": "finish", "timeout": 30, "max_timeout": 10}, "omit it"),
         ({"undo": None, "in_doubt": "finish", "idempotent": "no"}, "write idempotent=True or idempotent=False"),
-        ({"undo": None, "in_doubt": "finish", "no_effect": Exception}, "name only the backend's refusals"),
+        ({"undo": None, "in_doubt": "finish", "no_effect": Exception}, "List only the backend's refusals"),
         ({"undo": None, "in_doubt": "finish", "no_effect": (KeyError, TimeoutError)}, "TimeoutError"),
         ({"undo": None, "in_doubt": "finish", "no_effect": ConnectionError}, "ConnectionError"),
     ],

@@ -210,7 +210,7 @@ def test_finishing_by_lookup_alone_asks_for_settle(caplog):
     for options in ({"settle": 10}, {"idempotent": True}, {}):
         assert not caplog.text
         fenced(undo=None, in_doubt="finish", lookup=Backend().find, **options)(now)
-    assert "state settle=" in caplog.text
+    assert "set settle=" in caplog.text
 
 
 @pytest.mark.parametrize("no_effect", [is_refusal, {"reserve": is_refusal}])

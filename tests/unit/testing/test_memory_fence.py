@@ -97,7 +97,7 @@ def test_a_broken_undo_fails_the_test_with_its_exception(rolls_back):
 
 def test_a_fault_that_meets_no_call_fails_the_test():
     fence = MemoryFence.start([Seats().book])
-    with pytest.raises(UsageError, match="which has: book"):
+    with pytest.raises(UsageError, match=r"not a tool of this fence.*book"):
         fence.delay_next("boko")
     fence.delay_next("book")
     with pytest.raises(AssertionError, match=r"delay_next\(book\)"):

@@ -473,7 +473,7 @@ def test_a_failed_assertion_shows_the_whole_lesson():
         "expected:  {5: {'seat': 12",
         "observed:  {}",
         "usual fix: Find a created record by undo.uuid",
-        "not run:     one-effect-per-key (the tool does not say idempotent=True)",
+        "not run:     one-effect-per-key (the tool does not declare idempotent=True)",
         "real writes: 6 by the tool",
         "left behind: nothing",
     ):
@@ -482,8 +482,8 @@ def test_a_failed_assertion_shows_the_whole_lesson():
 
 def test_a_record_of_the_undo_gets_its_own_hint():
     backend = KeepsCancelledRows()
-    assert "only what is in force" in backend.probed(QUICK, observe=lambda: backend.rows).findings[0].fix
-    assert "only what is in force" not in NeedsItsAnswer().probed(QUICK).findings[0].fix
+    assert "only the active records" in backend.probed(QUICK, observe=lambda: backend.rows).findings[0].fix
+    assert "only the active records" not in NeedsItsAnswer().probed(QUICK).findings[0].fix
 
 
 def test_an_undo_that_returns_before_its_work_is_done_gets_a_note():

@@ -19,8 +19,8 @@ from epochfence.protocol.conventions.ledgers import CallReported, CallRequested,
 from epochfence.protocol.conventions.request_metadata import RequestView
 
 _UNKNOWN_END_MESSAGE = (
-    "these messages do not show after which call to rewind. Nothing was undone. Pass them as the model got them, with "
-    "their tool calls, or pass no messages to undo every call. Or name the last call to keep: "
+    "these messages do not show after which call to rewind. Nothing was undone. Pass the messages with their tool "
+    "calls, or none to undo every call. Or name the last call to keep: "
     "`fence.rollback(conversation, after=call_id)`, with a call_id from `fence.calls_of(conversation)`. If turns "
     "have ids, name the last turn to keep: `fence.rollback(conversation, after_turn=turn)`"
 )

@@ -111,7 +111,7 @@ class TurnLog:
         if search.is_after_option_wrong():
             log.warning(
                 "`after` names no turn of this conversation, so the model is told all calls that its history lacks",
-                what_to_do="pass the id that the newest stored turn had as `turn`",
+                what_to_do="set `after` to the `turn` id of the last turn in your stored history",
             )
         return None
 

@@ -30,7 +30,9 @@ log = Logger()
 def _warn_missing_after() -> None:
     log.warning(
         "a run has the option `turn` without `after`, so it is not used as a turn id",
-        what_to_do="if it is one, also pass `after`: the id of the newest stored turn, or None for a first turn",
+        what_to_do=(
+            "if `turn` is a turn id, also pass `after`: the id of the newest stored turn, or None for a first turn"
+        ),
     )
 
 
@@ -38,7 +40,7 @@ def _warn_missing_after() -> None:
 def _warn_unused_exclusive() -> None:
     log.warning(
         "the option `exclusive` of a run is not used, so an overlapping run can repeat its calls",
-        what_to_do="pass it as True, beside both `turn` and `after`",
+        what_to_do="pass exclusive=True together with both `turn` and `after`",
     )
 
 
@@ -73,9 +75,9 @@ class TurnIds:
     def declared(cls, turn: object, after: object, run: ExclusiveRun | None = None) -> Self | None:
         """Validate the `turn` and `after` options. Return None if both are unset. Raises UsageError."""
         if turn is None and after is not None:
-            raise UsageError("after needs turn, the id of the present turn")
+            raise UsageError("after needs turn: also pass turn=, the id of the current user message")
         if turn is None and run is not None:
-            raise UsageError("exclusive needs turn, the id of the present turn")
+            raise UsageError("exclusive needs turn: also pass turn=, the id of the current user message")
         if turn is None:
             return None
         turn_id = validate_turn_id("turn", turn)

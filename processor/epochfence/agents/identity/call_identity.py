@@ -62,16 +62,16 @@ def resolve_identity(
     try:
         if site is None:
             raise UsageError(
-                "call it within fence.step(…), or give the fence to the agent that calls it. A thread that a step "
-                "starts needs epochfence.agents.carry(function)"
+                "call it within fence.step(…), or add the fence's adapter to your agent. For a new thread, wrap its "
+                "target in epochfence.agents.carry(function)"
             )
         if model_call is None:
             return _identify_by_step(fence, arguments, site.step, matcher)
         return _identify_by_model_call(arguments, site, model_call, matcher)
     except UsageError as error:
         raise UsageError(
-            f"{tool.name} is fenced, and the call has no identity: {error}. A tool with a key needs nothing "
-            "else: @fenced(key=…). In a unit test, `with epochfence.testing.unfenced():` calls the tool directly"
+            f"{tool.name} is fenced, but the call has no identity by which to recognize a retry: {error}. "
+            "Alternatively, use @fenced(key=…), or `with epochfence.testing.unfenced():` in a unit test"
         ) from error
 
 
@@ -110,7 +110,7 @@ def _identify_by_step(
     if fingerprint in step.returned:
         warnings.warn(
             f"{arguments.tool.name} was called a second time with equal arguments in one step. It gets the first "
-            'answer, and does not run. Write fence.step(…, repeats="new") if each call is meant to run',
+            'result, and does not run. Write fence.step(…, repeats="new") if each call is meant to run',
             RepeatedCallWarning,
             stacklevel=_find_user_stacklevel(),
         )
@@ -124,7 +124,7 @@ def _require_same_instance(arguments: CallArguments, first: object) -> None:
     has_no_id = is_digest_tag(arguments.stored.digests.get(INSTANCE_KEY))
     may_differ = has_no_id or get_identifying_attributes(first) != get_identifying_attributes(arguments.instance)
     if may_differ and (first == arguments.instance) is not True:
-        raise UsageError("another object has made an equal call in this step. Give each its own attribute `id`")
+        raise UsageError("another object made an identical call in this step. Give each object a unique attribute `id`")
 
 
 def _find_user_stacklevel() -> int:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from epochfence.agents.tool_options import ArgumentsCallback, FencedTool
+from epochfence.agents.usage_hints import suggest_name
 from epochfence.errors import UsageError
 from epochfence.system.annotations import get_signature
 
@@ -43,8 +44,8 @@ def validate_key_option(tool: FencedTool) -> None:
     if isinstance(tool.key, NamedKey):
         for name in tool.key.names:
             if not tool.parameters.accepts(name):
-                available = ", ".join(tool.signature.parameters)
-                raise UsageError(f"key names {name!r}, and {tool.name} has no such parameter. It has: {available}")
+                hint = suggest_name(name, tool.signature.parameters)
+                raise UsageError(f"key names {name!r}, but {tool.name} has no such parameter. {hint}")
     for option, function in (("key", tool.key), ("resource", tool.resource)):
         name = _get_first_parameter(function)
         parameter = tool.signature.parameters.get(name)

@@ -52,7 +52,10 @@ def format_key(key: Any, tool: str, secrets: tuple[str, ...] = (), excluded: Col
     try:
         text = formatter.format(key, is_nested=False)
     except TypeError as error:
-        raise UsageError(f"{tool}: its key contains a {error}, which is different in each process") from None
+        raise UsageError(
+            f"{tool}: its key contains a {error}, which is different in each process. Build the key from strings and "
+            "numbers"
+        ) from None
     if formatter.saw_secret or any(secret in text for secret in secrets):
         return SECRET_PREFIX + slow_digest(text, tool)
     return text

@@ -70,8 +70,8 @@ def _require_request_context(frame: FrameType, name: str) -> None:
     """Raise if a web framework opened the block in a copy of the request's context, which the handler never sees."""
     if _is_in_modules(frame, ("anyio.",)):
         raise MisplacedError(
-            f"{name} would not cover the request's calls, because a plain dependency runs in a thread with a context "
-            "of its own. Make the dependency `async def`"
+            f"{name} would not cover the request's calls, because a synchronous dependency runs in a separate thread "
+            "and context. Make the dependency `async def`"
         )
     if _is_in_modules(frame, ("litestar._kwargs.",)) and not _is_in_modules(frame.f_back, ("litestar.",)):
         raise MisplacedError(

@@ -368,7 +368,10 @@ def carry(function: Function) -> Function:
     require_callable(function, "the argument of carry")
     current_site = get_current_site()
     if current_site is None:
-        raise UsageError("carry() was called outside of any step, transaction or fenced tool, and has nothing to carry")
+        raise UsageError(
+            "carry() was called outside of any step, transaction or fenced tool, and has nothing to carry. Call it "
+            "inside the block, before starting the thread"
+        )
     site = current_site._replace(blocks=())
 
     @wraps(function)
@@ -520,5 +523,8 @@ def this_call() -> RunningCall:
     """
     site = get_current_site()
     if site is None or site.running_tool is None:
-        raise UsageError("this_call() is for the function of a fenced tool, while the fence runs it")
+        raise UsageError(
+            "this_call() was called outside a running @fenced tool. In an undo or lookup, use its argument "
+            "(undo.uuid). In a thread that the tool starts, wrap the target in epochfence.agents.carry(function)"
+        )
     return site.running_tool

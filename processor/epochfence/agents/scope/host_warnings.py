@@ -24,7 +24,7 @@ from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 _DEFAULT_THREAD_PREFIXES = ("ThreadPoolExecutor", "asyncio_", "Thread-")
 """Names of threads that inherit no context."""
 _CARRY_HINT = (
-    "give a thread its function as epochfence.agents.carry(function), or open a fence.step around a call of its own"
+    "wrap the thread's target in epochfence.agents.carry(function), or put an independent call in its own fence.step"
 )
 COVERS_READER_HINT = (
     "write fence.transaction(…, covers_reader=True) if the generator is a dependency, or False if it is a stream"
@@ -61,7 +61,7 @@ def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, site: CallS
     if block is not None and not block.is_declared and block.is_suspended_at_yield():
         tool.warn_once(
             "this tool is called while a generator waits within a step or a transaction. The call joins that block",
-            what_to_do="if the call is the reader's, open a fence.step in the reader, before it starts a task",
+            what_to_do="if the generator's consumer makes the call, open a fence.step there before starting a task",
         )
 
 

@@ -71,7 +71,7 @@ class TransactionBlock:
     def _claim_frame(self, caller: FrameType) -> FrameType:
         """Return the frame of the user's `with` statement, which shows whether the block is in a generator."""
         if self._is_used:
-            raise UsageError("a transaction is used once: call fence.transaction again")
+            raise UsageError("a transaction can only be used once: call fence.transaction again")
         self._is_used = True
         return find_block_frame(caller, self._label, covers_reader=self._covers_reader)
 
@@ -152,7 +152,9 @@ class TransactionBlock:
         assert self._open_block is not None
         self._open_block.block.is_committed = True
         if error is not None:
-            error.add_note(f"An earlier run of {self._label} has ended well. Its calls stand, and were not undone.")
+            error.add_note(
+                f"An earlier run of {self._label} was committed. Its calls remain in effect, and were not undone."
+            )
 
     def _report_outcome(self, call_result: Ended, not_undone: NotUndone | None, error: BaseException | None) -> None:
         if error is None:
@@ -166,7 +168,7 @@ class TransactionBlock:
     def _report_unavailable(self, unavailable: FenceAwayError, error: BaseException | None) -> None:
         if error is None:
             raise unavailable
-        error.add_note(f"The calls of {self._label} are undone when the log answers again.")
+        error.add_note(f"The calls of {self._label} will be undone when the log is available again.")
 
     def _raise_unless_committed(self, call_result: Ended) -> None:
         if isinstance(call_result.outcome, Failed):
@@ -216,7 +218,10 @@ class _UsageChecks:
                 "a transaction commits while an exception is being handled, because its block has not raised it",
                 transaction=self._name,
                 error=type(handled).__name__,
-                what_to_do="in a provider of Dishka, write `if error := (yield): raise error`",
+                what_to_do=(
+                    "re-raise it inside the block to roll back. In a Dishka provider, write `if error := (yield): "
+                    "raise error`"
+                ),
             )
 
     def report_outside_calls(self, error: BaseException) -> None:
@@ -227,14 +232,14 @@ class _UsageChecks:
             tools = _format_counts(self.unscoped_calls)
             error.add_note(
                 f"Meanwhile this process made calls outside of any step or transaction, which were not undone: {tools}."
-                " Give a thread of the block its function as epochfence.agents.carry(function)."
+                " If the block starts a thread, wrap its target in epochfence.agents.carry(function)."
             )
 
 
 def _describe_rollback(label: str, transaction: Transaction, call_result: Ended, not_undone: NotUndone | None) -> str:
     if isinstance(call_result.outcome, Escalated):
         reason = "" if not_undone is None else not_undone.reason
-        return f"A person has been asked to look at {label}: {reason}"
+        return f"An operator must resolve {label}: {reason}"
     if not_undone is not None:
         return f"The calls of {label} have been released. {not_undone}"
     calls = [f"{tool} ({call_id})" for call_id, tool in transaction.calls_with_effect.items()]

@@ -9,7 +9,7 @@ In the texts, `observe`, `reset=`, `limit=` and `network=` are arguments of `pro
 from epochfence.stories.probe_report import ProbeCheck
 
 FIX_BY_CHECK = {
-    ProbeCheck.FENCE_OPENS: "Correct the tool as the message says. No fence opens with it.",
+    ProbeCheck.FENCE_OPENS: "Fix the error above. Until then, Fence.open rejects this tool.",
     ProbeCheck.EFFECT: (
         "Choose arguments that the backend accepts and that change something, and let observe read that. If an earlier "
         "run has left the same effect, give reset=."
@@ -19,9 +19,9 @@ FIX_BY_CHECK = {
         "undo.uuid, and return quietly if there is none."
     ),
     ProbeCheck.UNDO_WITH_ANSWER: (
-        "With the answer, a rollback runs the undo only once, and a search may not show the effect yet. Use "
+        "If the result is known, a rollback runs the undo only once, and a search may not show the effect yet. Use "
         "undo.result (JSON values) if it is not None, and search only without it. Remove all parts of the effect. "
-        "If the effect follows the answer, as after a 202, set settle above that delay."
+        "If the effect appears after the response, as after a 202, set settle above that delay."
     ),
     ProbeCheck.UNDO_TWICE: (
         "Make the undo idempotent: treat 'already gone' as success, write a value instead of subtracting, or send "
@@ -40,12 +40,14 @@ FIX_BY_CHECK = {
         "resource= and before=. If equal calls are meant to be one call, say so with key=."
     ),
     ProbeCheck.ONE_EFFECT_PER_KEY: (
-        "Send this_call().uuid as the idempotency key, with an identical request in each try. If the backend ignores "
+        "Send this_call().uuid as the idempotency key, with an identical request in each attempt. If the backend "
+        "ignores "
         "keys, remove idempotent=True. If it ignores them or refuses a repetition, give a lookup."
     ),
     ProbeCheck.LOOKUP_BEFORE_CALL: "Search by call.uuid. If nothing is found, return None: no error, no empty value.",
     ProbeCheck.LOOKUP_AFTER_CALL: (
-        "The fence would take this effect for absent, and the call could be made twice. Search by the this_call().uuid "
+        "The fence would conclude that there is no effect, and the call could be made twice. Search by the "
+        "this_call().uuid "
         "that the tool has stored, and set settle well above the lag of the search."
     ),
     ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL: (
@@ -64,7 +66,7 @@ FIX_BY_CHECK = {
 
 UNDO_RECORDS_HINT = (
     "If the difference is only a record of the undo (a refund, a cancelled row, a version) or the order of rows, the "
-    "undo may be right: let observe return only what is in force, sorted."
+    "undo may be right: let observe return only the active records, sorted."
 )
 UNSTABLE_STATE_FIX = (
     "Let observe return plain values in a fixed order, without clocks, counters or the writes of other tests."
@@ -77,15 +79,15 @@ REUSED_KEY_FIX = (
     "After an undo the model may call again, and would be told of a success that has no effect. Send this_call().uuid "
     "as the idempotency key, not a value made from the arguments."
 )
-RETRY_RESULT_NOTE = "a retry returns another answer than the first try. The caller and the undo may get either"
-LOOKUP_RESULT_NOTE = "lookup returns another answer than the tool. The caller and the undo may get either"
+RETRY_RESULT_NOTE = "a retry returns a different result than the first attempt. The caller and the undo may get either"
+LOOKUP_RESULT_NOTE = "lookup returns a different result than the tool. The caller and the undo may get either"
 UNDECLARED_NOTE = "the refusal is not declared in no_effect=, so each refused call is in doubt until it settles"
 EARLY_RETURN_NOTE = (
     "the effect was still visible when the undo returned. If the undo leaves its work to a background task, the fence "
     "will not see that task fail"
 )
 DELAYED_EFFECT_NOTE = (
-    "the effect follows the answer, and an undo in between misses it. A call that is given up is undone again after "
+    "the effect appears after the response, and an undo in between misses it. An aborted call is undone again after "
     "settle, but a rollback runs the undo only once: let the undo cancel a pending job, or raise until it has ended"
 )
 DECLINED_REQUEST_FIX = (
@@ -119,7 +121,8 @@ FENCE_RETRY_FIX = (
     "this_call().uuid_for('label'), and let a retry complete what is missing. Or make each write a tool of its own."
 )
 PARTIAL_EFFECT_FIX = (
-    "A lookup must answer only for a complete effect, and return None only if there is no part of it. Let it raise in "
+    "A lookup must return a result only for a complete effect, and return None only if there is no part of it. Let "
+    "it raise in "
     "between, or make each write a tool of its own. If the effect is doubled, turn the SDK's retries off."
 )
 NO_RECONNECT_FIX = (

@@ -9,14 +9,17 @@ import math
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
+from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any, cast
 
+from epochfence.agents.durations import to_seconds, warn_if_wrong_unit
 from epochfence.agents.runtime_tools import build_runtime_tools
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import FencedTool
+from epochfence.agents.usage_hints import explain_arguments
 from epochfence.clients.bodies import NoBodyError
-from epochfence.errors import MisplacedError, UsageError, require_callable, require_type
+from epochfence.errors import MisplacedError, UsageError, require_callable
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.event_loops import find_running_loop
 from epochfence.testing.probing.invoking import ToolInvoker
@@ -39,7 +42,7 @@ async def probe(
     refused: Mapping[str, Any] | None = None,
     other: Mapping[str, Any] | None = None,
     context: Any = None,
-    limit: float | None = None,
+    limit: float | timedelta | None = None,
     network: bool = True,
 ) -> ProbeReport:
     """Check a tool's `undo`, `lookup`, `idempotent` and `settle`. **This makes real writes: use a test backend.**
@@ -91,6 +94,7 @@ async def probe(
     return ProbeReport(session.results)
 
 
+@explain_arguments('probe_blocking(tool, {"NAME": VALUE}, observe=FUNCTION)')
 def probe_blocking(
     tool: Any,
     arguments: Mapping[str, Any],
@@ -100,7 +104,7 @@ def probe_blocking(
     refused: Mapping[str, Any] | None = None,
     other: Mapping[str, Any] | None = None,
     context: Any = None,
-    limit: float | None = None,
+    limit: float | timedelta | None = None,
     network: bool = True,
 ) -> ProbeReport:
     """Run `probe` from synchronous code. Also accepts async tools. **This makes real writes.**"""
@@ -126,11 +130,12 @@ def _require_mapping(option: str, arguments: object) -> dict[str, Any]:
     return dict(arguments)
 
 
-def _resolve_hang_timeout_s(invoker: ToolInvoker, limit: float | None) -> float:
+def _resolve_hang_timeout_s(invoker: ToolInvoker, limit: float | timedelta | None) -> float:
     if limit is None:
         tool = invoker.tool
         return max(((tool.max_timeout_ms or tool.timeout_ms) + tool.settle_ms) / 1000, _MIN_HANG_TIMEOUT_S)
-    require_type(int, float, limit=limit)
+    warn_if_wrong_unit("probe", limit=limit)
+    limit = to_seconds("limit", limit)
     if not 0 < limit < math.inf:
         raise UsageError(f"limit is {limit}: it must be a number of seconds above 0")
     return limit
@@ -143,14 +148,14 @@ def _find_skip_reason(session: ProbeSession, check: ProbeCheck) -> str | None:
     if check.startswith("lookup-") and tool.lookup is None:
         return "the tool has no lookup"
     if check is ProbeCheck.ONE_EFFECT_PER_KEY and not tool.idempotent:
-        return "the tool does not say idempotent=True"
+        return "the tool does not declare idempotent=True"
     if check is ProbeCheck.REFUSAL and session.refused_overrides is None:
         return "give refused=, with arguments that the backend refuses"
     needs_equal_call = check is ProbeCheck.UNDO_SPARES_EQUAL_CALL or (
         check is ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL and tool.undo is None
     )
     if needs_equal_call and not session.can_make_sibling:
-        return "equal calls of a tool with a key are one call: give other=, with arguments for another key"
+        return "calls with the same key are deduplicated: give other=, with arguments for another key"
     return None
 
 

@@ -28,7 +28,9 @@ class ToolInvoker:
         tool = find_fenced_tool(target) or find_fenced_tool(getattr(target, "__wrapped__", None))
         if tool is None:
             name = getattr(target, "__name__", getattr(target, "name", target))
-            raise UsageError(f"{name!r:.60} is not fenced: give probe the function or tool that `fenced` has returned")
+            raise UsageError(
+                f"{name!r:.60} is not fenced: decorate it with @fenced(undo=…), and pass the decorated tool to probe"
+            )
         tool.require_undo()
         self.tool: FencedTool = tool
         self._target = target

@@ -45,7 +45,7 @@ async def check_network_faults(session: ProbeSession) -> None:
             await runner.run_all()
     except CannotRepeatError as error:
         session.results.add_skip(check, f"{error}: give a reset= that lets the tool repeat its call")
-        session.results.add_note("not every network fault was played, so a retry by the tool's SDK may go unnoticed")
+        session.results.add_note("not every network fault was injected, so a retry by the tool's SDK may go unnoticed")
     else:
         if runner.injected_count:
             session.results.add_pass(check)

@@ -1,0 +1,107 @@
+"""A newcomer's mistakes with the agent API get the fix, and keep their exception classes."""
+
+import inspect
+import re
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from datetime import timedelta
+
+import pytest
+from structlog.testing import capture_logs
+
+from epochfence.agents import Fence, durations, fenced, this_call
+from epochfence.errors import UsageError
+from epochfence.testing import MemoryFence, probe_blocking, run, unfenced
+
+
+def reserve(seat: int) -> None: ...
+
+
+book = fenced(undo=None, name="book")(reserve)
+NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, probe_blocking, reserve, this_call, unfenced)}
+
+
+@pytest.mark.parametrize(
+    ("statement", "error", "fix"),
+    [
+        ("with Fence.open([book]): pass", TypeError, "use `async with`, or Fence.start()"),
+        ("await Fence.open([book])", TypeError, "use `async with`, or Fence.start()"),
+        ("Fence.open([book]).step", AttributeError, "use `async with`"),
+        ("with MemoryFence.open([book]): pass", TypeError, "MemoryFence.start()"),
+        ("with fence.cluster.connect(): pass", TypeError, "use `async with`"),
+        ("async with fence.step('a', step=1, tool_call_id='b'): pass", TypeError, "use a plain `with`"),
+        ("async with unfenced(): pass", TypeError, "use a plain `with`"),
+        ("with fence.transaction('trip'): pass", UsageError, "`async with fence.transaction("),
+        ("fence.rollback_blocking('trip')", UsageError, "`await fence.rollback("),
+        ("Fence([book])", TypeError, "Fence.open([tool])"),
+        ("Fence(tools=[book], connection='file:a')", TypeError, "Fence.open([tool])"),
+        ("Fence.open([book], conection='file:a')", TypeError, "Did you mean 'connection'?"),
+        ("async with MemoryFence.open(book): pass", TypeError, "write [reserve]"),
+        ("async with MemoryFence.open(['book']): pass", UsageError, "not of strings"),
+        ("async with MemoryFence.open([reserve]): pass", UsageError, "omit it"),
+        ("fence.step('trip')", TypeError, "tool_call_id="),
+        ("fence.transaction('trip', timeout_s=5)", TypeError, "Did you mean 'timeout'?"),
+        ("fence.delay_next('bok')", UsageError, "Did you mean 'book'?"),
+        ("fenced(timout=5)", TypeError, "Did you mean 'timeout'?"),
+        ("fenced(compensate=print)", TypeError, "Valid names: undo, "),
+        ("fenced(timeout='30s')", UsageError, "a number of seconds"),
+        ("fenced(in_doubt='finish')", UsageError, "Pass undo=FUNCTION"),
+        ("fenced(key='seats')(reserve)", UsageError, "Did you mean 'seat'?"),
+        ("fenced(unlogged='seats')(reserve)", UsageError, "Did you mean 'seat'?"),
+        ("fenced(undo=None)(reserve)(1)", UsageError, "Add this function to the list"),
+        ("book(1)", UsageError, "fence.step("),
+        ("this_call()", UsageError, "undo.uuid"),
+        ("unfenced(book)", TypeError, "`with unfenced():`"),
+        ("probe_blocking(book, {})", TypeError, "observe=FUNCTION"),
+    ],
+)
+def test_a_mistake_gets_its_fix(statement, error, fix):
+    async def main():
+        async with MemoryFence.open([book]) as fence:
+            names = NAMES | {"fence": fence, "book": book}
+            exec(f"async def mistake():\n    {statement}", names)
+            with pytest.raises(error, match=re.escape(fix)):
+                await names["mistake"]()
+
+    run(main())
+
+
+def test_hints_do_not_change_which_protocols_an_injector_detects():
+    async def main():
+        context = MemoryFence.open([book])
+        assert not inspect.isawaitable(context)
+        assert not isinstance(context, AbstractContextManager)
+        async with context as fence:
+            assert not hasattr(fence, "__aenter__")
+            assert not isinstance(fence, AbstractAsyncContextManager)
+            with pytest.raises(TypeError, match=r"with Fence\.start|use 'with'"):  # Python 3.14 has its own hint
+                async with fence:
+                    pass
+
+    run(main())
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("option", ["timeout", "settle", "max_timeout"])
+@pytest.mark.parametrize(("value", "warning_count"), [(30_000, 1), (timedelta(seconds=30_000), 0)])
+def test_a_suspect_time_warns_once_and_is_used_as_written(option, value, warning_count):
+    durations._warn_once.cache_clear()
+    with capture_logs() as logs:
+        for _ in range(2):
+            tool = fenced(undo=None, **{option: value})(reserve)
+    assert getattr(tool.__fenced__, f"{option}_ms") == 30_000_000
+    assert [f"write {option}=30." in line["what_to_do"] for line in logs] == [True] * warning_count
+
+
+@pytest.mark.parametrize(
+    ("long", "short", "warning_count"), [(5000, 60, 5), (timedelta(seconds=5000), timedelta(milliseconds=60), 0)]
+)
+def test_each_time_option_of_a_fence_is_checked(long, short, warning_count):
+    async def main():
+        options = {"timeout": long, "close_timeout": long, "answer_timeout_ms": short, "wait_timeout_ms": short}
+        async with MemoryFence.open([book], **options) as fence, fence.transaction("trip", timeout=long):
+            pass
+
+    durations._warn_once.cache_clear()
+    with capture_logs() as logs:
+        run(main())
+    assert sum("unit" in line["event"] for line in logs) == warning_count
