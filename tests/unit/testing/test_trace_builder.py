@@ -99,7 +99,7 @@ def test_a_trace_read_from_lines_goes_on_with_its_newest_call() -> None:
     [
         (
             lambda trace: trace.timeout(cause="DEADLIN"),
-            "a timeout cannot say that: cause must be one of DEADLINE, CANCELLED",
+            "invalid timeout: cause must be one of DEADLINE, CANCELLED",
         ),
         (lambda trace: trace.timeout(epoch="one"), "epoch must be a 64-bit integer"),
         (lambda trace: trace.call("8", tool="t", policy="REPLAI"), "policy must be one of COMPENSATE, REPLAY"),
