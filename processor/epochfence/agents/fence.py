@@ -174,8 +174,8 @@ class Fence(LegacyRunMixin):
         Each time may be a timedelta. Raises UsageError if a function is not decorated with `fenced`, or has no `undo`.
         """
         close_timeout_s = _parse_close_timeout(close_timeout)
-        timeouts = {"answer_timeout_ms": answer_timeout_ms, "wait_timeout_ms": wait_timeout_ms}
-        warn_if_wrong_unit("Fence", close_timeout=close_timeout, **timeouts)
+        # The runtime's Planner checks the unit of answer_timeout_ms.
+        warn_if_wrong_unit("Fence", close_timeout=close_timeout, wait_timeout_ms=wait_timeout_ms)
         limit_wait_at_exit(None)  # clear a previous fence's timeout
         tools_by_name, instances = collect_tools(tools)
         agent_prefix = "" if name is None else f"{name}/"
@@ -185,7 +185,8 @@ class Fence(LegacyRunMixin):
             if isinstance(journal, str | os.PathLike):
                 journal = stack.enter_context(await run_in_thread(FileJournal, Path(journal)))
             options: dict[str, Any] = {"name": name or "agent", "agent": agent_prefix, "on_attention": on_attention}
-            options |= {option: to_milliseconds(value) for option, value in timeouts.items()}
+            options["answer_timeout_ms"] = to_milliseconds(answer_timeout_ms)
+            options["wait_timeout_ms"] = to_milliseconds(wait_timeout_ms)
             runtime_context = Calls.open(log_connection, runtime_tools, journal=journal, **options)
             # Entered before the runtime so that it unwinds after it: tools still running at shutdown must be able to
             # find this fence for their nested calls.

@@ -93,11 +93,11 @@ def test_a_suspect_time_warns_once_and_is_used_as_written(option, value, warning
 
 
 @pytest.mark.parametrize(
-    ("long", "short", "warning_count"), [(5000, 60, 5), (timedelta(seconds=5000), timedelta(milliseconds=60), 0)]
+    ("long", "short", "warning_count"), [(5000, 60, 4), (timedelta(seconds=5000), timedelta(milliseconds=60), 0)]
 )
 def test_each_time_option_of_a_fence_is_checked(long, short, warning_count):
     async def main():
-        options = {"timeout": long, "close_timeout": long, "answer_timeout_ms": short, "wait_timeout_ms": short}
+        options = {"timeout": long, "close_timeout": long, "answer_timeout_ms": long, "wait_timeout_ms": short}
         async with MemoryFence.open([book], **options) as fence, fence.transaction("trip", timeout=long):
             pass
 
