@@ -473,7 +473,7 @@ def test_a_failed_assertion_shows_the_whole_lesson():
         "expected:  {5: {'seat': 12",
         "observed:  {}",
         "usual fix: Find a created record by undo.uuid",
-        "not run:     one-effect-per-key (the tool does not declare idempotent=True)",
+        "not run:     one-effect-per-key (the tool does not say idempotent=True)",
         "real writes: 6 by the tool",
         "left behind: nothing",
     ):

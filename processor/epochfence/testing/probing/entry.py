@@ -148,14 +148,14 @@ def _find_skip_reason(session: ProbeSession, check: ProbeCheck) -> str | None:
     if check.startswith("lookup-") and tool.lookup is None:
         return "the tool has no lookup"
     if check is ProbeCheck.ONE_EFFECT_PER_KEY and not tool.idempotent:
-        return "the tool does not declare idempotent=True"
+        return "the tool does not say idempotent=True"
     if check is ProbeCheck.REFUSAL and session.refused_overrides is None:
         return "give refused=, with arguments that the backend refuses"
     needs_equal_call = check is ProbeCheck.UNDO_SPARES_EQUAL_CALL or (
         check is ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL and tool.undo is None
     )
     if needs_equal_call and not session.can_make_sibling:
-        return "calls with the same key are deduplicated: give other=, with arguments for another key"
+        return "equal calls of a tool with a key are one call: give other=, with arguments for another key"
     return None
 
 
