@@ -29,6 +29,7 @@ _CONFIG = {
     "site_name": "epochfence",
     "theme": {"name": "material", "font": False, "features": ["content.code.copy", "navigation.indexes"]},
     "validation": {"links": {"anchors": "warn", "unrecognized_links": "warn", "absolute_links": "warn"}},
+    "extra_css": ["site.css"],
     "not_in_nav": "*",
     "plugins": [
         "search",
@@ -152,6 +153,7 @@ def build(site: Path) -> int:
         pages, config = Path(scratch, "pages"), Path(scratch, "mkdocs.yml")
         copy_pages(ROOT, pages)
         write_commands(pages)
+        shutil.copy(ROOT / "docs/site.css", pages)
         kinds = {**menu(ROOT), "Python API": write_api(pages)}
         nav = [{"Home": "README.md"}, *({kind: entries} for kind, entries in kinds.items())]
         settings = _CONFIG | {"docs_dir": str(pages), "site_dir": str(site.resolve()), "nav": nav}

@@ -17,7 +17,6 @@ from epochfence.clients.outcomes import CallOutcome
 from epochfence.protocol.vocabulary import Orphans
 from tests.support.logs import shop
 from tests.support.markdown import blocks
-from tests.support.processes import tutorial
 from tests.support.processes.verbs import environment
 from tests.support.servers.fenced import Fenced
 from tests.support.servers.postgres import Postgres
@@ -151,8 +150,3 @@ def test_the_program_of_the_planners_page_books_its_seat(fenced: Fenced, tmp_pat
     program, _ = blocks((EXAMPLES.parent / "docs/clients/planner.md").read_text("utf-8"), "python")
     (tmp_path / "shown.py").write_text(program, "utf-8")
     assert "seat 12 is yours" in run(str(tmp_path / "shown.py"), fenced, tmp_path)
-
-
-def test_the_tutorial_runs_on_kafka(fenced: Fenced, tmp_path: Path) -> None:
-    tutorial.save_programs(tmp_path)
-    assert tutorial.type_commands(tutorial.ON_KAFKA, tmp_path, settings_of(fenced)) == 1

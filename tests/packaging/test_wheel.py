@@ -241,7 +241,7 @@ def test_the_example_of_the_readme_runs_outside_the_checkout(kind: str, request:
     try:
         assert_output_of_the_readme(made.run("python", "-c", README_EXAMPLE))
     finally:
-        end_processors(made.elsewhere / "trips.epochfence")
+        end_processors(made.elsewhere / "seats.epochfence")
 
 
 def test_a_type_checker_finds_the_types_of_the_installed_package(installed: Installed) -> None:

@@ -1,4 +1,4 @@
-"""The README's example and the tutorial print what their pages show."""
+"""The examples of the README and of finishing print what their pages show."""
 
 import subprocess
 import sys
@@ -12,7 +12,7 @@ from tests.support.processes.verbs import environment
 def test_the_example_of_the_readme_prints_its_output_in_this_order(capsys):
     """On a virtual clock, because a busy machine can delay the first undo."""
     program = tutorial.README_EXAMPLE.replace("asyncio.run(", "run(")
-    program = program.replace('"file:trips.epochfence"', "cluster.connect()")
+    program = program.replace('"file:seats.epochfence"', "cluster.connect()")
     exec(program, {"run": run, "cluster": MemoryCluster()})
     assert capsys.readouterr().out == tutorial.README_OUTPUT
 
@@ -24,7 +24,7 @@ def test_the_example_of_the_readme_frees_the_seat_and_does_not_book_it_a_second_
             subprocess.check_output(command, cwd=tmp_path, env=environment(), text=True, timeout=120) for _ in range(2)
         )
     finally:
-        end_processors(tmp_path / "trips.epochfence")
+        end_processors(tmp_path / "seats.epochfence")
     tutorial.assert_output_of_the_readme(first)
     assert second == "agent: the call was given up\nbooked seats: []\n"
 
@@ -36,11 +36,3 @@ def test_the_manual_finishes_a_call_of_a_tool_without_an_undo(tmp_path):
     finally:
         end_processors(tmp_path / "mails.epochfence")
     assert printed == tutorial.FINISHING_OUTPUT
-
-
-def test_the_tutorial_runs_on_a_file(tmp_path):
-    tutorial.save_programs(tmp_path)
-    try:
-        assert tutorial.type_commands(tutorial.ON_A_FILE, tmp_path, environment()) == 8
-    finally:
-        end_processors(tmp_path / "trips.epochfence")

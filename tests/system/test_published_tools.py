@@ -17,9 +17,8 @@ import pytest
 
 from epochfence.agents.tool_options import find_fenced_tool
 from epochfence.testing import probe_blocking
-from tests.support.markdown import blocks, section
+from tests.support.markdown import blocks
 from tests.support.processes.docstring_examples import example_in
-from tests.support.processes.tutorial import README
 from tests.support.processes.verbs import ROOT
 
 PAGE = (ROOT / "docs/guides/test-your-tools.md").read_text("utf-8")
@@ -99,13 +98,6 @@ def test_a_published_tool_passes_the_probe(program, tmp_path, monkeypatch):
 def test_the_example_for_choosing_is_a_recipe():
     program, *_ = blocks((ROOT / "docs/guides/choosing.md").read_text("utf-8"), "python")
     assert program in (ROOT / "examples" / "recipes" / "rest_api.py").read_text("utf-8")
-
-
-def test_the_probe_of_the_readme_runs():
-    program, probing = blocks(section(README, "In an agent"), "python")
-    names = {}
-    exec(program.replace("asyncio.run(main())", probing), names)
-    assert names["report"].ok
 
 
 def pytest_on_the_page(folder, page, *options):
