@@ -20,7 +20,7 @@ from epochfence.errors import SettingsError, UsageError
 from epochfence.logger import Logger
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.text.input import CONFIG_VARIABLE, expand_home, read_file
-from epochfence.text.wrong_units import explain_wrong_unit
+from epochfence.text.time_units import suspect_round_seconds
 
 log = Logger()
 
@@ -250,14 +250,14 @@ def load_settings(**options: Any) -> Settings:
         raise UsageError(f"{variable} cannot be read: it must be a JSON object, such as {example}") from None
     for name in _LONG_DURATIONS:
         if name in settings.model_fields_set:
-            _warn_if_wrong_unit(_format_source(name, overrides), getattr(settings, name))
+            _warn_if_wrong_unit(name, getattr(settings, name), _format_source(name, overrides))
     return settings
 
 
 @cache  # logged once for each process
-def _warn_if_wrong_unit(source: str, value_ms: int) -> None:
-    if warning := explain_wrong_unit(source, value_ms):
-        log.warning(warning)
+def _warn_if_wrong_unit(name: str, value_ms: int, source: str) -> None:
+    if warning := suspect_round_seconds(name, value_ms):
+        log.warning(warning, source=source)
 
 
 @cache  # logged once for each process

@@ -140,7 +140,7 @@ def raise_if_pipe_closed() -> None:
     output = _get_raw_stdout()
     if output is not None:
         poll = select.poll()
-        poll.register(output, select.POLLERR)
+        poll.register(output, select.POLLOUT)  # macOS reports a hangup only for a direction that is watched
         if any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0)):
             raise ReaderLeftError("the reader of the output has gone")
 

@@ -17,7 +17,7 @@ from epochfence.protocol.vocabulary import RULES_VERSION, Reason
 from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.text.input import TextError
 from epochfence.text.printable import printable
-from epochfence.text.wrong_units import explain_wrong_unit
+from epochfence.text.time_units import suspect_round_seconds
 from epochfence.wire.jsonl import encode_decision_line
 
 RetentionMs = Annotated[
@@ -59,7 +59,7 @@ def fold(
     """
     options = {"retention_ms": retention_ms, "max_body_bytes": max_body_bytes, "rules_version": rules_version}
     # Hand-written traces have tiny timestamps, so a retention below a second is deliberate here.
-    if retention_ms and retention_ms >= 1_000 and (warning := explain_wrong_unit("--retention-ms", retention_ms)):
+    if retention_ms and retention_ms >= 1_000 and (warning := suspect_round_seconds("--retention-ms", retention_ms)):
         notify(warning)
     line_fold = LineFold(resolve_parameters(options))
     line_count = 0
