@@ -28,7 +28,6 @@ from epochfence.agents.tool_options import (
     find_fenced_tool,
 )
 from epochfence.agents.undo_signature import check_callback
-from epochfence.agents.usage_hints import explain_arguments, suggest_name
 from epochfence.calls.tools import SETTLE_MS, InDoubt, validate_in_doubt
 from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.tool_errors.classification import is_refusal
@@ -37,6 +36,7 @@ from epochfence.clients.tool_errors.user_code import register_calling_package
 from epochfence.errors import UsageError, require_callable, require_type
 from epochfence.logger import Logger
 from epochfence.system.annotations import get_signature, wraps
+from epochfence.system.usage_hints import explain_arguments, suggest_name
 
 __all__ = ["AnsweredWithError", "CallIdentity", "ErrorAnswer", "FencedTool", "StartedTwiceError", "Undo", "fenced"]
 __all__ += ["find_fenced_tool", "is_refusal", "this_call"]

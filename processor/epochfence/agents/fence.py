@@ -53,7 +53,6 @@ from epochfence.agents.scope.transactions import TransactionBlock
 from epochfence.agents.sync_wrappers import call_wrapper
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import OPEN_FENCES, UNSET, FencedTool, find_fenced_tool
-from epochfence.agents.usage_hints import UnsupportedMethod, explain_arguments, explain_context
 from epochfence.calls import Calls, TakenBack
 from epochfence.calls.bounded_close import UNWIND_TIMEOUT_S, close_within
 from epochfence.calls.labels import belongs_to_agent
@@ -73,6 +72,7 @@ from epochfence.system.event_loops import find_running_loop
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import ThreadPool, close_at_exit, limit_wait_at_exit
 from epochfence.system.threads import run_in_thread
+from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments, explain_context
 
 if TYPE_CHECKING:
     from epochfence.settings import Settings

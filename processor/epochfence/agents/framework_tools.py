@@ -22,10 +22,10 @@ from typing import Any
 
 from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.undo_signature import check_callback
-from epochfence.agents.usage_hints import suggest_name
 from epochfence.clients.function_runner import call_function
 from epochfence.errors import UsageError
 from epochfence.system.annotations import wraps
+from epochfence.system.usage_hints import suggest_name
 
 FENCED_NAME_KEY = "epochfence_tool"
 """The metadata key under which a tool in a Pydantic AI toolset carries its name in the log."""

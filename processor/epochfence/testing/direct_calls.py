@@ -13,10 +13,10 @@ from typing import Any, cast
 
 from epochfence.agents.scope.call_sites import CallIdentity, CallSite, StepState, enter_site
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
-from epochfence.agents.usage_hints import explain_arguments, explain_context
 from epochfence.calls import RunningCall
 from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.token import FenceToken
+from epochfence.system.usage_hints import explain_arguments, explain_context
 
 
 class DirectCall(RunningCall):

@@ -10,7 +10,6 @@ from bisect import bisect_left
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 
-from epochfence.agents.usage_hints import explain_context
 from epochfence.audit.archive import default_extents
 from epochfence.audit.verification.findings import Proof
 from epochfence.audit.verification.verifier import prove
@@ -27,6 +26,7 @@ from epochfence.protocol.events import Compensation, Event, ToolCall
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.records import CallRecord
 from epochfence.system.abandoned_tasks import raise_if_abandoned
+from epochfence.system.usage_hints import explain_context
 from epochfence.testing.endless_undos import EndlessUndoDetector
 from epochfence.testing.memory_partition import MemoryPartition
 from epochfence.wire.codec import EventDecoder, NoLookup, SchemaLookup, encode_event

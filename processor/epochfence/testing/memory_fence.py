@@ -20,7 +20,6 @@ from epochfence.agents.fence import Fence
 from epochfence.agents.scope.call_sites import this_call
 from epochfence.agents.tool_collection import collect_tools, list_tools
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool, Undo
-from epochfence.agents.usage_hints import explain_context, suggest_name
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.function_runner import call_function
 from epochfence.clients.lazy_results import await_fully
@@ -30,6 +29,7 @@ from epochfence.protocol.vocabulary import Status
 from epochfence.stories import Story
 from epochfence.system.annotations import wraps
 from epochfence.system.backoff import backoff_delays
+from epochfence.system.usage_hints import explain_context, suggest_name
 from epochfence.testing.endless_undos import UndoKeepsFailingError
 from epochfence.testing.memory import MemoryCluster
 

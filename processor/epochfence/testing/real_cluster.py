@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
-from epochfence.agents.usage_hints import explain_context
 from epochfence.audit.archive import ClusterSource
 from epochfence.audit.verification.findings import Proof
 from epochfence.audit.verification.verifier import prove
@@ -12,6 +11,7 @@ from epochfence.clients.connections.kafka import KafkaConnection
 from epochfence.clients.connections.opening import connect
 from epochfence.engine.process.temporary_processor import TemporaryProcessor, temporary_topics
 from epochfence.settings import Settings
+from epochfence.system.usage_hints import explain_context
 
 
 @dataclass(frozen=True)

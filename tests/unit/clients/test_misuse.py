@@ -1,5 +1,7 @@
 """Common mistakes with the clients: each message names the fix, and each error keeps its released class."""
 
+from contextlib import AbstractContextManager
+
 import pytest
 from structlog.testing import capture_logs
 
@@ -87,3 +89,9 @@ def test_a_suspicious_argument_is_accepted_with_one_warning(tools, options, coun
     with capture_logs() as lines:
         play(create_twice)
     assert [line["event"] for line in lines].count("an argument looks wrong") == count
+
+
+@pytest.mark.parametrize("client_class", [Planner, ToolGateway, Compensator, type(connect())])
+def test_a_dependency_injector_sees_no_synchronous_context_manager(client_class):
+    assert not hasattr(client_class, "__enter__")
+    assert not issubclass(client_class, AbstractContextManager)

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from epochfence.agents.tool_options import ArgumentsCallback, FencedTool
-from epochfence.agents.usage_hints import suggest_name
 from epochfence.errors import UsageError
 from epochfence.system.annotations import get_signature
+from epochfence.system.usage_hints import suggest_name
 
 KeyOption = str | tuple[str, ...] | ArgumentsCallback
 

@@ -17,11 +17,11 @@ from epochfence.agents.durations import to_seconds, warn_if_wrong_unit
 from epochfence.agents.runtime_tools import build_runtime_tools
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import FencedTool
-from epochfence.agents.usage_hints import explain_arguments
 from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import MisplacedError, UsageError, require_callable
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.event_loops import find_running_loop
+from epochfence.system.usage_hints import explain_arguments
 from epochfence.testing.probing.invoking import ToolInvoker
 from epochfence.testing.probing.network import check_network_faults
 from epochfence.testing.probing.scenarios import SCENARIOS, CannotRepeatError
