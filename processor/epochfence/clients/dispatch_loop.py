@@ -41,7 +41,7 @@ from epochfence.clients.connections.outage import get_outage_tracker
 from epochfence.clients.due_dispatches import DueDispatches, QueuedDispatch
 from epochfence.clients.journal.batch_writer import BatchWriter as BatchWriter
 from epochfence.clients.journal.file import JournalError
-from epochfence.clients.misuse import AsyncOnly, require_async_connection
+from epochfence.clients.misuse import ASYNC_ONLY, require_async_connection
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
 from epochfence.clients.read_barrier import ReadBarrier
 from epochfence.clients.round_trip import cancel_and_wait
@@ -52,6 +52,7 @@ from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Event
 from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.time_slices import map_chunks
+from epochfence.system.usage_hints import UnsupportedMethod
 
 log = Logger()
 
@@ -61,7 +62,7 @@ _MAX_STALE_ENTRIES = 1_000
 _RECENT_DISPATCH_MS = 250
 
 
-class DispatchLoop(AsyncOnly, ABC):
+class DispatchLoop(ABC):
     """The loop of a gateway or a compensator. Use it with `async with`, or `run` it until `stop` is called."""
 
     one_at_a_time_of_a_call = False
@@ -156,10 +157,10 @@ class DispatchLoop(AsyncOnly, ABC):
     async def _close(self) -> None:
         """Release resources after the last handler has finished."""
 
-    async def _drain(self) -> None:  # a gateway does nothing here
+    async def _drain(self) -> None:  # noqa: B027 - a gateway does nothing here
         """Finish required work after `stop`. Cancelled when the grace period expires."""
 
-    def _log_remaining_work(self) -> None:  # a gateway answers the rest after a restart
+    def _log_remaining_work(self) -> None:  # noqa: B027 - a gateway answers the rest after a restart
         """Log unfinished work after a clean shutdown."""
 
     def _start_delay_s(self, open_dispatch: OpenDispatch) -> float:
@@ -174,6 +175,8 @@ class DispatchLoop(AsyncOnly, ABC):
         return ""
 
     # ---- lifecycle ---------------------------------------------------------------------------------------------------
+
+    __enter__ = UnsupportedMethod(ASYNC_ONLY)
 
     async def __aenter__(self) -> Self:
         self._run_task = asyncio.get_running_loop().create_task(self.run())

@@ -4,10 +4,7 @@ Errors keep the class that Python raises for the same mistake. An argument that 
 """
 
 import inspect
-from collections.abc import AsyncIterator, Callable
-from contextlib import _AsyncGeneratorContextManager
-from functools import lru_cache, wraps
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from functools import lru_cache
 
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
@@ -15,8 +12,7 @@ from epochfence.text.time_units import suspect_seconds
 
 log = Logger()
 
-Value = TypeVar("Value")
-Parameters = ParamSpec("Parameters")
+ASYNC_ONLY = "use `async with`, or epochfence.clients.blocking in synchronous code"
 
 _warned_durations: set[str] = set()
 
@@ -67,31 +63,3 @@ def warn_if_wrong_signature(tool: str, function: object) -> None:
     takes_none = code.co_argcount == 0 and not code.co_flags & inspect.CO_VARARGS
     if takes_none or code.co_argcount - len(function.__defaults__ or ()) > 1:
         warn_of_argument(f"the function of {tool} must take one argument, `run`. Read its input from run.arguments")
-
-
-class AsyncOnly:
-    """Makes `with` on an async context manager name the fix. Type checkers still see no `__enter__`."""
-
-    if not TYPE_CHECKING:
-
-        def __enter__(self):
-            raise TypeError("use `async with`, not `with`. Without asyncio, use epochfence.clients.blocking")
-
-        def __exit__(self, *exc_info):
-            """Never called, but `with` looks it up before it calls `__enter__`."""
-
-
-class _AsyncOnlyContext(AsyncOnly, _AsyncGeneratorContextManager):  # type: ignore[type-arg]
-    pass
-
-
-def async_only_contextmanager(
-    function: Callable[Parameters, AsyncIterator[Value]],
-) -> "Callable[Parameters, _AsyncGeneratorContextManager[Value]]":
-    """`contextlib.asynccontextmanager` with the error message of `AsyncOnly`."""
-
-    @wraps(function)
-    def create(*args: Any, **kwargs: Any) -> _AsyncOnlyContext:
-        return _AsyncOnlyContext(function, args, kwargs)  # type: ignore[arg-type]
-
-    return create

@@ -20,7 +20,7 @@ from epochfence.clients.call_ids import mint
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.connections.interface import Connection, get_owner_loop, require_write_access
 from epochfence.clients.function_runner import LoopBoundFunction, ToolFunction
-from epochfence.clients.misuse import AsyncOnly, require_async_connection, require_attribute, warn_if_seconds
+from epochfence.clients.misuse import ASYNC_ONLY, require_async_connection, require_attribute, warn_if_seconds
 from epochfence.clients.outcomes import (
     CallOutcome,
     Committed,
@@ -43,6 +43,7 @@ from epochfence.clients.start_rights import new_opening_id
 from epochfence.errors import ClusterError, UsageError, require_callable, require_text, require_type
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
+from epochfence.system.usage_hints import UnsupportedMethod
 
 Value = TypeVar("Value")
 Choice = TypeVar("Choice", bound=StrEnum)
@@ -114,7 +115,7 @@ def _in_connection_loop(
     return wrapper
 
 
-class Planner(AsyncOnly):
+class Planner:
     """Opens calls and waits for their outcomes. Thousands of calls may share one connection.
 
     Usable from any event loop in the process. A tool runs in the loop that called `run`. Use the planner as an async
@@ -172,6 +173,8 @@ class Planner(AsyncOnly):
         self._terms = terms
         self._decision_timeout_ms = answer_timeout_ms
         self._tools = RunningTools(connection, name, compensated_elsewhere)
+
+    __enter__ = UnsupportedMethod(ASYNC_ONLY)
 
     async def __aenter__(self) -> "Planner":
         return self

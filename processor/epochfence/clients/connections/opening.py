@@ -4,12 +4,14 @@ The settings and connection classes are imported lazily, so a program that uses 
 """
 
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from epochfence.clients.misuse import async_only_contextmanager, require_settings
+from epochfence.clients.misuse import ASYNC_ONLY, require_settings
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.threads import run_in_thread
+from epochfence.system.usage_hints import explain_context
 
 if TYPE_CHECKING:
     from epochfence.clients.connections.file import FileConnection
@@ -21,7 +23,8 @@ else:
     Settings = lazy_type("epochfence.settings", "Settings")
 
 
-@async_only_contextmanager
+@explain_context(ASYNC_ONLY)
+@asynccontextmanager
 async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[KafkaConnection | FileConnection]":
     """Open a connection to a log, and close it at the end.
 

@@ -48,7 +48,7 @@ from epochfence.operations.diagnostics.rejected_inputs import check_rejected_inp
 from epochfence.operations.diagnostics.waiting_calls import check_waiting_calls
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.text.time_units import suspect_seconds
+from epochfence.text.time_units import suspect_round_seconds
 
 SAMPLE_INTERVAL_S = 3.0
 """Longer than a commit takes. `commit_interval_ms` is added to it."""
@@ -99,9 +99,8 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
 
 
 def _check_retention(retention_ms: int) -> Iterator[Diagnosis]:
-    """Flag a retention under a day, unless it is whole minutes. It may be intended, so it does not fail `doctor`."""
-    message = suspect_seconds("retention_ms", retention_ms, min_plausible_ms=86_400_000)
-    if message and retention_ms % 60_000:
+    """Flag a retention that looks like seconds. It may be intended, so it does not fail `doctor`."""
+    if message := suspect_round_seconds("retention_ms", retention_ms):
         yield Diagnosis(Severity.NOTE, DiagnosisKind.SETTING, "settings", message)
 
 
