@@ -130,8 +130,8 @@ def test_an_admin_client_that_got_no_answer_is_another_one_the_next_time(
     monkeypatch.setattr(reconnect, "AdminClient", lost)
     admin = create_reconnecting_admin(admin_config(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap))
     with pytest.raises(KafkaException):
-        admin.describe_cluster(request_timeout=0.5).result(10)
-    assert admin.describe_cluster(request_timeout=5).result(10).nodes
+        admin.describe_cluster(request_timeout=0.5).result(60)
+    assert admin.describe_cluster(request_timeout=60).result(60).nodes
     with pytest.raises(KafkaException):
         create_reconnecting_admin({"bootstrap.servers": "127.0.0.1:1"}).list_topics(timeout=0.2)
     assert len(opened) == 3

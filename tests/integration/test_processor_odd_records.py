@@ -1,7 +1,7 @@
 """Records that no honest client sends, but anyone may: each gets its decision, and holds nobody up."""
 
 import random
-import time
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,8 +18,17 @@ pytestmark = pytest.mark.integration
 HUGE_BYTES = 9 << 20
 """More than any topic takes, until it is compressed."""
 UNKNOWN = 10_000
-UNKNOWN_WITHIN_S = 35.0
-"""A question to the cluster for each of them would take twice as long and more."""
+REPORTING_SCHEMA_READS = """
+from epochfence.cli.main import main
+from epochfence.log.kafka.schemas import TopicSchemaLookup
+
+def report(lookup, read=TopicSchemaLookup._read_new_records):
+    print("schemas read", flush=True)
+    read(lookup)
+
+TopicSchemaLookup._read_new_records = report
+main()
+"""
 
 
 @pytest.fixture
@@ -56,14 +65,16 @@ def decisions(sandbox: Sandbox) -> Iterator[dict[str, object]]:
     return (codec.decode("decision", record.value) for part in sandbox.read("decisions") for record in part)
 
 
-def test_made_up_fingerprints_do_not_cost_a_question_to_the_cluster_each(sandbox: Sandbox) -> None:
+def test_made_up_fingerprints_do_not_cost_a_question_to_the_cluster_each(
+    sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
     chance = random.Random(41)
     processor = sandbox.processor()
+    monkeypatch.setattr(processor, "command", lambda: [sys.executable, "-c", REPORTING_SCHEMA_READS, "run"])
     sandbox.send_raw("results", ((f"c{n}".encode(), MARKER + chance.randbytes(8) + b"no body") for n in range(UNKNOWN)))
     processor.start()
     processor.wait_ready()
-    deadline = time.monotonic() + UNKNOWN_WITHIN_S
-    while (decided := sandbox.decided()) < UNKNOWN:
-        assert time.monotonic() < deadline, f"{decided} of {UNKNOWN} in {UNKNOWN_WITHIN_S:.0f} s{processor.excerpt()}"
+    sandbox.wait_decided(UNKNOWN, processor)
     assert processor.stop() == 0, processor.excerpt()
     assert sandbox.check().counts["reason UNDECODABLE"] == UNKNOWN
+    assert 0 < processor.stdout.read_text().count("schemas read") < UNKNOWN / 10

@@ -6,7 +6,6 @@ import socketserver
 import ssl
 import stat
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
@@ -14,6 +13,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest import mock
 
 import pytest
 from confluent_kafka import Producer
@@ -492,8 +492,8 @@ def test_a_right_that_is_needed_only_later_is_named_at_the_start(topics, caplog,
 
 # ---- not let in ---------------------------------------------------------------------------------------------------
 
-WITHIN_S = 9.0
-"""The reason comes before a request's timeout of 10 s."""
+without_timeout = mock.patch("epochfence.log.kafka.first_connection.RESPONSE_TIMEOUT_S", 3_000)
+"""The reason must come before the request times out. With this patch, a client that waits for that hangs."""
 NO_USER = {"sasl_mechanism": None, "sasl_username": None, "sasl_password": None}
 
 
@@ -517,11 +517,9 @@ def certificate(folder: Path, *, valid_days: int) -> Path:
 
 
 def refused(settings: Settings) -> str:
-    """What `connect` says, in time."""
-    began = time.monotonic()
-    with pytest.raises(AccessError) as error:
+    """What `connect` says."""
+    with without_timeout, pytest.raises(AccessError) as error:
         client(read_one)(settings)
-    assert time.monotonic() - began < WITHIN_S
     return str(error.value)
 
 
@@ -598,7 +596,5 @@ def test_every_verb_says_that_a_password_is_wrong(broker: SecureBroker, tmp_path
         begin_to_decide,
     ]
     for act in verbs:
-        began = time.monotonic()
-        with pytest.raises(AccessError, match="invalid credentials"):
+        with without_timeout, pytest.raises(AccessError, match="invalid credentials"):
             act(wrong)
-        assert time.monotonic() - began < WITHIN_S

@@ -3,7 +3,6 @@
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -24,6 +23,7 @@ from epochfence.agents.openai_agents import fenced_tool
 from epochfence.agents.pydantic_ai import FenceCapability
 from epochfence.testing import MemoryCluster
 from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai
+from tests.support.waiting import until
 
 ASKS = [[("call_0", {"seat": 12})], [("call_1", {"seat": 13})], "done"]
 THREAD: Any = {"configurable": {"thread_id": "trip-7"}}
@@ -85,24 +85,25 @@ def test_a_plain_agent_with_a_plain_tool(agent: Callable[[Fence, Any], list[str]
 
 def test_a_plain_tool_runs_on_after_a_timeout_of_its_framework_and_is_undone_when_it_ends() -> None:
     seats: dict[str, int] = {}
-    has_run_ended = threading.Event()
+    has_booked = threading.Event()
 
     def free(undo: Undo) -> None:
         seats.pop(undo.key, None)
 
-    @fenced(undo=free, timeout=20, settle=3_600)
+    @fenced(undo=free, timeout=60, settle=3_600)
     def book(seat: int) -> str:
         """Book a seat."""
-        has_run_ended.wait(60)
-        time.sleep(0.5)  # the fence is closing by now
+        until(lambda: runtime._is_closing, "the fence is closing")
         seats[this_call().idempotency_key] = seat
+        has_booked.set()
         return f"seat {seat} is yours"
 
     with Fence.start([book], connection=MemoryCluster().connect()) as fence:
+        runtime = fence._bridge.runtime
         tools = [Tool(book, timeout=2)]
         agent = Agent(on_pydantic_ai.scripted([ASKS[0], "done"]), tools=tools, capabilities=[FenceCapability(fence)])
         ended = agent.run_sync("a seat, please")
-        has_run_ended.set()
+    assert has_booked.is_set()
     assert "is being undone" in str(ended.all_messages())
     assert seats == {}
 

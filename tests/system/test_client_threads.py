@@ -103,7 +103,8 @@ def at_exit():
 def slow():
     has_begun.set()
     has_ended.wait()
-    time.sleep(0.2)
+    while not early._waiters:  # until the exit waits for this job
+        time.sleep(0.01)
     print("whole")
 
 has_begun, has_ended = threading.Event(), threading.Event()
@@ -111,7 +112,7 @@ thread_pool._SPARE_THREADS = 3
 thread_pool.start_spare_threads()
 atexit.register(has_ended.set)
 atexit.register(at_exit)
-thread_pool.ThreadPool(1, "early").submit(slow)
+early = thread_pool.ThreadPool(1, "early").submit(slow)
 has_begun.wait()
 """
 

@@ -3,12 +3,19 @@
 import socket
 import subprocess
 import sys
-import time
 
 APPLY = """
 import sys, typer
 from epochfence.cli import topics
 from epochfence.errors import EpochfenceError
+from epochfence.log.kafka import first_connection
+
+class Admin(first_connection.AdminClient):
+    def describe_cluster(self, request_timeout):
+        print(f"one request of {request_timeout:.0f} s")
+        return super().describe_cluster(request_timeout=request_timeout)
+
+first_connection.AdminClient = Admin
 app = typer.Typer()
 topics.register(app)
 try:
@@ -19,12 +26,11 @@ except EpochfenceError as error:
 """
 
 
-def test_a_cluster_that_does_not_answer_is_one_line_and_exit_3_in_bounded_time() -> None:
+def test_a_cluster_that_does_not_answer_is_one_line_and_exit_3_after_one_timeout() -> None:
     with socket.socket() as listener:  # it takes the connection and says nothing: the slowest kind of silence
         listener.bind(("127.0.0.1", 0))
         listener.listen()
         address = f"127.0.0.1:{listener.getsockname()[1]}"
-        began = time.monotonic()
         both = [
             subprocess.Popen(
                 [sys.executable, "-c", APPLY, "topics", verb, "--bootstrap-servers", address],
@@ -37,7 +43,6 @@ def test_a_cluster_that_does_not_answer_is_one_line_and_exit_3_in_bounded_time()
         said = [process.communicate(timeout=60) for process in both]
     for process, (out, err) in zip(both, said, strict=True):
         assert process.returncode == 3
-        assert out == ""
+        assert out == "one request of 10 s\n"
         assert len(err.splitlines()) == 1, err
         assert f"at {address}: the cluster does not answer" in err
-    assert time.monotonic() - began < 20

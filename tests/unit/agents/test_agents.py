@@ -860,19 +860,22 @@ def test_plain_functions_without_an_event_loop() -> None:
         held.pop(undo.key, None)
         undone.set()
 
-    @fenced(undo=free, timeout=0.3)
+    @fenced(undo=free, timeout=60)
     def book(room: int, too_late: threading.Event | None = None) -> str:
         held[this_call().idempotency_key] = room
-        if room == 13:
-            undone.wait(20)
         return f"room {room}"
 
-    with Fence.start([book], connection=MemoryCluster().connect()) as fence:
+    @fenced(undo=free, timeout=0.3)
+    def book_late(room: int) -> None:
+        held[this_call().idempotency_key] = room
+        undone.wait(60)
+
+    with Fence.start([book, book_late], connection=MemoryCluster().connect()) as fence:
         with fence.step("trip-7", step=1, tool_call_id="call_0"):
             assert book(12) == "room 12"
         with fence.step("trip-7", step=2, tool_call_id="call_0"), pytest.raises(NotDone):
-            book(13)
-        assert undone.wait(20)
+            book_late(13)
+        assert undone.wait(60)
     assert list(held.values()) == [12]
     with pytest.raises(UsageError, match="no Fence is open"):
         book(12)
