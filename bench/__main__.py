@@ -1,4 +1,4 @@
-"""Measures the sections of docs/reference/performance.md, and prints them. `make bench` writes all of them.
+"""Measures the sections of docs/reference/performance.md and bench/README.md. `make bench` writes all of them.
 
     python -m bench [--write] [--rounds N] [SECTION ...]
     python -m bench --prepare    # build the peers, which takes some minutes, and measure nothing
@@ -97,7 +97,7 @@ def main() -> None:
     parser = argparse.ArgumentParser("python -m bench", None, __doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("sections", nargs="*", metavar="SECTION", help=f"{', '.join(SECTIONS)}; all if left out")
     either = parser.add_mutually_exclusive_group()
-    either.add_argument("--write", action="store_true", help="into docs/reference/performance.md")
+    either.add_argument("--write", action="store_true", help="into docs/reference/performance.md or bench/README.md")
     either.add_argument("--few", action="store_true", help="few events")
     either.add_argument("--prepare", action="store_true", help="only build the peers of the sections")
     parser.add_argument("--rounds", type=report.positive, help="of every section, in place of its default")

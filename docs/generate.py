@@ -1,7 +1,7 @@
 """Writes the parts of the pages that are made from the code.
 
 - docs/protocol.md: the table of the fold, and the lists of verdicts, statuses and reasons.
-- docs/guides/simulator.md: the options that a promise needs.
+- docs/internals/testing.md: the options that a promise needs.
 - docs/reference/settings.md: the settings.
 - docs/reference/kafka.md: the ACLs of each role from topics/*.yaml.
 - docs/reference/cli.md: the shared options, and a summary of each subcommand. docs/site.py adds the full help.
@@ -29,7 +29,7 @@ PAGE = Path(__file__).with_name("protocol.md")
 RIGHTS_PAGE = Path(__file__).parent / "reference/kafka.md"
 SETTINGS_PAGE = Path(__file__).parent / "reference/settings.md"
 VERBS_PAGE = Path(__file__).parent / "reference/cli.md"
-SIMULATOR_PAGE = Path(__file__).parent / "guides/simulator.md"
+SIMULATOR_PAGE = Path(__file__).parent / "internals/testing.md"
 
 
 def table() -> str:

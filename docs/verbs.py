@@ -20,11 +20,11 @@ SHARED = "[Shared](#shared-options): "
 JSON_ROW = "| `--json` | Print JSON: one object, or one line for each item. |"
 GUIDE = "See [the guide]"
 GUIDES = {
-    "mcp serve": "mcp.md",
-    "mcp check": "mcp.md#undo-a-call",
-    "mcp probe": "mcp.md#prove-an-undo",
-    "publish": "publish.md",
-    "simulate": "simulator.md",
+    "mcp serve": "guides/mcp.md",
+    "mcp check": "guides/mcp.md#undo-a-call",
+    "mcp probe": "guides/mcp.md#prove-an-undo",
+    "publish": "guides/publish.md",
+    "simulate": "internals/testing.md#the-simulator",
 }
 """Verbs that a guide explains. The page has their summary, exit codes and options."""
 HELP_ONLY = ("demo", "simulate", "explore", "help", "completion")
@@ -73,7 +73,7 @@ def description(words: str, command: Any) -> list[str]:
     if words not in GUIDES:
         return [summary, *rest]
     exit_codes = dropwhile(lambda paragraph: "exit code" not in paragraph.lower(), rest)
-    return [summary, f"{GUIDE}(../guides/{GUIDES[words]}).", *exit_codes]
+    return [summary, f"{GUIDE}(../{GUIDES[words]}).", *exit_codes]
 
 
 def is_shared(option: Any) -> bool:

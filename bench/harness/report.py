@@ -1,5 +1,5 @@
-"""How figures get into docs/reference/performance.md: each section stands between two markers, and
-noise is shown as a range.
+"""How figures get into docs/reference/performance.md and bench/README.md: each section stands between two markers,
+and noise is shown as a range.
 """
 
 import argparse
@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from bench.harness.processes import ROOT
 
 PAGE = ROOT / "docs/reference/performance.md"
+PAGES = (PAGE, ROOT / "bench/README.md")
 README = ROOT / "README.md"
 RATIO_TO_STREAMS = re.compile(r"[\d.]+(?: to [\d.]+)? times the warm rate of Kafka Streams")
 """The README repeats these words of the section `small`."""
@@ -27,12 +28,14 @@ def begin(section: str) -> str:
 
 
 def write(section: str, text: str) -> None:
-    """Replace one section of the page."""
-    before, marker, rest = PAGE.read_text("utf-8").partition(begin(section))
-    _, end, after = rest.partition(END)
-    if not end:
-        raise SystemExit(f"{PAGE} has no section between {begin(section)} and {END}")
-    PAGE.write_text(f"{before}{marker}\n\n{text.strip()}\n\n{END}{after}", "utf-8")
+    """Replace one section, on the page that has its markers."""
+    for page in PAGES:
+        before, marker, rest = page.read_text("utf-8").partition(begin(section))
+        _, end, after = rest.partition(END)
+        if end:
+            page.write_text(f"{before}{marker}\n\n{text.strip()}\n\n{END}{after}", "utf-8")
+            return
+    raise SystemExit(f"no section between {begin(section)} and {END} in {' or '.join(map(str, PAGES))}")
 
 
 def write_ratio_to_readme(text: str) -> None:

@@ -1,4 +1,4 @@
-"""docs/guides/simulator.md and docs/reference/json-lines.md, followed by a new user: each command
+"""docs/internals/testing.md and docs/reference/json-lines.md, followed by a new user: each command
 prints what the page says.
 """
 
@@ -29,7 +29,7 @@ def commands(block: str) -> list[tuple[str, str]]:
     return [(part[0], part[1]) for part in re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE)]
 
 
-@pytest.mark.parametrize(("page", "examples"), [("guides/simulator.md", 6), ("reference/json-lines.md", 4)])
+@pytest.mark.parametrize(("page", "examples"), [("internals/testing.md", 6), ("reference/json-lines.md", 4)])
 def test_the_page_followed_from_top_to_bottom(page: str, examples: int, tmp_path: Path) -> None:
     """Commands in a shell, in a folder of one's own; Python in files that pytest runs."""
     shims = tmp_path / "bin"

@@ -334,15 +334,17 @@ def test_a_call_that_is_slower_than_its_limit_or_has_failed_is_not_ok(took_s: li
 def test_a_section_is_written_between_its_markers_and_nowhere_else(
     section: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    text = report.PAGE.read_text("utf-8")
+    expected = {tmp_path / page.name: page.read_text("utf-8") for page in report.PAGES}
+    for page, text in expected.items():
+        page.write_text(text, "utf-8")
+    monkeypatch.setattr(report, "PAGES", tuple(expected))
+    ((target, text),) = ((page, text) for page, text in expected.items() if report.begin(section) in text)
     start = text.index(report.begin(section)) + len(report.begin(section))
-    page = tmp_path / "performance.md"
-    page.write_text(text, "utf-8")
-    monkeypatch.setattr(report, "PAGE", page)
+    expected[target] = f"{text[:start]}\n\nnew\n\n{text[text.index(report.END, start) :]}"
     for _ in range(2):
         report.write(section, "new")
-        assert page.read_text("utf-8") == f"{text[:start]}\n\nnew\n\n{text[text.index(report.END, start) :]}"
-    assert page.read_text("utf-8").count("<!-- made by") == len(SECTIONS)
+        assert {page: page.read_text("utf-8") for page in expected} == expected
+    assert "".join(expected.values()).count("<!-- made by") == len(SECTIONS)
 
 
 @pytest.mark.parametrize(
