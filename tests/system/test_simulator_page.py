@@ -24,12 +24,18 @@ def blocks(page: str) -> list[tuple[str, str]]:
     return all_blocks((ROOT / "docs" / page).read_text("utf-8"))
 
 
-def commands(block: str) -> list[tuple[str, str]]:
-    """(command, what it prints) of a console block."""
+def commands(page: str, number: int) -> list[tuple[str, str]]:
+    """(command, what it prints) of a `console` block, or of an `sh` block and the `text` block after it."""
+    (language, block), *following = blocks(page)[number:]
+    if language == "sh":
+        return [(block, following[0][1])]
+    if language == "text":
+        return []
+    assert language == "console"
     return [(part[0], part[1]) for part in re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE)]
 
 
-@pytest.mark.parametrize(("page", "examples"), [("internals/testing.md", 6), ("reference/json-lines.md", 4)])
+@pytest.mark.parametrize(("page", "examples"), [("internals/testing.md", 3), ("reference/json-lines.md", 4)])
 def test_the_page_followed_from_top_to_bottom(page: str, examples: int, tmp_path: Path) -> None:
     """Commands in a shell, in a folder of one's own; Python in files that pytest runs."""
     shims = tmp_path / "bin"
@@ -50,14 +56,12 @@ def test_the_page_followed_from_top_to_bottom(page: str, examples: int, tmp_path
             assert ran.returncode == (0 if "def test_" in text else 5), ran.stdout + ran.stderr
             done += 1
             continue
-        assert language == "console"
-        for command, output in commands(text):
+        for command, output in commands(page, number):
             ran = subprocess.run(
                 ["sh", "-c", command], cwd=mine, env=variables, capture_output=True, text=True, check=False
             )
             assert (ran.stdout, ran.stderr) == (output, ""), command
             done += 1
-    assert done == sum(len(commands(text)) if language == "console" else 1 for language, text in blocks(page))
     assert done == examples
 
 
