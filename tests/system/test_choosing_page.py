@@ -22,7 +22,7 @@ def call(serve, monkeypatch, tmp_path):
         with fence.step(conversation, step=1, tool_call_id="a"):
             return page[name](*args)
 
-    tools = [page[name] for name in ("report", "order_pickup", "print_labels", "collect_from")]
+    tools = [page[name] for name in ("report", "order_pickup", "print_labels", "collect_from", "import_parcels")]
     try:
         with page["client"], Fence.start(tools, connection=f"file:{tmp_path}/log") as fence:
             yield in_step
@@ -71,3 +71,8 @@ def test_a_rate_limit_on_the_first_read_has_no_effect_and_a_lost_write_is_in_dou
     assert raised.typename == "NotSentError"
     with pytest.raises(NotDone):
         call("lost", "collect_from", 1)
+
+
+def test_the_long_running_import_completes(serve, call):
+    serve(answer(201, {}))
+    assert call("import", "import_parcels", ["box 1", "box 2"]) == 2
