@@ -5,7 +5,6 @@ prints what the page says.
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -25,17 +24,15 @@ def blocks(page: str) -> list[tuple[str, str]]:
 
 
 def commands(page: str, number: int) -> list[tuple[str, str]]:
-    """(command, what it prints) of a `console` block, or of an `sh` block and the `text` block after it."""
+    """(command, what it prints) of an `sh` block and the `text` block after it."""
     (language, block), *following = blocks(page)[number:]
     if language == "sh":
         return [(block, following[0][1])]
-    if language == "text":
-        return []
-    assert language == "console"
-    return [(part[0], part[1]) for part in re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", block, re.MULTILINE)]
+    assert language == "text"
+    return []
 
 
-@pytest.mark.parametrize(("page", "examples"), [("internals/testing.md", 3), ("reference/json-lines.md", 4)])
+@pytest.mark.parametrize(("page", "examples"), [("internals/testing.md", 3), ("reference/json-lines.md", 1)])
 def test_the_page_followed_from_top_to_bottom(page: str, examples: int, tmp_path: Path) -> None:
     """Commands in a shell, in a folder of one's own; Python in files that pytest runs."""
     shims = tmp_path / "bin"

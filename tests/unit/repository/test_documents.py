@@ -155,3 +155,12 @@ def test_the_refusals_that_are_listed_are_those_that_are_said() -> None:
         parts = re.split(r"…|\S*\[p\]\S*|\(input .*?\)", message.strip("`"))
         for part in (part.strip(" :,") for part in parts):
             assert part in said, part
+
+
+def test_the_troubleshooting_page_quotes_real_messages() -> None:
+    page = (ROOT / "docs/guides/troubleshooting.md").read_text("utf-8")
+    source = " ".join(path.read_text("utf-8") for path in (ROOT / "processor").rglob("*.py"))
+    source = re.sub(r'"\s*\n\s*f?"', "", source)
+    messages = re.findall(r"`(.*?)`", " ".join(re.findall(r"^\| (.*?) \|", page, re.MULTILINE)))
+    assert len(messages) > 30
+    assert [message for message in messages if message not in source] == []
