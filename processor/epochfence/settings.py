@@ -21,6 +21,7 @@ from epochfence.logger import Logger
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.text.input import CONFIG_VARIABLE, expand_home, read_file
 from epochfence.text.time_units import suspect_round_seconds
+from epochfence.text.toml_text import explain_toml_error
 
 log = Logger()
 
@@ -46,15 +47,21 @@ _FORMAT_ADVICE = {
     "slot": "use 1 to 64 letters, digits, dots, hyphens or underscores",
     "metrics_address": "write HOST:PORT, such as 127.0.0.1:9464, or an empty value to turn metrics off",
     "token_provider": "write MODULE:FUNCTION, such as auth:fetch_token",
+    "kafka": "write client properties as a [kafka] table, or as JSON in a variable. Brokers go in `bootstrap_servers`",
     "bootstrap_servers": 'write one string, such as "kafka-1:9092,kafka-2:9092"',
 }
 _UNKNOWN_SETTING_ADVICE = {
     r"(num_)?partitions": "use `epochfence topics apply --partitions N`",
     r"replication(_factor)?": "use `epochfence topics apply --replication N`",
-    r"(kafka_)?brokers?": "did you mean `bootstrap_servers`?",
+    r"(kafka_)?(brokers?|servers|host|url)": "did you mean `bootstrap_servers`?",
+    r"(log_)?(file|path|dir)|db|database": "did you mean `log`? Write file:PATH",
+    r"(metrics_)?port": "did you mean `metrics_address`? Write HOST:PORT",
+    r"(config|settings)_(file|path)": "name the settings file with --config or EPOCHFENCE_CONFIG",
+    r"(default_|call_|tool_)?timeout(_m?s)?": "set a timeout on each tool: timeout= in Python, timeout_s for MCP",
+    r"log_?level|debug|verbose": "remove it. In Python, set the level of logging.getLogger('epochfence')",
     r"(kafka_)?(sasl|ssl|security)([._].*)?": "put Kafka client properties under [kafka], or in EPOCHFENCE_KAFKA",
-    r"epochfence|settings": "put settings at the top of the file, outside any table",
-    r"server|tools": "pass an MCP config as `epochfence mcp FILE`, not as the settings file",
+    r"epochfence|settings|tool|default|general|processor": "put settings at the top of the file, outside any table",
+    r"server|tools": "pass an MCP config as `epochfence mcp FILE`, not with --config or EPOCHFENCE_CONFIG",
 }
 """Keyed by a pattern for the unknown name."""
 
@@ -206,12 +213,13 @@ def _read_settings_file() -> dict[str, Any]:
     path = _get_settings_path()
     if not os.environ.get(CONFIG_VARIABLE) and not os.path.lexists(path):
         return {}
+    text = read_file(path)
     try:
-        return tomllib.loads(read_file(path))
+        return tomllib.loads(text)
     except RecursionError:
         raise UsageError(f"cannot read {path}: it is nested too deep") from None
     except tomllib.TOMLDecodeError as error:
-        raise UsageError(f'cannot read {path}: {error}. It must be TOML, such as topic_prefix = "shop."') from None
+        raise UsageError(f"cannot read {path}: {explain_toml_error(str(error), text)}") from None
 
 
 def _get_settings_path() -> Path:
@@ -264,7 +272,9 @@ def _warn_if_wrong_unit(name: str, value_ms: int, source: str) -> None:
 def _warn_if_unknown_variable(variable: str) -> None:
     name = variable[len(_ENV_PREFIX) :]
     if name.lower() not in Settings.model_fields and not _NON_SETTING_VARIABLES.fullmatch(name.upper()):
-        log.warning(f"{variable} is ignored: {_format_unknown_setting(name.lower())}")
+        advice = _format_unknown_setting(name.lower())
+        advice = re.sub(r"(?<=did you mean )`(\w+)`", lambda match: _ENV_PREFIX + match[1].upper(), advice)
+        log.warning(f"{variable} is ignored: {advice}")
 
 
 def _explain_error(detail: ErrorDetails, overrides: dict[str, Any]) -> tuple[str, str, str]:
@@ -278,6 +288,8 @@ def _explain_error(detail: ErrorDetails, overrides: dict[str, Any]) -> tuple[str
         advice = f"the log is a local file or Kafka, and cannot be a URL or a database server; {advice}"
     elif name.endswith("_ms"):
         advice += f" (in milliseconds; the default is {Settings.model_fields[name].default})"
+    elif name.endswith("_bytes"):
+        advice += f" (in bytes; the default is {Settings.model_fields[name].default})"
     elif detail["type"].startswith("bool"):
         advice = "write true or false"
     return name, _format_source(name, overrides), advice
@@ -293,7 +305,7 @@ def _format_source(setting: str, overrides: dict[str, Any]) -> str:
 
 def _format_unknown_setting(name: str) -> str:
     hints = [advice for pattern, advice in _UNKNOWN_SETTING_ADVICE.items() if re.fullmatch(pattern, name)]
-    similar = get_close_matches(name.lower(), Settings.model_fields, cutoff=0.75)
+    similar = get_close_matches(name.lower().removeprefix(_ENV_PREFIX.lower()), Settings.model_fields, cutoff=0.75)
     similar += [setting for setting in Settings.model_fields if name in setting.split("_")]
     hints += [f"did you mean `{setting}`?" for setting in similar]
-    return "; ".join([f"there is no setting `{name}`", *hints[:1]])
+    return f"there is no setting `{name}`; {hints[0] if hints else 'use one of ' + ', '.join(Settings.model_fields)}"

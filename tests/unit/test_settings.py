@@ -28,7 +28,7 @@ def test_a_key_that_there_is_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     with pytest.raises(UsageError) as raised:
         load_settings()
     assert str(raised.value) == (
-        "invalid key in epochfence.toml: there is no setting `colour`; "
+        f"invalid key in epochfence.toml: there is no setting `colour`; use one of {', '.join(Settings.model_fields)}; "
         "invalid retention_ms in epochfence.toml: must be greater than or equal to 1 "
         "(in milliseconds; the default is 86400000)"
     )

@@ -1,5 +1,7 @@
 """Reports the argument parser's errors as one plain line with a hint, instead of Typer's box."""
 
+import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from difflib import get_close_matches
@@ -17,7 +19,7 @@ _EQUIVALENTS = {
     "--bootstrap-servers": ("--broker-list", "--brokers", "--broker", "--zookeeper", "-b"),
     "--prefix": ("--topic", "--topic-prefix", "-t"),
     "--replication": ("--replication-factor", "--replicas"),
-    "--json": ("--format", "--formatter", "--output", "-o", "-J"),
+    "--json": ("--format", "--formatter", "--output", "-o", "-J", "-j"),
     "--apply": ("--execute", "--yes"),
     "--follow": ("-f",),
     "--limit": ("--max-messages", "--num", "-n"),
@@ -25,9 +27,12 @@ _EQUIVALENTS = {
     "apply": ("create", "alter", "--create", "--alter"),
     "check": ("list", "describe", "--list", "--describe"),
     "send": ("produce",),
-    "decisions": ("consume",),
+    "decisions": ("consume", "log", "logs", "tail"),
+    "run": ("start", "serve", "up"),
+    "table": ("list", "ls", "ps", "show", "status"),
+    "doctor": ("check", "health", "validate"),
 }
-"""Our option or subcommand -> its names in Kafka's scripts, kcat and rpk."""
+"""Our option or subcommand -> its names in Kafka's scripts, kcat, rpk and Docker."""
 _VARIABLE_BY_OPTION = {
     "--log": "EPOCHFENCE_LOG",
     "--bootstrap-servers": "EPOCHFENCE_BOOTSTRAP_SERVERS",
@@ -55,10 +60,16 @@ def report_parser_errors(root_context: Any) -> Iterator[None]:
             message = _explain_unknown_option(error.option_name, context)
         elif error.message.startswith("No such command '"):
             message = explain_unknown_command(error.message.split("'")[1], context)
-        elif error.message.startswith("Got unexpected extra") and context.info_name in ("send", "fold"):
-            message = f"{error.message}. Pass events on standard input: `{context.command_path} < FILE`."
+        elif error.message.startswith("Got unexpected extra"):
+            message = f"{error.message}. {_explain_extra_arguments(error.message.rpartition(' (')[2][:-1], context)}"
         else:
             message = " ".join(error.format_message().replace("Value error, ", "").split())
+            if error.message.endswith("does not take a value."):
+                message += " Write it alone, or leave it out."
+            elif re.search(r"-ms'.* a valid int", message):
+                message = message.rstrip(".") + ". Write milliseconds without a unit, such as 60000 for one minute."
+            elif message.startswith("Missing"):
+                message = f"{message.rstrip('.')}.{_format_example(context)}"
         command = context.command_path
         if error.ctx is None and context.invoked_subcommand:
             command += f" {context.invoked_subcommand}"
@@ -68,16 +79,58 @@ def report_parser_errors(root_context: Any) -> Iterator[None]:
 
 def explain_unknown_command(name: str, context: Any) -> str:
     if context.parent is None:
-        # Other groups are left out, because their `check` and `status` are ambiguous.
-        audit = context.command.get_command(context, "audit")
-        if name in audit.commands:
-            return f"No such command {name!r}. Did you mean 'audit {name}'?"
-    return f"No such command {name!r}.{_suggest(name, _list_subcommands(context))}"
+        groups = {group: context.command.get_command(context, group) for group in ("audit", "mcp", "topics", "broker")}
+        if matches := [f"'{group} {name}'" for group, command in groups.items() if name in command.commands]:
+            matches += [repr(ours) for ours in ("run", "table", "doctor") if name in _EQUIVALENTS[ours]]
+            return f"No such command {name!r}. Did you mean {' or '.join(matches)}?"
+    elif name in _list_subcommands(context.find_root()):
+        return f"No such command {name!r}. Did you mean `epochfence {name}`?"
+    subcommands = _list_subcommands(context)
+    hint = _suggest(name, subcommands) or (f" Use one of {', '.join(subcommands)}." if subcommands else "")
+    return f"No such command {name!r}.{hint}"
+
+
+def _explain_extra_arguments(words: str, context: Any) -> str:
+    if context.info_name in ("send", "fold"):
+        return f"Pass events on standard input: `{context.command_path} < FILE`."
+    if context.info_name == "probe":
+        return f"Pass the tool's arguments as one JSON object in single quotes.{_format_example(context)}"
+    options = _list_options(context)
+    if words.startswith(("\N{EM DASH}", "\N{EN DASH}")):
+        return "Start an option with two plain hyphens."
+    if words.lower() in ("true", "false", "yes", "no"):
+        return "A flag takes no value: write it alone, or leave it out."
+    if words.endswith(".toml"):
+        return "Pass a settings file with --config FILE."
+    if "--log" in options and (words.startswith("file:") or words.endswith(".epochfence")):
+        return "Pass a log file with --log file:PATH."
+    if "--from" in options and os.path.isdir(words):  # noqa: PTH112
+        return "Pass an export with --from DIR."
+    if (option := f"--{re.split('[ =]', words)[0]}") in options:
+        return f"Did you mean {option!r}?"
+    return f"Put each value after its option, in quotes if it has spaces.{_format_accepted(context)}"
+
+
+def _format_accepted(context: Any) -> str:
+    arguments = [
+        item.metavar or item.name.upper() for item in context.command.params if item.param_type_name == "argument"
+    ]
+    options = [option for option in _list_options(context) if option not in context.help_option_names]
+    return f" The command takes {', '.join(arguments + options) or 'no arguments'}.{_format_example(context)}"
+
+
+def _format_example(context: Any) -> str:
+    example = re.search(r"Example: (.+)", context.command.epilog or "")
+    return f" Example: `{example[1]}`." if example else ""
+
+
+def _list_options(context: Any) -> list[str]:
+    parameters = [item for item in context.command.get_params(context) if not getattr(item, "hidden", False)]
+    return [option for parameter in parameters for option in parameter.opts if option.startswith("-")]
 
 
 def _explain_unknown_option(name: str, context: Any) -> str:
-    parameters = [item for item in context.command.get_params(context) if not getattr(item, "hidden", False)]
-    options = [option for parameter in parameters for option in parameter.opts if option.startswith("-")]
+    options = _list_options(context)
     subcommands = _list_subcommands(context)
     if name in _CLIENT_PROPERTY_OPTIONS:
         hint = " Put Kafka client properties under [kafka] in epochfence.toml, or in the file that --config names."
@@ -94,8 +147,15 @@ def _explain_unknown_option(name: str, context: Any) -> str:
     elif subcommands:
         hint = _suggest(name, [*options, *SHARED_OPTIONS, *subcommands]) or " A subcommand's own options go after it."
     else:
-        hint = _suggest(name, options)
+        hint = _suggest(name, options) or _suggest_variable(name) or _format_accepted(context)
     return f"No such option: {name}.{hint}"
+
+
+def _suggest_variable(option: str) -> str:
+    from epochfence.settings import Settings  # slow to import
+
+    name = option.lstrip("-").replace("-", "_")
+    return f" Set EPOCHFENCE_{name.upper()}, or `{name}` in epochfence.toml." if name in Settings.model_fields else ""
 
 
 def _list_subcommands(context: Any) -> list[str]:

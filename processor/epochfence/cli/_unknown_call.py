@@ -7,6 +7,8 @@ from epochfence.stories.commands import format_command
 def suggest_search(argument: str, log_options: str) -> str:
     if not argument.strip():
         return "The call id is empty: `epochfence table` lists the ids"
+    if argument.startswith("file:") or argument.endswith(".epochfence"):
+        return "To read a log file, use --log file:PATH"
     command = format_command("audit find", argument, log_options)
     if parse_call_uuid(argument):
         return f"This looks like a call's UUID. Look up its call id with `{command}`"

@@ -327,12 +327,14 @@ def probe(
     - 0: each undo has run, and no reading shows a difference.
     - 1: an undo is wrong or has failed, a guess is not verified, or the server failed.
     """
-    from epochfence.logger import configure_logs
+    from epochfence.logger import WARNING, configure_logs
     from epochfence.mcp_proxy.authoring.probe import McpProbe
     from epochfence.mcp_proxy.authoring.undo_trial import WrongUndoError
     from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 
-    configure_logs()
+    configure_logs(WARNING)
+    if tool.endswith(".toml") and not os.path.exists(file):  # noqa: PTH110
+        raise UsageError(f"put the config first: epochfence mcp probe {shlex.join([tool, str(file)])} ARGUMENTS")
     read_specs = (spec.partition(" ") for spec in read or [])
     reads = [ToolRequest(name, parse_tool_arguments(text or "{}")) for name, _, text in read_specs]
     undo_probe = McpProbe(file, tool, parse_tool_arguments(arguments or "{}"), _print_probe_step, reads, ignore or ())
@@ -389,7 +391,7 @@ def _print_assessments(
     width = max([len("TOOL"), *(len(printable(assessment.tool.name)) for assessment in assessments)])
     printer.print_row([Cell("TOOL", width, "bold"), Cell("FENCED", 6, "bold"), Cell("UNDONE", style="bold")])
     for assessment in assessments:
-        fenced = "yes" if assessment.existing_table is not None else ""
+        fenced = "yes" if assessment.existing_table is not None or (applied and assessment.tool.has_effect) else ""
         name = printable(assessment.tool.name)
         printer.print_row([Cell(name, width), Cell(fenced, 6), Cell(printable(assessment.undo_summary))])
     for assessment in assessments:

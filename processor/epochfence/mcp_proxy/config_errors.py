@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from difflib import get_close_matches
 from typing import Any
 
-from epochfence.text.toml_text import format_toml_key
+from epochfence.text.toml_text import explain_toml_error, format_toml_key
 
 _REQUIREMENT_BY_ERROR_TYPE = {
     "bool_parsing": "must be true or false",
@@ -32,12 +32,14 @@ _REQUIREMENT_BY_LOCATION: dict[tuple[str, ...], str] = {
     ("server", "url"): 'must be an http or https URL, such as "https://mcp.example.com/mcp"',
     ("tools",): "must be one table for each tool. Write [tools.NAME], with the tool's name",
 }
-_FIX_BY_TOML_ERROR = {
-    "Unescaped|Invalid hex": "Put patterns and other text with backslashes in single quotes, such as '\\d+'",
-    "Invalid value": 'Put text in straight quotes ("text"), and write true and false in lower case',
-    "Cannot (overwrite|declare)|Duplicate": "Define each key and table only once",
-    "Expected newline": "Write one key = value on each line, and numbers without a unit or comma",
-    "Illegal character|Unterminated|Unclosed|Expected [\"'][]']": "Check for a missing quote, comma or bracket",
+_FIX_BY_UNKNOWN_KEY = {
+    "log|bootstrap_servers|(topic_)?prefix|kafka|retention_ms|error_messages|max_body_bytes": (
+        "it belongs in the settings file. Move it to an epochfence.toml beside this config"
+    ),
+    "type|transport": "remove it. `command` means stdio, and `url` means HTTP",
+    "cwd|working_dir(ectory)?": "the server runs in the client's directory. Use absolute paths in `command`",
+    "token|api_key|authorization|bearer_token.*": "put credentials in `env` of [server], or in `headers` with a `url`",
+    "enabled|disabled|description": "remove it, or make it a # comment",
 }
 
 
@@ -45,12 +47,7 @@ def format_syntax_error(message: str, text: str) -> str:
     """Add the likely fix to tomllib's message about `text`."""
     if text.lstrip().startswith("{"):
         return "it looks like JSON, not TOML. Draft a config with `epochfence mcp check fence.toml --apply -- COMMAND`"
-    position = re.search(r"at line (\d+), column (\d+)", message)
-    if position and text.split("\n")[int(position[1]) - 1].startswith("\xa0", int(position[2]) - 1):
-        return f"invalid TOML: there is a non-breaking space {position[0]}. Replace it with a normal space"
-    fixes = (fix for pattern, fix in _FIX_BY_TOML_ERROR.items() if re.match(pattern, message))
-    default_fix = "Write [table], key = value or # comment, and keep each { inline table } on one line"
-    return f"invalid TOML: {message}. {next(fixes, default_fix)}"
+    return explain_toml_error(message, text)
 
 
 def format_validation_error(detail: Mapping[str, Any], keys_by_table: Mapping[str, Collection[str]]) -> str:
@@ -79,10 +76,14 @@ def _format_unknown_key(table: str, key: str, keys_by_table: Mapping[str, Collec
         fix = f"move it to [{other_tables[0]}]"
     elif (table, key) == ("server", "args"):  # copied from an MCP client's JSON
         fix = "add the arguments to the `command` list"
+    elif fixes := [fix for pattern, fix in _FIX_BY_UNKNOWN_KEY.items() if re.fullmatch(pattern, key.lower())]:
+        fix = fixes[0]
     elif matches := get_close_matches(key.lower(), valid_keys, n=1):
         fix = f"did you mean `{matches[0]}`{' (in seconds)' if matches[0].endswith('_s') else ''}?"
     else:
         fix = f"use one of {', '.join(valid_keys)}"
+        if not table and is_table:
+            fix += f". For a tool, write [tools.{key}]"
         if table.startswith("tools.") and is_table:
             fix = f'if the tool has a dot in its name, write [tools."{table.removeprefix("tools.")}.{key}"]. Or {fix}'
     return f"{f'[{table}]' if table else 'the file'} has an unknown key `{key}`: {fix}"

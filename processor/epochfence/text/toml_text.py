@@ -1,9 +1,36 @@
-"""A minimal TOML writer, since the standard library can only read TOML."""
+"""A minimal TOML writer, since the standard library can only read TOML, and advice on its syntax errors."""
 
 import json
 import re
 from collections.abc import Mapping
 from typing import Any
+
+_FIX_BY_TOML_ERROR = {
+    "Unescaped|Invalid hex": "Put patterns and other text with backslashes in single quotes, such as '\\d+'",
+    "Invalid value": 'Put text in straight quotes ("text"), and write true and false in lower case',
+    "Cannot (overwrite|declare)|Duplicate": "Define each key and table only once",
+    "Expected newline": "Write one key = value on each line, text in quotes, and numbers without a unit or comma",
+    "Expected '='": "Write key = value, with an equals sign, not a colon, and no spaces in the key",
+    "Illegal character|Unterminated|Unclosed|Expected [\"'][]']": "Check for a missing quote, comma or bracket",
+}
+_FIX_BY_LINE = {
+    r"\{": "It looks like JSON. Write one key = value on each line, without the braces",
+    r"//|;|/\*": "Start a comment with #",
+    r"(export +)?EPOCHFENCE_": 'Variables belong in the shell. Here, write the setting, as in topic_prefix = "shop."',
+    r"[\w.-]+ *= *(None|null|nil)?$": "TOML has no empty value. Write a value on this line, or remove the line",
+}
+
+
+def explain_toml_error(message: str, text: str) -> str:
+    """Add the likely fix to tomllib's message. Never quotes `text`, which may contain secrets."""
+    position = re.search(r"at line (\d+), column (\d+)", message)
+    line = text.split("\n")[int(position[1]) - 1 if position else -1]
+    if position and line.startswith("\xa0", int(position[2]) - 1):
+        return f"invalid TOML: there is a non-breaking space {position[0]}. Replace it with a normal space"
+    fixes = [fix for pattern, fix in _FIX_BY_LINE.items() if re.match(pattern, line.strip())]
+    fixes += [fix for pattern, fix in _FIX_BY_TOML_ERROR.items() if re.match(pattern, message)]
+    default_fix = "Write [table], key = value or # comment, and keep each { inline table } on one line"
+    return f"invalid TOML: {message}. {fixes[0] if fixes else default_fix}"
 
 
 def format_toml_lines(table: Mapping[str, Any]) -> list[str]:

@@ -20,10 +20,11 @@ from epochfence.cli import _log_options
 from epochfence.cli._line_printer import LinePrinter, format_utc_time, get_output_width, truncate
 from epochfence.cli._log_options import FromDir
 from epochfence.cli._options import BootstrapServers, Prefix
-from epochfence.cli._streams import print_json
+from epochfence.cli._streams import notify, print_json
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.text.printable import printable
+from epochfence.text.time_units import suspect_round_seconds
 from epochfence.wire.routing import key_of
 
 _MAX_SHOWN_CALLS = 20
@@ -82,6 +83,9 @@ def what_if_command(
         )
     if call is not None:
         key_of(call)  # raises UsageError if the id is not UTF-8
+    # A tiny retention is a deliberate experiment: it makes every call expire.
+    if retention_ms and retention_ms >= 60 and (warning := suspect_round_seconds("--retention-ms", retention_ms)):
+        notify(warning)
     new_policy = _parse_enum_option(Policy, "--policy", policy)
     new_orphans = _parse_enum_option(Orphans, "--orphans", orphans)
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)

@@ -22,7 +22,7 @@ from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.partition_count import PartitionCountResolver
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.reconnect import close_admin
-from epochfence.log.topics import CALL_TOPICS, DECISIONS, topic_name
+from epochfence.log.topics import CALL_TOPICS, DECISIONS, suggest_prefix_dot, topic_name
 from epochfence.settings import Settings
 
 NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
@@ -50,8 +50,8 @@ def describe_topics(
             return futures
         if time.monotonic() > deadline:
             raise UsageError(
-                f"topics are missing: {', '.join(missing)}. `epochfence topics apply` creates them. "
-                "If the log exists, check the setting topic_prefix (--prefix)"
+                f"topics are missing: {', '.join(missing)}. {suggest_prefix_dot(missing[0])}"
+                "`epochfence topics apply` creates them. If the log exists, check the setting topic_prefix (--prefix)"
             )
         if should_stop():
             raise Stopped

@@ -148,7 +148,7 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
     config_text = config_text or read_file(path)
     config = parse_config(config_text, path)
     # Kept apart from the assessments' warnings, which fail the check: a long time may be intended.
-    for warning in config_mistakes.find_suspect_times(config):
+    for warning in config_mistakes.find_suspect_values(config):
         print(printable(f"epochfence: {path} {warning}"), file=sys.stderr)
     async with open_session(config) as session:
         tools = await fetch_tools(session, path)

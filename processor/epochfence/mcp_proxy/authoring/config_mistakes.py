@@ -12,7 +12,7 @@ from typing import Any
 
 from epochfence.mcp_proxy import json_paths
 from epochfence.mcp_proxy.authoring.undo_guessing import find_expiry_name
-from epochfence.mcp_proxy.config import Config, ToolConfig
+from epochfence.mcp_proxy.config import Config, ServerConfig, ToolConfig
 from epochfence.mcp_proxy.json_paths import EACH, MAKE, is_optional, is_path, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.patterns import is_slow
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
@@ -21,6 +21,8 @@ from epochfence.text.time_units import suspect_milliseconds
 _MALFORMED_PATH = re.compile(
     r"(?<![\w/-])(arguments|args|result|before|meta|item)[.\[]['\"\w*]|^\$(result|before|item)$"
 )
+_MALFORMED_VARIABLE = re.compile(r"(\w+ )?(\$[A-Z_][A-Z\d_]+|%[A-Z_]{3,}%|\$\{\w+[:.][^}]*\})($|[/:])")
+"""`$TOKEN`, `%TOKEN%`, `${env:TOKEN}` or `${TOKEN:-default}`, also after a word such as "Bearer"."""
 _RESULT_FIELDS = ("content", "structuredContent", "json", "text", "isError", "_meta", "resultType")
 _NON_OBJECT_TYPES = ("array", "string", "integer", "number", "boolean")
 _PATTERN_KEYS = (
@@ -35,13 +37,30 @@ _PATTERN_KEYS = (
 )
 
 
-def find_suspect_times(config: Config) -> Iterator[str]:
-    """Yield a warning, with its table, for each number of seconds that was probably meant as milliseconds."""
+def find_suspect_values(config: Config) -> Iterator[str]:
+    """Yield a warning, with its table, for each unexpanded variable and each time that looks like milliseconds."""
+    yield from (f"[server]: {warning}" for warning in _find_unexpanded_variables(config.server))
     tool_tables = ((f"tools.{name}", table) for name, table in config.tools.items())
     for name, table in (("server", config.server), *tool_tables):
         for key, value in table:
             if key.endswith("_s") and value and (warning := suspect_milliseconds(key, value)):
                 yield f"[{name}]: {warning}"
+
+
+def _find_unexpanded_variables(server: ServerConfig) -> Iterator[str]:
+    """Name only the key, because the value may be a secret."""
+    oauth = {"client_secret": server.oauth.client_secret or ""}
+    for name, table in (("env", server.env), ("headers", server.headers), ("oauth", oauth)):
+        for key, value in table.items():
+            if _MALFORMED_VARIABLE.match(value):
+                yield f"`{name}.{key}` is sent as literal text. To use a variable, write exactly ${{NAME}}, with braces"
+    if "${" in (server.url or ""):
+        yield "variables are not expanded in `url`. Write the value, or use `headers`"
+    program, *arguments = server.command or [""]
+    # Other programs, such as sh and ssh, may expand their arguments themselves.
+    is_runtime = re.fullmatch(r"(.*/)?(npx|node|uvx?|python[\d.]*)", program) and "-c" not in arguments
+    if is_runtime and any(re.match(r"(--[\w-]+=)?\$\{?[A-Z_]", argument) for argument in arguments):
+        yield "variables are not expanded in `command`. Write the value, or use `env`"
 
 
 def suggest_name(name: str, valid_names: Collection[str]) -> str:

@@ -27,7 +27,7 @@ class ConfigWarnings:
         self._reported: set[str] = set()
 
     def report_static_mistakes(self) -> None:
-        self._report_lines(config_mistakes.find_suspect_times(self._config))
+        self._report_lines(config_mistakes.find_suspect_values(self._config))
         for name, table in self._config.tools.items():
             self._report(name, config_mistakes.find_static_mistakes(table))
             if may_be_legacy_guess(table) and not proofs.is_proven(self._path, self._config.server, name, table):

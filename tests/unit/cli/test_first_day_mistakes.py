@@ -1,0 +1,63 @@
+"""Habits from other tools and formats get a message with the fix."""
+
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from epochfence.cli.main import app
+from epochfence.errors import UsageError
+from epochfence.log import topics
+from epochfence.mcp_proxy.authoring import config_mistakes
+from epochfence.mcp_proxy.config import parse_config
+from epochfence.settings import load_settings
+
+SERVER = '[server]\nname = "kv"\ncommand = ["sh", "-c", "$SERVER"]\n'
+
+
+@pytest.mark.parametrize(
+    ("line", "fix"),
+    [
+        ("mcp probe kv.toml set key=a value=b", "one JSON object"),
+        ("audit verify seats.epochfence", "--log file:PATH"),
+        ("audit verify .", "--from DIR"),
+        ("doctor other.toml", "--config FILE"),
+        ("topics apply 4", "--partitions 12"),
+        ("audit export --out a", "The command takes DIR"),
+        ("status", "'mcp status' or 'broker status' or 'table'"),
+        ("run --watchdog-grace-ms 500", "EPOCHFENCE_WATCHDOG_GRACE_MS"),
+        ("audit what-if --retention-ms 1h", "milliseconds without a unit"),
+        ("audit what-if --retention-ms 3600 --from missing", "--retention-ms=3600000"),
+    ],
+)
+def test_command_line(line, fix):
+    assert fix in CliRunner().invoke(app, line.split()).output
+
+
+@pytest.mark.parametrize(
+    ("text", "fix"),
+    [("watchdog = False", "lower case"), ("slot: a", "not a colon"), ("log = None", "remove"), ("db = 'a'", "`log`")],
+)
+def test_settings_file(text, fix, tmp_path, monkeypatch):
+    (tmp_path / "a.toml").write_text(text)
+    monkeypatch.setenv("EPOCHFENCE_CONFIG", str(tmp_path / "a.toml"))
+    with pytest.raises(UsageError, match=fix):
+        load_settings()
+
+
+def test_setting_in_an_mcp_config():
+    with pytest.raises(UsageError, match="settings file"):
+        parse_config(f'{SERVER}log = "file:a"', Path("kv.toml"))
+
+
+def test_only_malformed_variables_get_a_warning():
+    env = 'env = { A = "$SECRET", B = "Bearer ${env:SECRET}", C = "${SECRET}", D = "pa$SWORD", E = "$2b$12$x" }'
+    warnings = list(config_mistakes.find_suspect_values(parse_config(SERVER + env, Path("kv.toml"))))
+    assert [warning.split("`")[1] for warning in warnings] == ["env.A", "env.B"]
+    assert "SECRET" not in str(warnings)
+
+
+def test_prefix_without_its_dot():
+    for name in topics.CALL_TOPICS:
+        assert "'shop.'" in topics.suggest_prefix_dot(f"shop{name}")
+        assert not any(topics.suggest_prefix_dot(prefix + name) for prefix in ("", "shop.", "shop-"))
