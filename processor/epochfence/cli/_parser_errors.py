@@ -79,8 +79,10 @@ def report_parser_errors(root_context: Any) -> Iterator[None]:
 
 def explain_unknown_command(name: str, context: Any) -> str:
     if context.parent is None:
-        groups = {group: context.command.get_command(context, group) for group in ("audit", "mcp", "topics", "broker")}
-        if matches := [f"'{group} {name}'" for group, command in groups.items() if name in command.commands]:
+        groups = {group: context.command.get_command(context, group).commands for group in ("audit", "mcp")}
+        # Listed by hand, so that a typo does not import the Kafka client.
+        groups |= {"topics": ("apply", "check", "print", "acls"), "broker": ("start", "stop", "status")}
+        if matches := [f"'{group} {name}'" for group, commands in groups.items() if name in commands]:
             matches += [repr(ours) for ours in ("run", "table", "doctor") if name in _EQUIVALENTS[ours]]
             return f"No such command {name!r}. Did you mean {' or '.join(matches)}?"
     elif name in _list_subcommands(context.find_root()):
