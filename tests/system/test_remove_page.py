@@ -34,7 +34,7 @@ def host(tmp_path):
 
 
 def lists_a_call(host):
-    (commands,) = blocks((ROOT / "docs/guides/remove.md").read_text("utf-8"), "sh")
+    commands, _ = blocks((ROOT / "docs/guides/remove.md").read_text("utf-8"), "sh")
     return any("step/order" in host.run("-m", *command.split()).stdout for command in commands.splitlines())
 
 

@@ -7,10 +7,14 @@ import pytest
 
 from epochfence import __version__
 from tests.support.markdown import all_blocks, blocks
-from tests.support.processes.tutorial import FIRST_PAGES, README
+from tests.support.processes.tutorial import README
 from tests.support.processes.verbs import ROOT
 
-PAGES = (*FIRST_PAGES, "docs/guides/install.md")
+PAGES = sorted(
+    str(path.relative_to(ROOT))
+    for pattern in ("*.md", "docs/**/*.md", "bench/*.md", "examples/**/*.md", "tests/**/*.md", "topics/*.md")
+    for path in ROOT.glob(pattern)
+)
 HAZARDS = {
     "a prompt": r"^\$ ",
     "a comment, which zsh takes for arguments": r"(^|\s)#",
