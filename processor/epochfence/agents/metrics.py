@@ -14,22 +14,22 @@ from epochfence.stories.states import State
 
 _PREFIX = "epochfence_agent_"
 _AGENT_GAUGES = {
-    "ready": "1 if the fence has read the log and calls can start, otherwise 0.",
-    "log_age_seconds": "Time since the fence last knew that it had read the whole log.",
-    "running_calls": "Calls that wait or run in this process.",
+    "ready": "1 if the fence has loaded the log and can start calls, otherwise 0.",
+    "log_age_seconds": "Time since the fence was last known to be caught up with the log.",
+    "running_calls": "Calls waiting or running in this process, including aborted calls whose tools still run.",
 }
 _TOOL_GAUGES = {
-    "pending_undos": "Calls that are being undone, in all replicas.",
-    "oldest_pending_undo_age_seconds": "Time for which the oldest pending undo has been pending, or 0.",
-    "escalated_calls": "Calls that need an operator, in all replicas.",
+    "pending_undos": "Calls being undone, excluding escalated ones. Covers all replicas: aggregate with max.",
+    "oldest_pending_undo_age_seconds": "Age of the oldest pending undo in any replica, or 0 if there is none.",
+    "escalated_calls": "Calls waiting for an operator. Covers all replicas: aggregate with max.",
 }
 
 _call_counter = Counter(
-    f"{_PREFIX}calls", "Calls, by what their callers got.", ["agent", "tool", "outcome"], registry=None
+    f"{_PREFIX}calls", "Tool calls, by the outcome that the caller saw.", ["agent", "tool", "outcome"], registry=None
 )
 _overhead_histogram = Histogram(
     f"{_PREFIX}overhead_seconds",
-    "Time that the fence adds to a call that succeeds at its first attempt.",
+    "Latency that the fence adds to a call that succeeds on its first attempt, including waits for resources.",
     ["agent", "tool"],
     registry=None,
     buckets=(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60),

@@ -91,7 +91,7 @@ class Metrics(Collector):
         self._registry.register(self)
         self._commit_seconds = Histogram(
             "epochfence_commit_seconds",
-            "Time from sending the offsets of a transaction to its end.",
+            "Time taken to commit a transaction, including sending its consumer offsets.",
             buckets=_COMMIT_BUCKETS_S,
             registry=self._registry,
         )
@@ -224,7 +224,7 @@ class Metrics(Collector):
     def collect(self) -> Iterator[Metric]:
         with self._lock:
             yield from self._collect_standing_calls()
-        build = InfoMetricFamily("epochfence_build", "This program.")
+        build = InfoMetricFamily("epochfence_build", "Versions of epochfence and of its decision rules.")
         build.add_metric([], {"version": __version__, "rules_version": str(RULES_VERSION)})
         yield build
         with self._lock:
@@ -232,24 +232,30 @@ class Metrics(Collector):
             yield from self._collect_partition_gauges()
             yield from self._collect_lag()
             yield from self._collect_open_transactions()
-        yield GaugeMetricFamily("epochfence_ready", "1 if /ready answers 200, otherwise 0.", self.health.ready().ok)
+        yield GaugeMetricFamily("epochfence_ready", "1 if /ready returns 200, otherwise 0.", self.health.ready().ok)
         halted = self.health.halted_by_partition
-        text = "Partitions that this worker no longer decides."
+        text = "Number of partitions that this worker has stopped processing because of an error."
         yield GaugeMetricFamily("epochfence_halted_partitions", text, sum(halted.values()))
-        halted_gauge = _make_partition_gauge("partition_halted", "1 if the worker no longer decides the partition.")
+        halted_gauge = _make_partition_gauge("partition_halted", "1 if an error halted the partition, otherwise 0.")
         for partition, is_halted in halted.items():
             halted_gauge.add_metric([str(partition)], int(is_halted))
         yield halted_gauge
-        text = "Offsets in partitions beyond the pinned count, which no processor reads."
+        text = "Records (counted in offsets) in partitions added after the log was created. They are not processed."
         yield GaugeMetricFamily("epochfence_extra_partition_records", text, self.stray_offsets)
-        text = "Time since the last round of the worker's loop."
+        text = "Time since the last iteration of the worker's main loop."
         yield GaugeMetricFamily("epochfence_loop_age_seconds", text, self.health.heartbeat_age_s)
 
     def _collect_standing_calls(self) -> Iterator[Metric]:
-        name, text = "epochfence_standing_calls", "Calls with an effect that may still stand."
-        standing = GaugeMetricFamily(name, text, labels=("partition", "tool"))
-        name, text = "epochfence_calls_needing_a_person", "Calls that need a person."
-        needs_operator = GaugeMetricFamily(name, text, labels=("partition", "tool"))
+        text = (
+            "Calls whose unwanted side effect may still exist. Includes epochfence_calls_needing_a_person, and calls "
+            "whose late effect is being undone automatically."
+        )
+        standing = GaugeMetricFamily("epochfence_standing_calls", text, labels=("partition", "tool"))
+        text = (
+            "All calls waiting for an operator: epochfence_escalated_calls, plus calls that have a final outcome but "
+            "may have left a late effect that is not being undone."
+        )
+        needs_operator = GaugeMetricFamily("epochfence_calls_needing_a_person", text, labels=("partition", "tool"))
         for partition, sample in sorted(self._samples.items()):
             for tool, count in sample.standing_by_tool.items():
                 standing.add_metric([str(partition), tool], count)
@@ -258,50 +264,52 @@ class Metrics(Collector):
         yield from (standing, needs_operator)
 
     def _collect_counters(self) -> Iterator[Metric]:
-        text = "Committed decisions since this process began."
+        text = "Committed decisions about calls, by verdict and reason."
         decided = CounterMetricFamily("epochfence_decisions", text, labels=("verdict", "reason"))
         for labels, count in sorted(self._decision_counts.items()):
             decided.add_metric(labels, count)
         yield decided
-        text = "Committed rejections that mean a misconfigured sender."
+        text = "Input records rejected because their sender is misconfigured."
         rejected = CounterMetricFamily("epochfence_rejected_inputs", text, labels=("reason",))
         for reason, count in self._rejection_counts.items():
             rejected.add_metric([reason], count)
         yield rejected
-        text = "Calls in doubt whose effect stays: finished or kept by a fence, or kept by a person."
+        text = "In-doubt calls resolved without an undo: finished or kept automatically, or kept by an operator."
         doubts = CounterMetricFamily("epochfence_doubts_ended", text, labels=("how",))
         for resolution, count in self._doubt_resolutions.items():
             doubts.add_metric([resolution.value], count)
         yield doubts
-        text = "Time for which a quota of the cluster has held up the worker's clients."
+        text = "Time that the worker's producer or consumer was throttled by a Kafka quota."
         throttled = CounterMetricFamily("epochfence_throttled_seconds", text, labels=("client",))
         for client, seconds in self._throttled_s.items():
             throttled.add_metric([client], seconds)
         yield throttled
         for name, text, count in (
-            ("double_compensations", "Compensations that ran twice for one key.", self._double_compensations),
-            ("orphaned_effects", "Committed decisions that name an orphaned effect.", self._orphaned_effects),
+            ("double_compensations", "Undos that ran again for the same idempotency key.", self._double_compensations),
+            ("orphaned_effects", "Rejected tool results that may have left a side effect.", self._orphaned_effects),
+            ("fallback_events", "Events that missed the fast path. Affects only speed.", self._fallback_count),
+            ("aborted_transactions", "Transactions that were aborted and retried.", self._abort_count),
+            ("watchdog_timeouts", "Timeouts sent by the watchdog for overdue attempts.", self._watchdog_timeouts),
             (
-                "fallback_events",
-                "Committed decisions that the fold has made, and not the fused path.",
-                self._fallback_count,
+                "expired_timeout_waits",
+                "Timeouts that stopped waiting for unread results after max_timeout_wait_ms.",
+                self.expired_timeout_waits,
             ),
-            ("aborted_transactions", "Transactions that were aborted and decided again.", self._abort_count),
-            ("watchdog_timeouts", "Timeouts that the watchdog has sent.", self._watchdog_timeouts),
-            ("expired_timeout_waits", "Timeouts that have waited for max_timeout_wait_ms.", self.expired_timeout_waits),
         ):
             yield CounterMetricFamily(f"epochfence_{name}", text, count)
 
     def _collect_partition_gauges(self) -> Iterator[Metric]:
-        calls = _make_partition_gauge("calls", "Calls in the epoch table.")
-        open_ = _make_partition_gauge("open_calls", "Calls that wait for an answer in their live epoch.")
-        unsettled = _make_partition_gauge("unsettled_calls", "Calls with an orphaned effect that is not undone yet.")
-        escalated = _make_partition_gauge("escalated_calls", "Calls that wait for a person.")
-        text = "Age of the oldest open epoch by broker time; 0 without one."
+        calls = _make_partition_gauge("calls", "Calls in the epoch table, including finished ones not yet expired.")
+        open_ = _make_partition_gauge("open_calls", "Calls waiting for the result of a tool or an undo.")
+        text = "Calls with a rejected result whose effect is not undone yet. Part of epochfence_standing_calls."
+        unsettled = _make_partition_gauge("unsettled_calls", text)
+        text = "Escalated calls that have no final outcome. Part of epochfence_calls_needing_a_person."
+        escalated = _make_partition_gauge("escalated_calls", text)
+        text = "Age of the oldest tool or undo attempt that has no result yet, or 0 if there is none."
         age = _make_partition_gauge("oldest_open_epoch_age_seconds", text)
-        text = "1 if the next record waits for the source of its schema."
+        text = "1 if the partition is waiting for the schema registry or the schemas topic, otherwise 0."
         blocked = _make_partition_gauge("blocked_partitions", text)
-        text = "The part of the current topic that a start has read, from 0 to 1."
+        text = "Progress of loading the partition's state, from 0 to 1. Starts over for each topic that is read."
         restore = _make_partition_gauge("restore_progress_ratio", text)
         now_ms = wall_clock_ms()
         for partition, sample in sorted(self._samples.items()):
@@ -321,21 +329,21 @@ class Metrics(Collector):
         now_s = time.monotonic()
         blocking = GaugeMetricFamily(
             "epochfence_open_transaction_seconds",
-            "How long a sender's open transaction has hidden the records of an input.",
+            "How long a producer's open transaction has blocked reading of an input partition.",
             labels=("topic", "partition", "producer_id", "transactional_id"),
         )
         for topic, partition, producer_id, transactional_id, since_s in self.blocking_producers:
             blocking.add_metric([topic, str(partition), producer_id, transactional_id], now_s - since_s)
-        text = "How long the oldest Timeout has waited for hidden answers, or 0."
+        text = "How long the oldest Timeout event has waited for an open transaction or a partition leader, or 0."
         waits = _make_partition_gauge("timeout_wait_seconds", text)
         for partition, sample in sorted(self._samples.items()):
             waits.add_metric([str(partition)], now_s - (sample.timeout_held_since_s or now_s))
         yield from (blocking, waits)
 
     def _collect_lag(self) -> Iterator[Metric]:
-        text = "Offsets from the last decided record to the last stable offset. Absent if the cluster does not answer."
+        text = "Consumer lag, excluding records behind an open transaction. Absent if Kafka is unreachable."
         lag = GaugeMetricFamily("epochfence_input_lag_records", text, labels=("topic", "partition"))
-        text = "How long the oldest undecided record has waited, at least. Absent if the cluster does not answer."
+        text = "Lower bound on the age of the oldest unprocessed record. Absent if Kafka is unreachable."
         age = GaugeMetricFamily("epochfence_input_lag_seconds", text, labels=("topic", "partition"))
         now_s = time.monotonic()
         for (topic, partition), decided_to in sorted(self._decided_offsets.items()):

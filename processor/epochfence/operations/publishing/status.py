@@ -121,10 +121,10 @@ class PublisherStatus(Collector):
 
     def collect(self) -> Iterable[Metric]:
         prefix = self._metric_prefix
-        yield CounterMetricFamily(f"{prefix}_records", f"Acknowledged records of {self.topic}.", self.written)
-        help_text = "Age of the newest moment up to which all decisions are known to be published."
+        yield CounterMetricFamily(f"{prefix}_records", f"Records published to {self.topic}.", self.written)
+        help_text = "Upper bound on how far publishing is behind the log. Keeps growing if Kafka is unreachable."
         yield GaugeMetricFamily(f"{prefix}_lag_seconds", help_text, now_s() - self._published_until_s)
-        help_text = "Offsets of decisions that are not published. Absent if the cluster does not answer."
+        help_text = "Publishing lag, in offsets of the decisions topic. Absent if Kafka is unreachable."
         lag = GaugeMetricFamily(f"{prefix}_lag_records", help_text, labels=("partition",))
         with self._lock:
             if not self._is_cluster_unresponsive():
