@@ -45,6 +45,8 @@ class LinePrinter:
     def __init__(self) -> None:
         # Disable markup so that "[red]" in a call id is printed literally.
         self._console = Console(markup=False, highlight=False, emoji=False, soft_wrap=True)
+        if self._console.is_dumb_terminal:
+            self._console.size = get_terminal_size()  # rich would assume 80 columns, and wrap the rows of a table
         self._id_width = _DEFAULT_ID_WIDTH
 
     def fit_id_column(self, call_ids: Iterable[str]) -> None:

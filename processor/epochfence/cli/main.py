@@ -284,7 +284,11 @@ def _freeze_gc_once() -> None:
 def main() -> None:
     """Run a subcommand and exit. An EpochfenceError becomes one line on stderr and its exit code."""
     install_streams()
+    if os.environ.get("COLUMNS") == "0":
+        del os.environ["COLUMNS"]  # it means an unknown width, but rich would print nothing
     if COMPLETION_VARIABLE in os.environ:
+        # Typer wraps descriptions to this width, and fish would offer each extra line as a completion.
+        os.environ["COLUMNS"] = "10000"
         # Typer registers its shells only along with its own --install-completion option, which is turned off.
         import_module("typer.completion").completion_init()
     # Pause garbage collection during imports. Modules live until exit, and scanning them would take a quarter of a

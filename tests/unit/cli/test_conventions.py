@@ -82,10 +82,30 @@ def test_completion(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixtu
     monkeypatch.setenv("_EPOCHFENCE_COMPLETE", "complete_bash")
     monkeypatch.setenv("COMP_WORDS", "epochfence --prefix a topics ap")
     monkeypatch.setenv("COMP_CWORD", "4")
+    monkeypatch.setenv("COLUMNS", "80")  # so that it is restored afterwards
     monkeypatch.setattr("epochfence.cli.main.app", lambda: app(prog_name="epochfence"))
     with pytest.raises(SystemExit):
         main()
     assert capsys.readouterr().out == "apply\n"
+
+
+def test_fish_gets_one_line_per_option(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setenv("_EPOCHFENCE_COMPLETE", "complete_fish")
+    monkeypatch.setenv("_TYPER_COMPLETE_FISH_ACTION", "get-args")
+    monkeypatch.setenv("_TYPER_COMPLETE_ARGS", "epochfence send --boot")
+    monkeypatch.setenv("COLUMNS", "40")
+    monkeypatch.setattr("epochfence.cli.main.app", lambda: app(prog_name="epochfence"))
+    with pytest.raises(SystemExit):
+        main()
+    assert [line.split("\t")[0] for line in capsys.readouterr().out.splitlines()] == ["--bootstrap-servers"]
+
+
+def test_a_width_of_zero_is_ignored(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setenv("COLUMNS", "0")
+    monkeypatch.setattr(sys, "argv", ["epochfence", "-h"])
+    with pytest.raises(SystemExit):
+        main()
+    assert "Inspect calls" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("value", ["trips.db", "postgresql://me:secret@db/trips"])

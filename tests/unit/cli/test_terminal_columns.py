@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 from rich.cells import cell_len
 
-from epochfence.cli._line_printer import Cell
+from epochfence.cli._line_printer import Cell, LinePrinter
 from epochfence.cli._print_columns import CallRow, render_columns
 from epochfence.demo.runner import DemoPrinter
 from epochfence.errors import LogError
@@ -41,3 +41,13 @@ def test_the_demo_wraps_between_words(monkeypatch: pytest.MonkeyPatch, capsys: p
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     DemoPrinter(quiet=False).print("compensation " * 8)
     assert [line.split() for line in capsys.readouterr().out.splitlines()] == [["compensation"] * n for n in (6, 2)]
+
+
+def test_a_dumb_terminal_keeps_its_width(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setenv("TERM", "dumb")
+    monkeypatch.setenv("COLUMNS", "120")
+    monkeypatch.delenv("LINES", raising=False)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    row = CallRow([Cell("7" * 50), Cell("b" * 50), Cell("done")])
+    LinePrinter().print_lines(render_columns(HEADERS, (), [row]))
+    assert [len(line.split()) for line in capsys.readouterr().out.splitlines()] == [3, 3]

@@ -41,7 +41,10 @@ def simulate_full_fsync(monkeypatch, error_number=None):
     return syncs
 
 
-@pytest.mark.parametrize(("error_number", "call"), [(None, "F_FULLFSYNC"), (errno.ENOTSUP, "fsync")])
+@pytest.mark.parametrize(
+    ("error_number", "call"),
+    [(None, "F_FULLFSYNC"), (errno.ENOTSUP, "fsync"), (errno.ENOTTY, "fsync"), (errno.EINVAL, "fsync")],
+)
 def test_a_durable_write_uses_the_strongest_supported_sync(tmp_path, monkeypatch, error_number, call):
     syncs = simulate_full_fsync(monkeypatch, error_number)
     replace_file(tmp_path / "state", "new", durable=True)
