@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast, overload
 
 from epochfence.agents import framework_tools, tool_copies
 from epochfence.agents.durations import to_seconds, warn_if_wrong_unit
@@ -30,10 +30,11 @@ from epochfence.agents.tool_options import (
 from epochfence.agents.undo_signature import check_callback
 from epochfence.calls.tools import SETTLE_MS, InDoubt, validate_in_doubt
 from epochfence.clients.lazy_results import await_fully
+from epochfence.clients.misuse import warn_of_argument
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectOption, parse_error_matchers
 from epochfence.clients.tool_errors.user_code import register_calling_package
-from epochfence.errors import UsageError, require_callable, require_type
+from epochfence.errors import UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.system.annotations import get_signature, wraps
 from epochfence.system.usage_hints import explain_arguments, suggest_name
@@ -51,6 +52,13 @@ class _Default(int):
     """A default that `help` displays as a number, but that `is` can distinguish from an explicit value."""
 
 
+_CALLBACK_EXAMPLES = {
+    "undo": "FUNCTION, without quotes or parentheses, or undo=None if the tool cannot be undone",
+    "lookup": "lambda undo: find(undo.uuid)",
+    "before": 'lambda args: read(args["PARAMETER"])',
+    "refused": 'lambda result: "error" in result',
+    "labels": 'lambda args: {"NAME": args["PARAMETER"]}',
+}
 _DEFAULT_SETTLE = _Default(SETTLE_MS // 1000)
 
 
@@ -150,6 +158,8 @@ def fenced(
     max_timeout_ms = None if max_timeout is None else _to_ms("max_timeout", max_timeout)
     register_calling_package()
     error_matchers = parse_error_matchers(no_effect)
+    if isinstance(cast(object, unlogged), int | None):
+        raise TypeError(f'unlogged is {unlogged}: list the parameters, as in unlogged=["card_number"]')
     unlogged_names = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
     former_names = _parse_former_names(was)
     validate_in_doubt(in_doubt)
@@ -158,6 +168,8 @@ def fenced(
     if in_doubt == "finish":
         _validate_finish_options(undo, timeout_ms, max_timeout_ms)
         _validate_retry_safety(idempotent, error_matchers)
+    if idempotent and str(idempotent).lower() in ("false", "no", "0"):
+        warn_of_argument(f"idempotent={idempotent!r} is a string, which counts as True: write idempotent=False")
 
     def decorate(target: Any) -> Any:
         tool = FencedTool(
@@ -250,7 +262,11 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
     for option, function in ({"undo": None if undo is UNSET else undo, "lookup": lookup} | callbacks).items():
         if function is None:
             continue
-        require_callable(function, option)
+        if not callable(function):
+            example = _CALLBACK_EXAMPLES.get(option, 'lambda args: args["PARAMETER"]')
+            raise UsageError(f"{option} is {function!r:.60}: it must be a function. Write {option}={example}")
+        if option == "refused" and isinstance(function, type) and issubclass(function, BaseException):
+            warn_of_argument(f"refused= tests a result. For an exception, write no_effect={function.__name__}")
         unwrapped = function.func if isinstance(function, partial) else function
         unwrapped = inspect.unwrap(unwrapped if inspect.isroutine(unwrapped) else type(unwrapped).__call__)
         if inspect.isgeneratorfunction(unwrapped) or inspect.isasyncgenfunction(unwrapped):

@@ -18,7 +18,9 @@ def to_seconds(option: str, value: object) -> float:
     if isinstance(value, timedelta):
         return value.total_seconds()
     if not isinstance(value, int | float):
-        raise UsageError(f"{option} is {value!r:.60}: it must be a number of seconds, or a timedelta")
+        raise UsageError(
+            f"{option} is {value!r:.60}: it must be a number of seconds, or a timedelta, as in {option}=30"
+        )
     return value
 
 

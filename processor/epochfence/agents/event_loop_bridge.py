@@ -90,7 +90,8 @@ def _suggest_async(operation: str) -> str:
 
 
 def _record_unavailable(operation: str, error: ClusterError | ConnectionClosedError) -> FenceAwayError:
-    reason = "the fence is closed" if isinstance(error, ConnectionClosedError) else error
+    closed = "the fence is closed. Make the call inside the `with` block that opened it, or before fence.close()"
+    reason = closed if isinstance(error, ConnectionClosedError) else error
     unavailable = FenceAwayError(f"{operation}: {reason}")
     call_sites.record_fatal_error(unavailable)
     return unavailable

@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from epochfence.agents.adapter import CallIdentity, ModelCall
+from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.scope import call_sites
@@ -102,6 +103,7 @@ class FenceMiddleware(Middleware):
     """Fences the tools passed to `Fence.open`. Other tools run unfenced."""
 
     def __init__(self, fence: Fence) -> None:
+        warn_if_not_fence("FenceMiddleware", fence)
         self._fence = fence
 
     async def on_call_tool(

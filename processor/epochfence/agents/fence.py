@@ -65,6 +65,7 @@ from epochfence.clients.connections.interface import Connection, OwnerLoop
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
+from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import EpochfenceError, UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.system.asyncio_compat import timeout
@@ -176,6 +177,8 @@ class Fence(LegacyRunMixin):
         close_timeout_s = _parse_close_timeout(close_timeout)
         # The runtime's Planner checks the unit of answer_timeout_ms.
         warn_if_wrong_unit("Fence", close_timeout=close_timeout, wait_timeout_ms=wait_timeout_ms)
+        if on_attention is not None and not callable(cast(object, on_attention)):
+            warn_of_argument("on_attention must be a function, as in on_attention=lambda story: print(story)")
         limit_wait_at_exit(None)  # clear a previous fence's timeout
         tools_by_name, instances = collect_tools(tools)
         agent_prefix = "" if name is None else f"{name}/"
@@ -208,6 +211,7 @@ class Fence(LegacyRunMixin):
                     await close_within(close_timeout_s, stack.pop_all(), runtime, fence._monitor)
 
     @classmethod
+    @explain_arguments("write Fence.start([tool, …], connection=…), with each option by name", suggest_keywords=False)
     def start(cls, tools: Iterable[object], **options: Unpack[FenceOptions]) -> "Fence":
         """Open a fence on a background thread, for programs without an event loop. Takes the options of `open`.
 

@@ -31,6 +31,7 @@ from typing import Any
 
 from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import CallIdentity, ModelCall, current_model_call
+from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.adk_events import (
@@ -88,6 +89,7 @@ class FencePlugin(BasePlugin):
 
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         super().__init__("epochfence")
+        warn_if_not_fence("FencePlugin", fence)
         self._fence = fence
         self._restore = restoring.checked(restore)
 

@@ -48,6 +48,7 @@ from typing import Annotated, Any, NotRequired, TypeAlias
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, ModelCall
+from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import langchain_replay, langchain_turns, langgraph_runs
 from epochfence.agents.history.langchain_history import build_history, with_bookmark
@@ -119,6 +120,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         super().__init__()
+        warn_if_not_fence("FenceMiddleware", fence)
         self._fence = fence
         self._restore = restoring.checked(restore)
 
@@ -393,7 +395,7 @@ def _build_identity(request: ToolCallRequest) -> CallIdentity:
     """Identify a call by its thread, its model message, and its position among calls with the same id."""
     thread_id = langgraph_runs.get_thread_id(request.runtime.config)
     if thread_id is None:
-        raise UsageError('give the agent a checkpointer, and invoke it with config={"configurable": {"thread_id": …}}')
+        raise UsageError('invoke the agent with config={"configurable": {"thread_id": …}}')
     tool_call_id = request.tool_call["id"]
     name_and_args = request.tool_call["name"], request.tool_call["args"]
     messages = get_messages(request.state)

@@ -20,6 +20,7 @@ from typing import Any, Literal, NamedTuple
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ModelCall
+from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import ordering, provider_messages, rules
 from epochfence.agents.history.loop_messages import LoopMessageWriter, list_results
@@ -33,13 +34,16 @@ from epochfence.agents.history.provider_messages import (
 from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.history.turns import Turn, TurnIds, create_exclusive_run, find_current_turn
 from epochfence.agents.restoring import History, Restore, Restored
+from epochfence.agents.tool_collection import list_tools
 from epochfence.agents.values.answers import NOT_STORED, serialize_result
 from epochfence.agents.values.model_arguments import InvalidArgumentsError, validate_arguments
 from epochfence.agents.values.serialization import ValueCodec
 from epochfence.calls import TakenBack
 from epochfence.calls.turn_order import TurnId, hash_turn_id
 from epochfence.clients.function_runner import run_in_owner_thread
+from epochfence.clients.misuse import require_attribute
 from epochfence.errors import UsageError, require_type
+from epochfence.system.usage_hints import explain_arguments
 
 __all__ = ["ToolLoop"]
 
@@ -72,6 +76,12 @@ class _ReplyContext(NamedTuple):
     step: str  # identifies the reply, and is part of its calls' ids
 
 
+def _index_by_name(tools: list[Any]) -> dict[str, Callable[..., Any]]:
+    for tool in tools:
+        require_attribute(tool, "__name__", "tool", 'the functions themselves, as [book] or {"book": book}')
+    return {tool.__name__: tool for tool in tools}
+
+
 class ToolLoop:
     """One turn of a hand-written loop. Every method has a `_blocking` version for programs without an event loop.
 
@@ -102,6 +112,7 @@ class ToolLoop:
         assert messages[-1]["content"] == "booked"
     """
 
+    @explain_arguments('ToolLoop(fence, "CONVERSATION", messages, [tool, …])')
     def __init__(
         self,
         fence: Fence,
@@ -117,6 +128,7 @@ class ToolLoop:
         exclusive: bool = False,
         validate: bool | None = None,
     ) -> None:
+        warn_if_not_fence("ToolLoop", fence)
         require_type(str, conversation=conversation)
         if not conversation:
             raise UsageError("conversation is empty: pass a stable id, such as that of the chat or session")
@@ -127,7 +139,7 @@ class ToolLoop:
         self._fence = fence
         self._conversation = conversation
         self._messages = messages
-        self._tools = tools if isinstance(tools, Mapping) else {tool.__name__: tool for tool in tools}
+        self._tools = tools if isinstance(tools, Mapping) else _index_by_name(list_tools(tools))
         self._format = _FORMATS[api]
         self._render = render
         self._writer = LoopMessageWriter(messages, self._format, render)

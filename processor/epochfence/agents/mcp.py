@@ -40,6 +40,7 @@ from weakref import WeakKeyDictionary
 from pydantic import BaseModel, TypeAdapter, ValidationError
 
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer, ModelCall
+from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.missed_calls import Audience
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone, mask_like_server
@@ -83,6 +84,7 @@ class FencedTools(Extension):
     identifier = "dev.epochfence/fence"
 
     def __init__(self, fence: Fence) -> None:
+        warn_if_not_fence("FencedTools", fence)
         self._fence = fence
 
     async def intercept_tool_call(

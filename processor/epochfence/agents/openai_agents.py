@@ -46,6 +46,7 @@ from weakref import WeakKeyDictionary, finalize
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ModelCall, current_model_call
+from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import openai_agents_items
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
@@ -121,6 +122,7 @@ def fenced_tool(
 
     The SDK cannot resume a cancelled run, so cancelling one undoes its running calls.
     """
+    warn_if_not_fence("fenced_tool(function, fence)", fence)
     if isinstance(function, FunctionTool):
         if options:
             raise UsageError(f"{function.name} is already a FunctionTool: pass {', '.join(options)} to function_tool")
@@ -289,6 +291,7 @@ def fenced_run(
     - `exclusive`: fail with SupersededError once a newer exclusive run or a rollback with `after_turn` starts. The
       RunConfig identifies the run, so create a new one each time.
     """
+    warn_if_not_fence("fenced_run(fence, conversation)", fence)
     require_type(str, conversation=conversation)
     if not conversation:
         raise UsageError("conversation is empty: pass a stable id, such as that of the chat or session")

@@ -39,6 +39,7 @@ from pydantic import TypeAdapter
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import MissedCall, ModelCall
+from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.framework_tools import FENCED_NAME_KEY, build_unknown_tool_error, call_fenced_stub
 from epochfence.agents.history import matching, recorded_result
@@ -120,6 +121,7 @@ class FenceCapability(AbstractCapability[Any]):
     _exclusive_run: ExclusiveRun | None = None
 
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
+        warn_if_not_fence("FenceCapability", fence)
         self._fence = fence
         self._restore = restoring.checked(restore)
 

@@ -41,6 +41,7 @@ from epochfence.calls.advice.rules import AdviceInputs, ErrorSummary
 from epochfence.calls.call_log import parse_json_object
 from epochfence.clients.function_runner import should_record_messages
 from epochfence.clients.outcomes import Committed, Failed
+from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.messages import is_withheld, safe_str
 from epochfence.errors import MisplacedError
@@ -225,6 +226,8 @@ class ResultConverter:
         """Return what to tell the model when an option's callback raised. Only `no_effect` errors are quoted."""
         self._invocation.withhold_sensitive_message(error)
         if not self._tool.declared_errors.covers(error):
+            if fix := suggest_fix(error):
+                self._tool.warn_once(f"{option} failed", what_to_do=fix)
             return f"{option} failed ({type(error).__name__})"
         self._declared_error = error
         return self._invocation.arguments.redact(format_error_for_model(error))

@@ -43,6 +43,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.system.event_loops import LoopThread, find_running_loop, wait_for_coroutine
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import ThreadPool, start_spare_threads
+from epochfence.system.usage_hints import explain_arguments, explain_context
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
@@ -95,6 +96,7 @@ class BlockingConnection:
         self._loop.call_soon_threadsafe(act, *args)
 
 
+@explain_context("use a plain `with`, or epochfence.clients.connect in async code")
 @contextmanager
 def connect(settings: "Settings | str | None" = None) -> Iterator[BlockingConnection]:
     """Open a connection to a log, with an event loop in a thread of its own, and close both at the end.
@@ -159,9 +161,11 @@ def waiting(
 ) -> "Callable[Concatenate[Planner, Parameters], Value]":
     """Wrap a method of the async planner as a blocking method with the same signature."""
 
+    explained = explain_arguments(f"the options of {method.__name__}() by name, after its required arguments")(method)
+
     @wraps(method)
     def wait(self: "Planner", /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Value:
-        return self._connection.wait_for(method(self._planner, *args, **kwargs))
+        return self._connection.wait_for(explained(self._planner, *args, **kwargs))
 
     return wait
 

@@ -76,7 +76,9 @@ def for_business_key(kind: str, *key: str) -> str:
 def _join_parts(*parts: str) -> str:
     """Join the parts unambiguously, and hash the result if it is too long for a call_id."""
     if not all(parts):
-        raise UsageError("a part of the call's id is empty, so different calls could get the same id")
+        raise UsageError(
+            "a part of the call's id is empty, so different calls could get the same id. Pass non-empty ids"
+        )
     try:
         # A quoted part contains no slash, so different lists of parts give different texts.
         text = "/".join([part if _needs_no_quoting(part) else quote(part, safe=":@+=,-._") for part in parts])

@@ -231,7 +231,7 @@ class DecisionsTopic(_FencedTopic):
 
     def as_future_message(self, *args: Any, **kwargs: Any) -> FutureMessage:
         """Raises UsageError, because only the processor writes decisions."""
-        raise UsageError(f"only the processor writes to {self}")
+        raise UsageError(f"only the processor writes to {self}: send events to their own topics")
 
     async def _decode_committed(self, message: Message, *, propagate: bool = False) -> EventT[Any]:
         """Decode a decision. An undecodable record raises LogError, which stops the worker."""

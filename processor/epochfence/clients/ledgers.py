@@ -78,7 +78,7 @@ def to_stored_name(name: str) -> str:
     except UnicodeEncodeError:
         raise UsageError("the name of a ledger is not UTF-8") from None
     if not encoded:
-        raise UsageError("the name of a ledger is empty")
+        raise UsageError("the name of a ledger is empty: pass one, such as 'orders'")
     return ledgers.shorten_ledger_name(name)
 
 

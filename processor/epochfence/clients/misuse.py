@@ -5,6 +5,7 @@ Errors keep the class that Python raises for the same mistake. An argument that 
 
 import inspect
 from functools import lru_cache
+from pathlib import PurePath
 
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
@@ -34,6 +35,8 @@ def require_async_connection(connection: object) -> None:
 
 def require_settings(settings: object) -> None:
     expected = "epochfence.settings.load_settings(bootstrap_servers=..., kafka={...}), or None for the defaults"
+    if isinstance(settings, PurePath):
+        expected = 'the string f"file:{path}" to connect to a log in a file, or ' + expected
     require_attribute(settings, "topic_prefix", "settings", expected)
 
 

@@ -8,6 +8,7 @@ Only `epochfence_cluster` has external requirements, which depend on `EPOCHFENCE
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from types import CoroutineType, FunctionType
 from typing import Any
 
 import pytest
@@ -18,6 +19,21 @@ from epochfence.testing.direct_calls import unfenced
 from epochfence.testing.memory import MemoryCluster
 from epochfence.testing.memory_fence import MemoryFence
 from epochfence.testing.real_cluster import RealCluster, run_real_cluster
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_makereport(call: "pytest.CallInfo[None]") -> None:
+    """Add the fix to the failure of a test that forgot to call `memory_fence` or to await `probe`."""
+    error = None if call.excinfo is None else call.excinfo.value
+    if type(error) is not AttributeError:
+        return
+    target = error.obj
+    if type(target) is FunctionType and target.__module__ == __name__:
+        error.add_note("memory_fence is a factory: write `with memory_fence([tool]) as fence:`, and use that fence")
+    elif (
+        type(target) is CoroutineType and target.__qualname__ == "probe" and "epochfence" in target.cr_code.co_filename
+    ):
+        error.add_note("probe is async: write `await probe(…)`, or probe_blocking(…) in a plain test")
 
 
 @pytest.fixture

@@ -4,13 +4,15 @@ import inspect
 import re
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
 
-from epochfence.agents import Fence, durations, fenced, this_call
+from epochfence.agents import Fence, NotDone, durations, fenced, this_call
+from epochfence.agents.loop import ToolLoop
 from epochfence.errors import UsageError
-from epochfence.testing import MemoryFence, probe_blocking, run, unfenced
+from epochfence.testing import MemoryCluster, MemoryFence, probe, probe_blocking, run, unfenced
 
 
 def reserve(seat: int) -> None: ...
@@ -49,6 +51,11 @@ NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, probe_b
         ("fenced(unlogged='seats')(reserve)", UsageError, "Did you mean 'seat'?"),
         ("fenced(undo=None)(reserve)(1)", UsageError, "Add this function to the list"),
         ("book(1)", UsageError, "fence.step("),
+        ("book(1)", UsageError, " from epochfence.agents."),
+        ("fenced(resource='seat')", UsageError, "resource=lambda args:"),
+        ("fenced(unlogged=True)", TypeError, "unlogged=["),
+        ("Fence.start([book], 'file:a')", TypeError, "connection="),
+        ("ToolLoop(fence, 'a', [], [{}])", AttributeError, "the functions themselves"),
         ("this_call()", UsageError, "undo.uuid"),
         ("unfenced(book)", TypeError, "`with unfenced():`"),
         ("probe_blocking(book, {})", TypeError, "observe=FUNCTION"),
@@ -57,7 +64,7 @@ NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, probe_b
 def test_a_mistake_gets_its_fix(statement, error, fix):
     async def main():
         async with MemoryFence.open([book]) as fence:
-            names = NAMES | {"fence": fence, "book": book}
+            names = NAMES | {"fence": fence, "book": book, "ToolLoop": ToolLoop}
             exec(f"async def mistake():\n    {statement}", names)
             with pytest.raises(error, match=re.escape(fix)):
                 await names["mistake"]()
@@ -105,3 +112,47 @@ def test_each_time_option_of_a_fence_is_checked(long, short, warning_count):
     with capture_logs() as logs:
         run(main())
     assert sum("unit" in line["event"] for line in logs) == warning_count
+
+
+@pytest.mark.parametrize(
+    ("options", "fix"),
+    [
+        ({"undo": lambda undo: this_call()}, "undo.uuid"),
+        ({"undo": lambda undo: undo.arg}, "Did you mean 'args'?"),
+        ({"undo": lambda undo: undo["seat"]}, "undo.args[NAME]"),
+        ({"undo": lambda undo: undo.args["sea"]}, "no such argument"),
+        ({"undo": None, "resource": lambda args: args.seat}, "args['seat']"),
+        ({"undo": None, "resource": lambda args: args["sea"]}, "no such argument"),
+        ({"undo": None, "refused": ValueError}, "no_effect=ValueError"),
+    ],
+)
+def test_a_mistake_in_a_callback_logs_its_fix(options, fix):
+    async def fail(seat: int) -> None:
+        raise OSError
+
+    async def main():
+        tool = fenced(**options)(fail)
+        async with Fence.open([tool], connection=MemoryCluster().connect()) as fence:
+            with fence.step("a", step=1, tool_call_id="b"), pytest.raises(NotDone):
+                await tool(1)
+
+    with capture_logs() as logs:
+        run(main())
+    assert any(fix in line.get("what_to_do", "") for line in logs)
+
+
+def test_an_adapter_warns_of_tools_in_place_of_its_fence():
+    with capture_logs() as logs:
+        ToolLoop([book], "a", [], [book])
+    assert "got a list as its fence" in logs[0]["what_to_do"]
+
+
+def test_the_plugin_explains_a_probe_that_was_not_awaited():
+    from epochfence.testing.plugin import pytest_runtest_makereport
+
+    report = probe(book, {}, observe=list)
+    with pytest.raises(AttributeError) as raised:
+        assert report.ok
+    report.close()
+    pytest_runtest_makereport(SimpleNamespace(excinfo=raised))
+    assert "probe_blocking" in raised.value.__notes__[0]

@@ -16,6 +16,7 @@ import warnings
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from epochfence.agents.adapter_hints import suggest_adapter
 from epochfence.agents.history.model_messages import KeyConflictWarning, RepeatedCallWarning
 from epochfence.agents.identity.changed_tools import CallMatcher
 from epochfence.agents.identity.instance_tags import get_identifying_attributes, is_digest_tag
@@ -62,8 +63,8 @@ def resolve_identity(
     try:
         if site is None:
             raise UsageError(
-                "call it within fence.step(…), or add the fence's adapter to your agent. For a new thread, wrap its "
-                "target in epochfence.agents.carry(function)"
+                f"call it within fence.step(…), or add the fence's adapter to your agent ({suggest_adapter()}). "
+                "For a new thread, wrap its target in epochfence.agents.carry(function)"
             )
         if model_call is None:
             return _identify_by_step(fence, arguments, site.step, matcher)
@@ -72,7 +73,7 @@ def resolve_identity(
         raise UsageError(
             f"{tool.name} is fenced, but the call has no identity by which to recognize a retry: {error}. "
             "Alternatively, use @fenced(key=…), or `with epochfence.testing.unfenced():` in a unit test"
-        ) from error
+        ) from None
 
 
 def get_call_fingerprint(arguments: CallArguments) -> str:
@@ -212,7 +213,10 @@ def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, mod
             keys.append(key)
     if not keys:
         reason = "it gave None or an empty text" if cause is None else f"it raised {type(cause).__name__}"
-        raise NoKeyError(f"{arguments.tool.name}: its key= cannot make a key from these arguments: {reason}") from cause
+        raise NoKeyError(
+            f"{arguments.tool.name}: its key= cannot make a key from these arguments: {reason}. "
+            'It gets a dict of the arguments, and must return a value, as in key=lambda args: args["PARAMETER"]'
+        ) from cause
     return keys
 
 

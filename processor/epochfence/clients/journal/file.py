@@ -331,14 +331,15 @@ class _JournalConnection:
             ((version,),) = execute("SELECT version FROM epochfence_journal_format", {}).fetchall()
         if version != FORMAT_VERSION:
             raise UsageError(
-                f"the journal {self._path} has format {version}, but this release supports {FORMAT_VERSION}"
+                f"the journal {self._path} has format {version}, but this release supports {FORMAT_VERSION}. "
+                "Use the release that wrote it"
             )
 
     def _check_existing_schema(self, execute: Callable[..., sqlite3.Cursor]) -> bool:
         """Return True for an existing journal and False for an empty database. Otherwise raise UsageError."""
         names = execute("SELECT name FROM sqlite_master").fetchall()
         if names and ("epochfence_journal_format",) not in names:
-            raise UsageError(f"{self._path} is another program's database, not a journal")
+            raise UsageError(f"{self._path} is another program's database, not a journal: choose another path")
         return bool(names)
 
     @contextmanager

@@ -112,7 +112,8 @@ class SqlJournal:
             raise _to_journal_error(error) from None
         if version != FORMAT_VERSION:
             raise UsageError(
-                f"the journal in the database has format {version}, but this release supports {FORMAT_VERSION}"
+                f"the journal in the database has format {version}, but this release supports {FORMAT_VERSION}. "
+                "Use the release that wrote it"
             )
         if async_standby_count and asynchronous_standby != "accept":
             warning = (

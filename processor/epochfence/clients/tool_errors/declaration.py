@@ -58,7 +58,10 @@ def parse_error_matchers(option: object) -> tuple[ErrorMatcher, ...]:
         return ()
     is_non_exception_class = isinstance(option, type) and not issubclass(option, BaseException)
     if not callable(option) or is_non_exception_class or inspect.iscoroutinefunction(option):
-        raise UsageError(f"no_effect takes exception classes and plain predicates such as is_refusal: {option!r:.60}")
+        raise UsageError(
+            f"no_effect takes exception classes and plain predicates such as is_refusal, not {option!r:.60}. "
+            "Write no_effect=is_refusal, or a class without quotes or parentheses"
+        )
     user_code.register_calling_package()
     return (option,)
 

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 
+from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.user_code import find_user_frame
 from epochfence.protocol.conventions.reason_codes import sanitize_detail
@@ -87,12 +88,16 @@ def format_refusal_reason(error: BaseException) -> str:
 
 
 def locate_error(error: BaseException) -> dict[str, str]:
-    """Return logging fields: `at` is the line in user code, and `raised_at` the library line that raised, if any."""
+    """Return logging fields: `at` is the line in user code, and `raised_at` the library line that raised, if any.
+
+    A misuse of epochfence's own API also gets `what_to_do`.
+    """
+    advice = {"what_to_do": fix} if (fix := suggest_fix(error)) else {}
     innermost = list(traceback.walk_tb(error.__traceback__))[-1]
     user_frame = find_user_frame(error)
     if user_frame is None or user_frame == innermost:
-        return {"at": _format_frame(*innermost)}
-    return {"at": _format_frame(*user_frame), "raised_at": _format_frame(*innermost)}
+        return {"at": _format_frame(*innermost)} | advice
+    return {"at": _format_frame(*user_frame), "raised_at": _format_frame(*innermost)} | advice
 
 
 def _format_frame(frame: FrameType, line: int) -> str:
