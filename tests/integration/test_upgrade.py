@@ -1,7 +1,8 @@
-"""A running system goes from 0.1.0 to this version, slot by slot, while agents of both versions call tools."""
+"""A running system goes from 0.1.0 or 0.6.0 to this version, slot by slot, while agents call tools."""
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 from collections import Counter
@@ -10,12 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from epochfence.agents import Fence
+from epochfence.settings import load_settings
 from tests.support.processes.verbs import environment, run_verb
-from tests.support.releases import earlier_version
-from tests.support.releases.earlier_version import environment_of
+from tests.support.releases import earlier_version, upgrade_replica
+from tests.support.releases.earlier_version import VERSION_0_6_0, environment_of, unpack_commit
 from tests.support.releases.rolling_upgrade import SOME_CALLS, agent, restart, rules_of, slot
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
 
@@ -72,3 +76,61 @@ def test_an_upgrade_loses_and_doubles_no_call(cluster: Cluster, prefix: str, ear
         old.start()
         assert old.wait_exit() == 4
         assert "rules 3" in old.excerpt()
+
+
+@pytest.mark.timeout(600)
+def test_a_rolling_upgrade_from_0_6_0_leaves_exactly_the_confirmed_orders(cluster, prefix, tmp_path, monkeypatch):
+    """The steps of docs/guides/upgrade.md. They allow any order, so processors and replicas take turns."""
+    monkeypatch.chdir(tmp_path)
+    released = unpack_commit(VERSION_0_6_0, tmp_path / "released")
+    where = ("--bootstrap-servers", cluster.bootstrap_servers, "--prefix", prefix)
+    outcomes = {}
+
+    def list_orders():
+        return sorted(row.name.partition(".")[0] for row in upgrade_replica.ROWS.iterdir())
+
+    def start_replica(name, variables):
+        return stack.enter_context(agent(name, tmp_path, sandbox.bootstrap, prefix, variables, "upgrade_replica.py"))
+
+    def wait_for_calls():
+        for replica in replicas:
+            replica.wait_for(SOME_CALLS)
+
+    async def check_backend():
+        settings = load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)
+        confirmed = sorted(order for order, outcome in outcomes.items() if outcome == "done")
+        async with Fence.open(upgrade_replica.TOOLS, connection=settings) as fence:
+            await asyncio.to_thread(until, lambda: set(list_orders()) <= set(confirmed), "the last undos")
+            with fence.step("old0-timely-0", step=1, tool_call_id="a"):
+                assert await upgrade_replica.timely("old0-timely-0") == "booked"
+            assert list_orders() == confirmed
+            for order in ("old0-timely-0", "old1-lost-0"):
+                await fence.rollback(order)
+                confirmed.remove(order)
+        assert list_orders() == confirmed
+
+    with Sandbox(cluster, prefix, tmp_path, partitions=2) as sandbox, ExitStack() as stack:
+        apply = [sys.executable, "-m", "epochfence", "topics", "apply", "--partitions", "2", *where]
+        subprocess.run(apply, env=environment_of(released), check=True)
+        slots = [slot(name, sandbox) for name in SLOTS[:2]]
+        for processor in slots:
+            restart(processor, released)
+        replicas = [start_replica(f"old{index}", environment_of(released)) for index in range(2)]
+        wait_for_calls()
+
+        for index, processor in enumerate(slots):
+            outcomes |= replicas[index].stop()
+            replicas[index] = start_replica(f"new{index}", environment())
+            wait_for_calls()
+            restart(processor, None)
+            wait_for_calls()
+        for replica in replicas:
+            outcomes |= replica.stop()
+
+        assert {order.split("-")[1] for order, outcome in outcomes.items() if outcome == "not_done"} == {"late"}
+        asyncio.run(check_backend())
+        for processor in slots:
+            assert processor.stop() == 0
+        verified = run_verb("audit", "verify", *where)
+        assert verified.returncode == 0, verified.stdout + verified.stderr
+        sandbox.check()

@@ -1,4 +1,4 @@
-"""A daemon of 0.2.0 is killed, and one of this version takes over its log and its state directory."""
+"""A daemon of 0.2.0 or 0.6.0 is killed, and one of this version takes over its log and its state directory."""
 
 import asyncio
 from collections.abc import Iterator
@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
+import epochfence
 from epochfence.clients import connect
 from epochfence.settings import load_settings
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
-from tests.support.releases.earlier_version import VERSION_0_2_0, unpack_commit
+from tests.support.releases.earlier_version import VERSION_0_2_0, VERSION_0_6_0, unpack_commit
 from tests.support.waiting import until
 
 BY_RESULT = 'undo = "cancel_booking"\nundo_arguments = { reference = "$.result.structuredContent.reference" }\n'
@@ -34,10 +35,29 @@ RELEASED_IDS = {
 }
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """With these variables a client starts version 0.2.0."""
-    return {"PYTHONPATH": str(unpack_commit(VERSION_0_2_0, tmp_path_factory.mktemp("released")))}
+class Installation:
+    """A released version, which a client starts if it has `variables`."""
+
+    def __init__(self, commit: str, directory: Path) -> None:
+        self.commit = commit
+        self._link = directory / "installed"
+        self._link.symlink_to(unpack_commit(commit, directory))
+        self.variables = {"PYTHONPATH": str(self._link)}
+
+    def upgrade(self) -> dict[str, str]:
+        """Return the variables that start this version."""
+        if self.commit == VERSION_0_2_0:
+            return {}
+        # Later releases count PYTHONPATH as part of a client's account, so replace the package in place, as pip does.
+        self._link.unlink()
+        self._link.symlink_to(Path(epochfence.__file__).parents[1])
+        return self.variables
+
+
+# A preloaded interpreter would keep the old package after it has been replaced.
+@pytest.fixture(params=[VERSION_0_2_0, pytest.param(VERSION_0_6_0, marks=pytest.mark.cold_start)])
+def released(request: pytest.FixtureRequest, tmp_path: Path) -> Installation:
+    return Installation(request.param, tmp_path / "released")
 
 
 @pytest.fixture
@@ -63,7 +83,8 @@ def book_with_keys(fence: Fence, **variables: str) -> list[str]:
         fence.let("said")
         until(lambda: fence.held() == [], "the seat to be free")
         until(lambda: "isError" not in client.call("book-order", seat="1", order="undone"), "the key to be free")
-        return [words(client.call("book-order", seat="2", order=key)) for key in ("undone", "o1", {"b": [2], "a": 1})]
+        orders = (("1", "undone"), ("2", "o1"), ("2", {"b": [2], "a": 1}))
+        return [words(client.call("book-order", seat=seat, order=key)) for seat, key in orders]
 
 
 def test_keys_have_their_released_call_ids_where_no_account_is_involved(fence: Fence) -> None:
@@ -72,13 +93,15 @@ def test_keys_have_their_released_call_ids_where_no_account_is_involved(fence: F
     assert ids_of_keys(fence) == RELEASED_IDS
 
 
-def test_a_key_of_the_released_version_has_no_second_effect(fence: Fence, released: dict[str, str]) -> None:
-    first = book_with_keys(fence, **released, SHOP_TOKEN="t")
-    with fence.client(**released, SHOP_TOKEN="t") as client:
+@pytest.mark.rotating(one_in=2)
+def test_a_key_of_the_released_version_has_no_second_effect(fence: Fence, released: Installation) -> None:
+    first = book_with_keys(fence, **released.variables, SHOP_TOKEN="t")
+    with fence.client(**released.variables, SHOP_TOKEN="t") as client:
         client.call("big", size=1_000_000, order="large")
     fence.kill_daemon()
-    assert ids_of_keys(fence) == RELEASED_IDS
-    with fence.client(SHOP_TOKEN="t") as client:
+    if released.commit == VERSION_0_2_0:  # later releases add the account to the id
+        assert ids_of_keys(fence) == RELEASED_IDS
+    with fence.client(**released.upgrade(), SHOP_TOKEN="t") as client:
         keys = ("undone", "o1", {"a": 1, "b": [2]})
         repeats = [client.call("book-order", seat=seat, order=key) for seat, key in zip("122", keys, strict=True)]
         assert list(map(words, repeats)) == first
@@ -87,8 +110,9 @@ def test_a_key_of_the_released_version_has_no_second_effect(fence: Fence, releas
     assert fence.held() == ["1", "2", "2"]
 
 
-def test_the_undos_that_the_released_version_owes_are_paid(fence: Fence, released: dict[str, str]) -> None:
-    victim = fence.client(**released).__enter__()
+@pytest.mark.rotating(one_in=2)
+def test_the_undos_that_the_released_version_owes_are_paid(fence: Fence, released: Installation) -> None:
+    victim = fence.client(**released.variables).__enter__()
     victim.call("book", seat="wanted")
     fence.let("no-undo")
     late = victim.begin("book-late", seat="answered late", say_when="said")
@@ -100,6 +124,6 @@ def test_the_undos_that_the_released_version_owes_are_paid(fence: Fence, release
     fence.kill_daemon()
     victim.leave()
     (fence.data / "no-undo").unlink()
-    with fence.client():
+    with fence.client(**released.upgrade()):
         until(lambda: fence.held() == ["wanted"], "the seats to be free", 60)
         until(lambda: "open calls: 0" in fence.verb("status").stdout, "the calls to be over", 60)

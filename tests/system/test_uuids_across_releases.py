@@ -1,4 +1,4 @@
-"""Replicas of 0.5.0 and of this version end each other's calls with the UUID that the backend has."""
+"""Replicas of 0.5.0 or 0.6.0 and of this version end each other's calls with the UUID that the backend has."""
 
 import signal
 import subprocess
@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.logs.file_log import end_processors
 from tests.support.processes.verbs import environment
-from tests.support.releases.earlier_version import environment_of, unpack_commit
+from tests.support.releases.earlier_version import VERSION_0_5_0, VERSION_0_6_0, environment_of, unpack_commit
 
 PROGRAM = """
 import os, signal, sys, threading
@@ -59,13 +59,15 @@ with Fence.start(tools, connection="file:log.epochfence") as fence:
 """
 
 
+@pytest.mark.rotating(one_in=2)
+@pytest.mark.parametrize("release", [VERSION_0_5_0, VERSION_0_6_0])
 @pytest.mark.parametrize("is_old_first", [True, False])
-def test_open_and_committed_calls_are_retried_looked_up_and_undone(tmp_path, is_old_first):
+def test_open_and_committed_calls_are_retried_looked_up_and_undone(tmp_path, is_old_first, release):
     def run(variables, *arguments):
         command = [sys.executable, "-c", PROGRAM, *arguments]
         return subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=140)
 
-    versions = [environment_of(unpack_commit("5ed45c3", tmp_path / "old")), environment()]
+    versions = [environment_of(unpack_commit(release, tmp_path / "old")), environment()]
     maker, other = versions if is_old_first else reversed(versions)
     rows = tmp_path / "rows"
     rows.mkdir()

@@ -21,20 +21,16 @@ _PATIENCE_S = 90.0
 
 
 class Agent:
-    """tests/support/releases/upgrade_client.py under one of the versions."""
+    """upgrade_client.py or upgrade_replica.py under one of the versions."""
 
-    def __init__(self, name: str, directory: Path, log: str, prefix: str, variables: dict[str, str]) -> None:
+    def __init__(
+        self, name: str, directory: Path, log: str, prefix: str, variables: dict[str, str], program: str
+    ) -> None:
         self.name = name
         self._out, self._err = directory / f"{name}.out", directory / f"{name}.err"
         with self._out.open("wb") as out, self._err.open("wb") as err:
             self.process = subprocess.Popen(
-                [
-                    sys.executable,
-                    str(ROOT / "tests" / "support" / "releases" / "upgrade_client.py"),
-                    name,
-                    log,
-                    prefix,
-                ],
+                [sys.executable, str(ROOT / "tests" / "support" / "releases" / program), name, log, prefix],
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=err,
@@ -62,9 +58,11 @@ class Agent:
 
 
 @contextmanager
-def agent(name: str, directory: Path, log: str, prefix: str, variables: dict[str, str]) -> Iterator[Agent]:
+def agent(
+    name: str, directory: Path, log: str, prefix: str, variables: dict[str, str], program: str = "upgrade_client.py"
+) -> Iterator[Agent]:
     """It does not outlive the test."""
-    started = Agent(name, directory, log, prefix, variables)
+    started = Agent(name, directory, log, prefix, variables, program)
     try:
         yield started
     finally:

@@ -1,0 +1,54 @@
+"""A log file and an export that a release has written open with nothing missing, and the same program continues.
+
+0.1.0 had no file log. tests/integration/test_upgrade.py and tests/replay/test_golden_histories.py read its topics.
+"""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.logs.file_log import address, end_processors, proof_of
+from tests.support.processes.verbs import environment
+from tests.support.releases import earlier_version
+from tests.support.releases.rolling_upgrade import agent
+
+RELEASES = {name: commit for name, commit in vars(earlier_version).items() if name.startswith("VERSION_")}
+CALLS = 18  # enough for the program's third round, whose calls are undone
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize("release", RELEASES)
+def test_every_decision_is_read_and_the_log_continues(release, tmp_path):
+    old = earlier_version.environment_of(earlier_version.unpack_commit(RELEASES[release], tmp_path / "old"))
+    new, log, path = environment(), address(tmp_path), tmp_path / "agent.epochfence"
+
+    def run_program(name, variables):
+        try:
+            with agent(name, tmp_path, log, "epochfence.", variables) as running:
+                running.wait_for(CALLS)
+                return running.stop()
+        finally:
+            end_processors(path)
+
+    def run_command(variables, *arguments):
+        command = [sys.executable, "-m", "epochfence", *arguments]
+        return subprocess.check_output(command, cwd=tmp_path, env=variables, timeout=120)
+
+    def read_decisions(variables, source):
+        return list(map(json.loads, run_command(variables, "decisions", "--json", "--log", source).splitlines()))
+
+    outcomes = run_program("old", old)
+    assert set(outcomes.values()) == {"Committed", "Compensated"}
+    expected = read_decisions(old, log)
+    assert len(expected) >= 2 * len(outcomes)
+    run_command(old, "audit", "export", "backup", "--log", log)
+
+    run_command(new, "import", "backup", "--log", "file:restored")
+    for source, rewritten in ((log, ()), ("file:restored", ("checkpoint",))):  # an import has new topic ids
+        for before, after in zip(expected, read_decisions(new, source), strict=True):
+            assert [key for key in before if after[key] != before[key] and key not in rewritten] == []
+    outcomes |= run_program("new", new)
+    proof = proof_of(path)
+    assert (proof.findings, proof.counts["calls"]) == ([], len(outcomes))
