@@ -28,7 +28,7 @@ _ADDITIONS = {Difference.ADDED, Difference.ADDED_NONE, Difference.ADDED_DEFAULT}
 
 def has_same_signature(arguments: CallArguments, logged: StoredArguments) -> bool:
     """Compare the tool's parameters and the classes in their annotations. Other classes may still have changed."""
-    return logged.signature == arguments.stored.signature
+    return logged.signature in (arguments.stored.signature, arguments.tool.parameters.legacy_digest)
 
 
 def secrets_differ(current: StoredArguments, logged: StoredArguments) -> bool:

@@ -5,14 +5,14 @@ has changed the tool.
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from functools import cached_property
 from hashlib import sha256
 from inspect import Parameter
 from typing import Any
 
-from epochfence.agents.values.classes import get_class_fields, is_secret, iter_classes
+from epochfence.agents.values.classes import get_class_fields, get_field_values, is_secret, iter_classes
 from epochfence.agents.values.context_parameters import declares_context, is_context
 from epochfence.agents.values.serialization import StoredValue, ValueCodec
 from epochfence.clients.bodies import NoBodyError, as_bytes
@@ -88,15 +88,43 @@ class ToolParameters:
     @cached_property
     def digest(self) -> str:
         """A digest of the parameters, annotations and defaults, including the fields of annotated classes."""
+        return self._compute_digest(_describe_class_with_sorted_sets)
+
+    @cached_property
+    def legacy_digest(self) -> str:
+        """The digest as releases up to 0.6.0 logged it, with the sets in field defaults in this process's order."""
+        return self._compute_digest(_describe_class)
+
+    def _compute_digest(self, describe_class: Callable[[type], str]) -> str:
         lines = [getattr(self._function, "__qualname__", ""), *sorted(self._unlogged)]
         for name in self.signature.parameters:
             annotation = self.codecs[name].annotation
             if name not in self.contexts:
                 lines.append(f"{name} {annotation!r} {self.stored_defaults.get(name)}")
-                lines += map(_describe_class, iter_classes(annotation))
+                lines += map(describe_class, iter_classes(annotation))
         text = _PROCESS_SPECIFIC.sub("", "\n".join(lines))
         return sha256(text.encode(errors="replace")).hexdigest()[:8]
 
 
 def _describe_class(cls: type) -> str:
     return repr(list(cls)) if issubclass(cls, Enum) else repr(get_class_fields(cls))
+
+
+def _describe_class_with_sorted_sets(cls: type) -> str:
+    text = _describe_class(cls)
+    for items in _iter_sets([field.default for field in get_class_fields(cls).values()], set()):
+        if not all(isinstance(item, int | float) for item in items):  # numbers have the same order in every process
+            reprs = list(map(repr, items))
+            text = text.replace("{" + ", ".join(reprs) + "}", "{" + ", ".join(sorted(reprs)) + "}")
+    return text
+
+
+def _iter_sets(value: Any, seen_ids: set[int]) -> Iterator[set[Any] | frozenset[Any]]:
+    if id(value) in seen_ids:
+        return
+    seen_ids.add(id(value))
+    if isinstance(value, set | frozenset):
+        yield value
+    fields = value if isinstance(value, dict) else get_field_values(value)
+    for child in value if isinstance(value, list | tuple) else (fields or {}).values():
+        yield from _iter_sets(child, seen_ids)
