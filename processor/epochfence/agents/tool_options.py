@@ -195,7 +195,7 @@ class FencedTool:
     @cached_property
     def has_unlogged(self) -> bool:
         """Whether the tool has `unlogged` parameters, or secrets among its defaults."""
-        return bool(self.unlogged or list(iter_secrets(self.defaults)))
+        return bool(self.unlogged or list(iter_secrets(self.defaults, in_sets=True)))
 
     @cached_property
     def parameters(self) -> ToolParameters:

@@ -32,13 +32,20 @@ _NAME_VALUE_PATTERNS = (
 )
 _NAME_VALUE_ITEM = re.compile(r"([\w.-]{1,64})(?:=|: ?)(.+)", re.DOTALL)
 _SECRET_LIKE_SUBCOMMAND = re.compile(r"(auth|secret|token|credential|cookie|pass|pin)s?")
+# The user and password of a URL. The password may contain "/", but "https://host:8443/@ada" has a port and a path.
+_URL_LOGIN = (
+    r"(?<=://)(?:[^\s/]+"
+    r"|(?!(?:(?<=http://)|(?<=https://))[^\s/]*:\d{1,5}/)[^\s/:\[]*:[^\s@'\"]+)"
+)
+_PRINTED_COLLECTION = r"[\[{](?:[^\[\]{}]|[\[{][^\[\]{}]*[\]}])*[\]}](?![^\s;,)\]}])"  # up to two levels deep
 _CREDENTIAL_IN_ERROR = re.compile(
-    r"(?<=://)[^\s/@]+(?=@)"  # the user and password of a URL
+    rf"{_URL_LOGIN}(?=@)"
     r"|(?<=[?&])([\w.-]{1,64}=)[^\s&'\"]+"  # a value in a query
     # A token, or a header value. Requiring a digit spares messages such as "password: required".
     rf"|(\b(?:Bearer|Basic) |(?i:{_SECRET_KEYWORDS}): (?=[\w.~+/=-]*\d))[\w.~+/=-]{{8,}}"
     # Password=x in a connection string, and 'password': 'x' or ['password', 'x'] in a printed value
-    rf"|((?i:{_SECRET_KEYWORDS}|passwd|pwd|cookie)(?:=|['\"][:,] ?))(?:'[^']*'|\"[^\"]*\"|[^\s;]+)"
+    rf"|((?i:{_SECRET_KEYWORDS}|passwd|pwd|cookie)(?:=| +=(?!=) *|['\"] ?[:,] ?))"
+    rf"(?:'[^']*'|\"[^\"]*\"|{_PRINTED_COLLECTION}|[^\s;]+)"
 )
 _MAX_ERROR_CHARS = 4_000
 
@@ -89,6 +96,6 @@ def mask_credentials(text: str) -> str:
     """Truncate an error message and mask the credentials that HTTP and database clients typically put in it."""
     if len(text) > _MAX_ERROR_CHARS:
         # Truncation may remove the "@" by which a URL's password is recognised.
-        text = re.sub(r"://[^\s/@]+\Z", "://***", text[:_MAX_ERROR_CHARS])
+        text = re.sub(rf"{_URL_LOGIN}\Z", "***", text[:_MAX_ERROR_CHARS])
     # Each group captures a prefix that stays visible, such as "password=".
     return _CREDENTIAL_IN_ERROR.sub(lambda match: f"{match[1] or match[2] or match[3] or ''}***", text)

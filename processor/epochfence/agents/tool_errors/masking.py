@@ -12,10 +12,12 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from decimal import Decimal
 from itertools import groupby, islice
 from numbers import Number
 from types import ModuleType
 from typing import Any, Literal
+from uuid import UUID
 
 from epochfence.agents.values.serialization import is_secret, pack_value
 from epochfence.clients.bodies import NoBodyError
@@ -26,6 +28,7 @@ _SAFE_HEADER = re.compile(r"content-type|retry-after|etag|status|.*rate-?limit.*
 _ERROR_CODE = re.compile(r"[A-Za-z_.]{0,48}|\d[\dA-Z]{1,4}")
 """As in `card_declined`, `ConditionalCheckFailedException` and `23505`."""
 _ORDINARY_WORD = re.compile(r"\W{0,4}(?:[A-Z]?[a-z_.'-]{0,48}|[A-Z_]{1,48}|\d\d?)\W{0,4}")
+_NUMERIC_TYPES = (int, float, Decimal, UUID)
 _MIN_SECRET_LENGTH = 4
 _FRAGMENT_LENGTH = 8
 """Errors may truncate a secret, so any substring of this length is masked."""
@@ -75,7 +78,7 @@ def _iter_possible_secrets(client: object) -> Iterator[str]:
         if not pending:
             return
         value, is_sensitive = pending.popleft()
-        if isinstance(value, str | bytes) or type(value) is int:
+        if isinstance(value, str | bytes) or type(value) in _NUMERIC_TYPES:
             if is_sensitive:
                 yield value.decode(errors="replace") if isinstance(value, bytes) else str(value)
             continue
@@ -92,7 +95,7 @@ def _get_children(value: Any) -> Iterable[tuple[object, Any]]:
         return [("secret", value.get_secret_value())]
     if isinstance(value, Mapping):
         return value.items()
-    if isinstance(value, list | tuple):
+    if isinstance(value, list | tuple | set | frozenset):
         return enumerate(value)
     constants = {name: text for name, text in vars(type(value)).items() if type(text) is str and is_secret_name(name)}
     return (constants | get_attributes(value)).items()
@@ -101,6 +104,11 @@ def _get_children(value: Any) -> Iterable[tuple[object, Any]]:
 def filter_safe_headers(headers: Any) -> dict[str, str]:
     """Keep only the headers that error handlers may need. Any other could carry a session token."""
     return {str(name): str(value) for name, value in headers.items() if _SAFE_HEADER.fullmatch(str(name))}
+
+
+def _inherit_name(parent: str, key: object) -> str:
+    """Return the name by which to judge a dict's item. Everything nested under a secret name is secret."""
+    return parent if is_secret_name(parent) and not is_secret_name(str(key)) else str(key)
 
 
 @dataclass(frozen=True)
@@ -115,13 +123,18 @@ class Mask:
         if self._is_headers(value, name):
             value = filter_safe_headers(value)
         if type(value) is dict:
-            return {self._mask_fragments(key): self.apply(item, str(key)) for key, item in value.items()}
+            return {
+                self._mask_fragments(key): self.apply(item, _inherit_name(name, key)) for key, item in value.items()
+            }
         if type(value) in (list, tuple, set, frozenset):
             return type(value)(self.apply(item, name) for item in value)
         if isinstance(value, bytes | bytearray):
             return self.apply(value.decode(errors="replace"), name).encode()
         if type(value) is str:
             return _MASK if is_secret_name(name) else self._mask_text(value)
+        is_count = name.lower().endswith("tokens")
+        if type(value) in _NUMERIC_TYPES and is_secret_name(name) and not is_count:
+            return _MASK
         return self._mask_fragments(value)
 
     def _is_headers(self, value: Any, name: str) -> bool:
@@ -145,7 +158,7 @@ class Mask:
         return text
 
     def _mask_fragments(self, value: Any) -> Any:
-        if not self.fragments or type(value) not in (str, int):
+        if not self.fragments or type(value) not in (str, *_NUMERIC_TYPES):
             return value
         text = str(value)
         masked_indexes = set[int]()

@@ -12,8 +12,10 @@ import json
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
+from decimal import Decimal
 from hashlib import sha256
 from typing import Any
+from uuid import UUID
 
 from epochfence.agents.identity.instance_tags import make_instance_tag
 from epochfence.agents.identity.key_text import slow_digest
@@ -101,7 +103,7 @@ def _iter_strings(value: Any) -> Iterator[str]:
             yield from _iter_strings(item)
     elif isinstance(value, bytes):
         yield value.decode(errors="replace")
-    elif isinstance(value, str | int | float) and not isinstance(value, bool):
+    elif isinstance(value, str | int | float | Decimal | UUID) and not isinstance(value, bool):
         yield str(value)
 
 
@@ -130,6 +132,7 @@ class CallArguments:
         self.model_arguments = model_arguments
         self._is_only_instance = is_only_instance
         self._hidden: dict[str, Any] = {}
+        self._has_nested_secrets = False
 
         self.values = self._build_callback_arguments()
         self.stored = StoredArguments(signature=tool.parameters.digest)
@@ -177,6 +180,7 @@ class CallArguments:
         """Pydantic stores nested secrets as asterisks, so calls that differ only in those would look equal."""
         for name, as_json in self.stored.explicit.items():
             if type(self.passed[name]) not in _JSON_SCALARS and _PYDANTIC_MASK in str(as_json):
+                self._has_nested_secrets = True
                 secrets = list(iter_secrets(self.passed[name]))
                 if secrets:
                     self._hidden[name] = secrets
@@ -264,10 +268,11 @@ class CallArguments:
     @property
     def unlogged_values(self) -> list[Any]:
         """The values and client objects of the call that must stay out of the log."""
-        if not self.tool.has_unlogged and not self._hidden:
+        if not self.tool.has_unlogged and not self._hidden and not self._has_nested_secrets:
             return []
         values = {**self.values, **self.values.nested}
-        return [*(values.get(name) for name in {*self.tool.unlogged, *self._hidden}), *iter_secrets(dict(self.values))]
+        secrets = iter_secrets(dict(self.values), in_sets=True)
+        return [*(values.get(name) for name in {*self.tool.unlogged, *self._hidden}), *secrets]
 
     def redact(self, text: str) -> str:
         """Mask verbatim occurrences of hidden values in a message for the model. Not sufficient for the log."""
@@ -277,7 +282,7 @@ class CallArguments:
             [getattr(value, name, None) for name in _USER_CONTEXT_ATTRIBUTES] if is_context(value) else value
             for value in self.values.values()
         ]
-        hidden = [*(values.get(name) for name in self.tool.unlogged), *iter_secrets(searched)]
+        hidden = [*(values.get(name) for name in self.tool.unlogged), *iter_secrets(searched, in_sets=True)]
         for secret in sorted(_iter_strings(hidden), key=len, reverse=True):
             if len(secret) >= _MIN_SECRET_LENGTH:
                 text = text.replace(secret, "***")

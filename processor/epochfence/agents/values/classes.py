@@ -41,7 +41,8 @@ def _is_model(cls: type) -> bool:
 def get_field_values(value: Any) -> dict[str, Any] | None:
     """Return the fields of a Pydantic model or dataclass instance, or None for any other value."""
     if _is_model(type(value)):
-        return dict(value)
+        # dict() would call a field that is named `keys`.
+        return dict(value if callable(getattr(value, "keys", None)) else iter(value))
     if is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in fields(value)}
     return None

@@ -85,18 +85,21 @@ class StoredValue(NamedTuple):
     kind: str | None = None
 
 
-def iter_secrets(value: Any, ancestor_ids: tuple[int, ...] = ()) -> Iterator[Any]:
-    """Yield the plaintext of every Pydantic secret nested in a value. `ancestor_ids` guards against cycles."""
+def iter_secrets(value: Any, ancestor_ids: tuple[int, ...] = (), *, in_sets: bool = False) -> Iterator[Any]:
+    """Yield the plaintext of every Pydantic secret nested in a value. `ancestor_ids` guards against cycles.
+
+    Masking needs `in_sets`. Digests must not use it: that would change the ids of calls that are already logged.
+    """
     if id(value) in ancestor_ids:
         return
     if is_secret(value):
         yield value.get_secret_value()
     elif (fields := value if isinstance(value, dict) else get_field_values(value)) is not None:
         for name in sorted(fields, key=str):
-            yield from iter_secrets(fields[name], (*ancestor_ids, id(value)))
-    elif isinstance(value, list | tuple):
+            yield from iter_secrets(fields[name], (*ancestor_ids, id(value)), in_sets=in_sets)
+    elif isinstance(value, list | tuple) or (in_sets and isinstance(value, set | frozenset)):
         for item in value:
-            yield from iter_secrets(item, (*ancestor_ids, id(value)))
+            yield from iter_secrets(item, (*ancestor_ids, id(value)), in_sets=in_sets)
 
 
 def pack_value(value: Any, *, exact: bool = False) -> tuple[Any, Shape]:
