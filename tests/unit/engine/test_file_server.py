@@ -14,7 +14,7 @@ from epochfence.engine.file import decider as decider_module
 from epochfence.engine.file import server as server_module
 from epochfence.engine.file.decider import Decider
 from epochfence.engine.file.server import Server
-from epochfence.log.file import messages
+from epochfence.log.file import archive_commands, messages
 from epochfence.log.file.messages import EventToAppend
 from epochfence.log.file.paths import call_with_socket_path, open_socket
 from epochfence.protocol.admission import Parameters
@@ -102,3 +102,11 @@ def test_the_last_rejections_are_logged_while_the_log_is_idle(decider: Decider) 
         clock.return_value = 61.0
         decider.poll_timeouts()
     assert [call.kwargs["records"] for call in log.warning.call_args_list] == [1, 2]
+
+
+@pytest.mark.parametrize("command", [archive_commands.EXPIRE, archive_commands.DROP, archive_commands.SWEEP])
+@pytest.mark.parametrize("arguments", [b'{"older_than_ms": 1, "newer": 1}', b"{}", b"[]", b"{"])
+def test_an_archive_command_with_other_arguments_is_rejected(server: Server, command: bytes, arguments: bytes) -> None:
+    with mock.patch.object(server, "_send") as send:
+        server._run_archive_command(mock.Mock(), EventToAppend(1, archive_commands.ARCHIVE_COMMAND, command, arguments))
+    assert b"stop the programs that use the log" in send.call_args.args[1]

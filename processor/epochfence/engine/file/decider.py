@@ -12,11 +12,12 @@ are kept apart:
     stream_time_ms   a partition's newest timestamp, capped by steady_ms    expires closed calls; never goes back
 """
 
+import inspect
 import json
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from epochfence.engine.file import archiving
 from epochfence.engine.file.partition import FilePartition
@@ -39,6 +40,8 @@ from epochfence.wire.routing import partition_for_key
 log = Logger()
 
 _IDENTITY_KEY, _CLOCK_KEY = "identity", "clock"
+
+_Result = TypeVar("_Result")
 
 
 class BatchResult(NamedTuple):
@@ -161,13 +164,12 @@ class Decider:
         """Run a command of log/file/archive_commands.py. `value` has its JSON arguments."""
         if not self.is_same_file:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
-        arguments = json.loads(value)
         if command == archive_commands.EXPIRE:
-            return self._expire_calls(**arguments)
+            return self._call_with_json(self._expire_calls, value)
         if command == archive_commands.DROP:
-            return archiving.truncate_partition(self._log, self._output_decoder, **arguments), []
+            return self._call_with_json(archiving.truncate_partition, value, self._log, self._output_decoder), []
         if command == archive_commands.SWEEP:
-            return archiving.sweep_retained(self._log, self._output_decoder, **arguments), []
+            return self._call_with_json(archiving.sweep_retained, value, self._log, self._output_decoder), []
         if command == archive_commands.SHRINK:
             return ArchiveCommandResult(has_more=self._log.shrink()), []
         if command == archive_commands.VACUUM:
@@ -178,6 +180,17 @@ class Decider:
             f"the processor of {self._path} is older than this command: stop the programs that use the log, then try "
             "again"
         )
+
+    def _call_with_json(self, function: Callable[..., _Result], keywords_json: bytes, *leading: object) -> _Result:
+        """Raise UsageError for an unknown key. Ignoring it could delete records that the sender meant to keep."""
+        try:
+            bound = inspect.signature(function).bind(*leading, **json.loads(keywords_json))
+        except (TypeError, ValueError):
+            raise UsageError(
+                f"the processor of {self._path} cannot read this command, and may be another version: stop the "
+                "programs that use the log, then try again"
+            ) from None
+        return function(*bound.args, **bound.kwargs)
 
     def _expire_calls(
         self, older_than_ms: int, trust_clock: bool = False
