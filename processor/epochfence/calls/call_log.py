@@ -41,6 +41,7 @@ from epochfence.clients.planner import Planner
 from epochfence.clients.planner_call import wait_for_decision
 from epochfence.clients.round_trip import NoSuchCallError, build_state_query
 from epochfence.errors import ClusterError, LogError
+from epochfence.logger import Logger, Throttle
 from epochfence.protocol.admission import MIN_ARCHIVE_AGE_MS, RETAIN_UNTIL_ARCHIVED_MS
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import OPEN_CALL_KEEP_MS, CallRef, EntryType, Ledger, UndoLeaseEntry
@@ -52,6 +53,8 @@ from epochfence.protocol.conventions.relations import parse_undo_order, to_undo_
 from epochfence.protocol.events import ToolCall
 from epochfence.system.asyncio_compat import timeout
 from epochfence.wire.routing import partition_for_key
+
+log = Logger()
 
 OpenedState = Permit | Committed | Failed | Compensating | Compensated | Escalated
 """In this order: running, succeeded, failed without an effect, being undone, undone, handed to an operator."""
@@ -135,6 +138,7 @@ class CallLog:
         self._ledgers = Ledgers(connection, source, answer_timeout_ms=answer_timeout_ms)
         self._tool_call_cache: dict[tuple[int, int], ToolCall] = {}
         """Only the last ToolCall fetched, keyed by (partition, offset)."""
+        self.malformed_entry_throttle = Throttle()
 
         # What is known about the processor. `await_head` updates all of it from each ledger response.
         self._no_ledgers_until_s = -math.inf
@@ -415,5 +419,11 @@ class TypedLedger(Generic[EntryType]):
         return None if newest is None else newest.entry
 
     def _parse(self, raw: LedgerEntry) -> LedgerRecord[EntryType] | None:
-        entry = self._ledger.parse(parse_json_object(raw.body))
-        return None if entry is None else LedgerRecord(raw.number, raw.at_ms, entry)
+        fields = parse_json_object(raw.body)
+        if (entry := self._ledger.parse(fields)) is not None:
+            return LedgerRecord(raw.number, raw.at_ms, entry)
+        is_malformed = not fields or self._ledger.has_invalid_value(fields)
+        if is_malformed and self._call_log.malformed_entry_throttle.allow():
+            advice = "Check whether another program appends to this ledger"
+            log.warning("skipped a malformed ledger entry", ledger=self._ledger.name, entry=raw.number, advice=advice)
+        return None

@@ -59,6 +59,14 @@ class Ledger(Generic[EntryType]):
         except (KeyError, TypeError, ValueError, AttributeError):
             return None
 
+    def has_invalid_value(self, fields: Fields) -> bool:
+        """Whether a known key has a value that cannot be parsed. Missing keys may just mean a newer kind of entry."""
+        try:
+            self._from_fields(fields)
+        except (KeyError, TypeError, ValueError, AttributeError) as error:
+            return not isinstance(error, KeyError)
+        return False
+
 
 class CallRef(NamedTuple):
     """Identifies a call even if its id is reused: `incarnation` is the offset of the event that opened it.

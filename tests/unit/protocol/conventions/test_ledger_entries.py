@@ -168,3 +168,8 @@ def test_a_long_name_is_cut_between_characters_and_stays_distinct():
     assert to_label(name[:128]) == name[:128]
     assert to_label(name) == f"{'é' * 95}#{sha256(name.encode()).hexdigest()}"
     assert ledgers.conversation(to_label(name)).name == ledgers.conversation(name).name
+
+
+@pytest.mark.parametrize(("fields", "is_invalid"), [({"run": 1}, False), ({"newer": 1}, False), ({"run": "x"}, True)])
+def test_an_invalid_value_differs_from_a_newer_kind_of_entry(fields, is_invalid):
+    assert ledgers.key_runs("a").has_invalid_value(fields) is is_invalid
