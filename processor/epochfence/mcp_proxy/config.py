@@ -15,6 +15,7 @@ import json
 import os
 import re
 import tomllib
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -26,6 +27,7 @@ from pydantic import (
     BeforeValidator,
     ConfigDict,
     Field,
+    PrivateAttr,
     ValidationError,
     ValidationInfo,
     field_validator,
@@ -231,6 +233,13 @@ class OAuth(_TomlTable):
         return self
 
 
+@dataclass
+class _Origin:
+    """Where a table was read, for error messages. It does not affect whether two configs are equal."""
+
+    name: str = field(default="the config", compare=False)
+
+
 class ServerConfig(_TomlTable):
     """The `[server]` table: the upstream server, given as a command or a URL."""
 
@@ -257,6 +266,10 @@ class ServerConfig(_TomlTable):
     """A shell command for each call that needs an operator, as with `epochfence watch --exec`."""
     all_clear: bool = False
     """Whether `on_attention` also runs when a call no longer needs an operator."""
+    _origin: _Origin = PrivateAttr(default_factory=_Origin)
+
+    def describe_key(self, key: str) -> str:
+        return f"{self._origin.name}: [server] `{key}`"
 
     @model_validator(mode="after")
     def _validate_command_or_url(self) -> "ServerConfig":
@@ -318,13 +331,15 @@ def read_config(path: Path) -> Config:
 def parse_config(text: str, path: Path) -> Config:
     """Parse TOML text. `path` is used only in error messages."""
     try:
-        return Config.model_validate(tomllib.loads(text))
+        config = Config.model_validate(tomllib.loads(text))
     except tomllib.TOMLDecodeError as error:
         raise UsageError(f"cannot read {path}: {format_syntax_error(str(error), text)}") from None
     except RecursionError:
         raise UsageError(f"cannot read {path}: it is nested too deep") from None
     except ValidationError as error:
         raise UsageError(f"{path}: {_format_validation_errors(error)}") from None
+    config.server._origin = _Origin(str(path))
+    return config
 
 
 def _format_validation_errors(error: ValidationError) -> str:

@@ -60,11 +60,17 @@ def create_server(config: ServerConfig, handshake: Handshake) -> UpstreamServer:
 
 
 def resolve_headers(config: ServerConfig, handshake: Handshake) -> dict[str, str]:
-    return {name: _expand_variables(value, handshake) for name, value in config.headers.items()}
+    return {
+        name: _expand_variables(value, handshake, config.describe_key(f"headers.{name}"))
+        for name, value in config.headers.items()
+    }
 
 
 def resolve_environment(config: ServerConfig, handshake: Handshake) -> dict[str, str]:
-    overrides = {name: _expand_variables(_expand_home(text, handshake), handshake) for name, text in config.env.items()}
+    overrides = {
+        name: _expand_variables(_expand_home(text, handshake), handshake, config.describe_key(f"env.{name}"))
+        for name, text in config.env.items()
+    }
     return handshake.environment | overrides
 
 
@@ -77,7 +83,9 @@ def _expand_home(argument: str, handshake: Handshake) -> str:
 def resolve_client_secret(config: ServerConfig, handshake: Handshake) -> str | None:
     """Return the OAuth client secret, or None if there is none or the client brings its own token."""
     secret = config.oauth.client_secret
-    return None if secret is None or handshake.forwarded_token is not None else _expand_variables(secret, handshake)
+    if secret is None or handshake.forwarded_token is not None:
+        return None
+    return _expand_variables(secret, handshake, config.describe_key("oauth.client_secret"))
 
 
 def with_user(config: ServerConfig, handshake: Handshake, forwarded_user: dict[str, Any] | None = None) -> Handshake:
@@ -90,11 +98,11 @@ def with_user(config: ServerConfig, handshake: Handshake, forwarded_user: dict[s
     return handshake._replace(user=forwarded_user["user"], forwarded_token=token)
 
 
-def _expand_variables(value: str, handshake: Handshake) -> str:
+def _expand_variables(value: str, handshake: Handshake, location: str) -> str:
     def substitute(match: re.Match[str]) -> str:
         if match[1] not in handshake.environment:
             advice = "Set it in the MCP client's `env` for this server, or export it in your shell"
-            raise ServerNotStartedError(f"the config's [server] uses {match[0]}, which is not set. {advice}")
+            raise ServerNotStartedError(f"{location} uses {match[0]}, which is not set. {advice}")
         return handshake.environment[match[1]]
 
     return re.sub(r"\$\{(\w+)\}", substitute, value)
