@@ -226,7 +226,7 @@ class GapDetector:
     def add(self, record: LogRecord) -> None:
         seq = self._parse_seq(record)
         if seq is None:
-            self.last_gap = MissingDecision(record.offset, f"the record at offset {record.offset} is no decision")
+            self.last_gap = MissingDecision(record.offset, f"the record at offset {record.offset} is not a decision")
         elif self._next_seq is not None and seq != self._next_seq:
             description = f"offset {record.offset} has seq {seq}, where {self._next_seq} should be"
             self.last_gap = MissingDecision(record.offset, description)

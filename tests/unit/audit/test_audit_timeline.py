@@ -223,7 +223,10 @@ def _hide_the_last(records: list[LogRecord]) -> None:
     ("damage", "words"),
     [
         (_drop_the_last, "a later decision is missing, which may be about it: offset 5 has seq 6, where 5 should be"),
-        (_hide_the_last, "a later decision is missing, which may be about it: the record at offset 4 is no decision"),
+        (
+            _hide_the_last,
+            "a later decision is missing, which may be about it: the record at offset 4 is not a decision",
+        ),
     ],
 )
 def test_a_decision_that_call_seq_does_not_betray_is_said_to_be_missing(
