@@ -1,5 +1,6 @@
 # `make demo` and `make test` need no other command before them.
 SHELL := /bin/bash
+# The make of macOS (3.81) ignores this, so each command in a loop needs `|| exit`.
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 
@@ -135,11 +136,11 @@ kills: setup ## Crash-test gateways, compensators and the file processor at ever
 
 explore: setup ## Model-check with larger bounds than `make test-all`: about an hour
 	@for orphans in REPORT COMPENSATE; do \
-	  $(BIN)/epochfence explore --orphans $$orphans; \
-	  $(BIN)/epochfence explore --orphans $$orphans --epochs 4 --deliveries 1; \
-	  $(BIN)/epochfence explore --orphans $$orphans --epochs 2 --idempotent --states 4000000; \
-	  $(BIN)/epochfence explore --orphans $$orphans --policy REPLAY --deliveries 1; \
-	  $(BIN)/epochfence explore --orphans $$orphans --policy REPLAY --deliveries 1 --duplicates 0 --hostile 1; \
+	  $(BIN)/epochfence explore --orphans $$orphans || exit; \
+	  $(BIN)/epochfence explore --orphans $$orphans --epochs 4 --deliveries 1 || exit; \
+	  $(BIN)/epochfence explore --orphans $$orphans --epochs 2 --idempotent --states 4000000 || exit; \
+	  $(BIN)/epochfence explore --orphans $$orphans --policy REPLAY --deliveries 1 || exit; \
+	  $(BIN)/epochfence explore --orphans $$orphans --policy REPLAY --deliveries 1 --duplicates 0 --hostile 1 || exit; \
 	done
 	@$(BIN)/epochfence explore --two-calls --epochs 2 --deliveries 1 --duplicates 0 --states 3000000
 	@$(BIN)/python -m tests.support.replicas.holds

@@ -17,6 +17,7 @@ from functools import cache
 from typing import Any, ClassVar
 
 from epochfence.errors import EpochfenceError, UsageError
+from epochfence.system.hangups import is_reader_gone
 from epochfence.text.input import LineInput, iter_lines
 from epochfence.text.printable import printable, printable_json
 
@@ -138,11 +139,8 @@ def flush_output() -> EpochfenceError | None:
 def raise_if_pipe_closed() -> None:
     """Raise ReaderLeftError if the output pipe is closed. An idle subcommand never writes, so it has to poll."""
     output = _get_raw_stdout()
-    if output is not None:
-        poll = select.poll()
-        poll.register(output, select.POLLOUT)  # macOS reports a hangup only for a direction that is watched
-        if any(events & (select.POLLERR | select.POLLHUP) for _, events in poll.poll(0)):
-            raise ReaderLeftError("the reader of the output has gone")
+    if output is not None and is_reader_gone(output.fileno()):
+        raise ReaderLeftError("the reader of the output has gone")
 
 
 def _get_raw_stdout() -> _RawOutput | None:

@@ -24,6 +24,7 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy import client_environment
 from epochfence.mcp_proxy.state_directory import DaemonFiles, DaemonInfo, get_daemon_files
 from epochfence.system.detached import start_module
+from epochfence.system.hangups import is_reader_gone, poll_events
 from epochfence.system.inherited_state import list_inherited_fds, read_inherited_environment
 from epochfence.system.locks import wait_for_lock
 
@@ -106,23 +107,14 @@ def _forward_stdin(daemon_socket: socket.socket) -> None:
 
 def _exit_when_stdout_closes() -> None:
     """Exit as soon as the client closes our stdout, so the daemon learns that nobody is waiting for its calls."""
-    # macOS reports nothing for an empty event mask, and a POLLHUP mask watches only the read side. That can miss a
-    # hangup, or report one for a half-closed socket that is still being read. So POLLHUP wakes us, and POLLOUT decides.
     while True:
-        was_woken = _poll_stdout(select.POLLHUP, timeout_ms=1000)
-        events = _poll_stdout(select.POLLOUT, timeout_ms=0)
-        if events & (select.POLLERR | select.POLLHUP):
+        was_woken = poll_events(1, select.POLLHUP, timeout_ms=1000)  # only a hint on macOS
+        if is_reader_gone(1):
             os._exit(0)
-        if events & select.POLLNVAL:  # macOS cannot poll devices
+        if was_woken & select.POLLNVAL:  # macOS cannot poll devices
             return
         if was_woken:
             time.sleep(0.1)  # a false wake-up would repeat immediately
-
-
-def _poll_stdout(mask: int, timeout_ms: int) -> int:
-    poll = select.poll()
-    poll.register(1, mask)
-    return dict(poll.poll(timeout_ms)).get(1, 0)
 
 
 def _connect_or_start_daemon(config_path: Path, files: DaemonFiles) -> socket.socket:

@@ -81,7 +81,7 @@ class CommandReceiver:
         try:
             process.communicate(encode_alert_json(subject), RECEIVER_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            with suppress(ProcessLookupError):
+            with suppress(ProcessLookupError, PermissionError):  # macOS raises the latter for a group of zombies
                 os.killpg(process.pid, signal.SIGKILL)
             process.communicate()
             raise NotTakenError(f"the command timed out after {RECEIVER_TIMEOUT_S:.0f} s") from None

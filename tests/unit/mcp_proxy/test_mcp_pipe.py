@@ -44,8 +44,7 @@ class MacosPoll:
 @pytest.mark.parametrize("is_read_side_closed", [False, True])
 def test_pipe_exits_when_the_client_dies_on_macos_and_no_earlier(is_read_side_closed, monkeypatch):
     poll = MacosPoll(is_read_side_closed)
-    flags = {name: value for name, value in vars(select).items() if name.startswith("POLL")}
-    monkeypatch.setattr(pipe, "select", Mock(poll=lambda: poll, **flags))
+    monkeypatch.setattr(select, "poll", lambda: poll)
     monkeypatch.setattr(pipe, "os", Mock(_exit=Mock(side_effect=SystemExit)))
 
     with pytest.raises(SystemExit):
