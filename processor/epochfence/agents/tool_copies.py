@@ -163,8 +163,7 @@ def _reject_client_retries(server: Any, name: str, options: WrapOptions) -> None
     if getattr(server, "max_retry_attempts", 0) and not options.declaration.idempotent:
         raise UsageError(
             f"the client of {name} retries lost requests without the fence's knowledge, which can duplicate an "
-            "effect: remove "
-            "max_retry_attempts, or write idempotent=True if a second request has no second effect"
+            "effect: remove max_retry_attempts, or write idempotent=True if a second request has no second effect"
         )
 
 

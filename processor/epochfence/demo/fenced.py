@@ -78,7 +78,8 @@ async def _wait_for_application(
                 context.journal.raise_if_failed()
                 await asyncio.sleep(_POLL_INTERVAL_S)
     except TimeoutError:
-        raise ClusterError(f"the demo waited {story.SCENARIO_TIMEOUT_S:.0f} s in vain for {description}") from None
+        message = f"the demo timed out after {story.SCENARIO_TIMEOUT_S:.0f} s waiting for {description}"
+        raise ClusterError(message) from None
 
 
 class _SeatTool:

@@ -41,14 +41,12 @@ FIX_BY_CHECK = {
     ),
     ProbeCheck.ONE_EFFECT_PER_KEY: (
         "Send this_call().uuid as the idempotency key, with an identical request in each attempt. If the backend "
-        "ignores "
-        "keys, remove idempotent=True. If it ignores them or refuses a repetition, give a lookup."
+        "ignores keys, remove idempotent=True. If it ignores them or refuses a repetition, give a lookup."
     ),
     ProbeCheck.LOOKUP_BEFORE_CALL: "Search by call.uuid. If nothing is found, return None: no error, no empty value.",
     ProbeCheck.LOOKUP_AFTER_CALL: (
         "The fence would conclude that there is no effect, and the call could be made twice. Search by the "
-        "this_call().uuid "
-        "that the tool has stored, and set settle well above the lag of the search."
+        "this_call().uuid that the tool has stored, and set settle well above the lag of the search."
     ),
     ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL: (
         "A lost call would count as done. Store this_call().uuid with the effect, and search by call.uuid, not by "
@@ -122,8 +120,7 @@ FENCE_RETRY_FIX = (
 )
 PARTIAL_EFFECT_FIX = (
     "A lookup must return a result only for a complete effect, and return None only if there is no part of it. Let "
-    "it raise in "
-    "between, or make each write a tool of its own. If the effect is doubled, turn the SDK's retries off."
+    "it raise in between, or make each write a tool of its own. If the effect is doubled, turn the SDK's retries off."
 )
 NO_RECONNECT_FIX = (
     "Use a client or a pool that reconnects, or connect in each call. If a circuit breaker has opened, close it in "
