@@ -90,8 +90,9 @@ def _suggest_async(operation: str) -> str:
 
 
 def _record_unavailable(operation: str, error: ClusterError | ConnectionClosedError) -> FenceAwayError:
-    closed = "the fence is closed. Make the call inside the `with` block that opened it, or before fence.close()"
-    reason = closed if isinstance(error, ConnectionClosedError) else error
+    reason = "the fence is closed" if isinstance(error, ConnectionClosedError) else error
     unavailable = FenceAwayError(f"{operation}: {reason}")
+    if isinstance(error, ConnectionClosedError):  # a note, because an MCP server passes the message to the model
+        unavailable.add_note("Make the call inside the `with` block that opened the fence, or before fence.close().")
     call_sites.record_fatal_error(unavailable)
     return unavailable

@@ -425,5 +425,6 @@ class TypedLedger(Generic[EntryType]):
         is_malformed = not fields or self._ledger.has_invalid_value(fields)
         if is_malformed and self._call_log.malformed_entry_throttle.allow():
             advice = "Check whether another program appends to this ledger"
-            log.warning("skipped a malformed ledger entry", ledger=self._ledger.name, entry=raw.number, advice=advice)
+            kind = self._ledger.name.partition("/")[0]  # the rest may derive from a tool's arguments
+            log.warning("skipped a malformed ledger entry", kind=kind, entry=raw.number, advice=advice)
         return None

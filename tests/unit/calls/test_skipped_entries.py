@@ -25,5 +25,5 @@ def test_only_malformed_entries_are_reported(ledger, body, warnings):
     with capture_logs() as logs:
         for _ in range(2):
             assert call_log.ledger(ledger)._parse(LedgerEntry(3, body, 0)) is None
-    assert [(line["ledger"], line["entry"]) for line in logs] == [(ledger.name, 3)] * warnings
+    assert [(line["kind"], line["entry"]) for line in logs] == [(ledger.name.partition("/")[0], 3)] * warnings
     assert "payload" not in str(logs)

@@ -1,10 +1,14 @@
 """The proxy's advice on command-line mistakes, and its warnings about times and malformed ledger entries."""
 
+from unittest.mock import Mock
+
 import pytest
 from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
+from epochfence.calls.call_log import CallLog
 from epochfence.cli.main import app
+from epochfence.clients.ledgers import LedgerEntry
 from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
 from epochfence.mcp_proxy.config import parse_config
 from epochfence.mcp_proxy.fence.ledger_warnings import with_warnings
@@ -56,5 +60,8 @@ def test_malformed_ledger_entry_is_logged_without_its_content():
     entry = AccountEntry("alice", None, None)
     with capture_logs() as logs:
         assert ledger.parse(entry.to_fields()) == entry
-        assert ledger.parse({"account": "secret"}) is None
-    assert logs == [{"event": "skipped a malformed ledger entry", "kind": "accounts", "log_level": "warning"}]
+        assert CallLog(Mock(), "agent", 1000).ledger(ledger)._parse(LedgerEntry(3, b'{"account": "secret"}', 0)) is None
+    assert [(line["event"], line["kind"], line["log_level"]) for line in logs] == [
+        ("skipped a malformed ledger entry", "accounts", "warning")
+    ]
+    assert "secret" not in str(logs)
