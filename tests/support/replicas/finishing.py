@@ -22,6 +22,7 @@ import structlog
 
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, is_refusal, this_call
 from epochfence.calls import UnknownConversationError
+from epochfence.calls.advice.texts import FLAGGED
 from epochfence.testing import MemoryCluster
 from tests.support.logs.http_errors import raise_status
 from tests.support.replicas.machines import SECONDS, Machine, MachinesLoop, RightsOfEachMachine, outside
@@ -290,7 +291,7 @@ class _Run:
             "the model takes an effect for absent": not (stand and conversation.texts and belief == "absent"),
             "the model never learns the end": belief != "open" or with_a_person or conversation.is_cancelled,
             "an effect stands that nobody knows of": not stand or belief == "done" or with_a_person,
-            "a person has no alarm": self._alarms or not (with_a_person or "has been asked" in str(conversation.texts)),
+            "a person has no alarm": self._alarms or not (with_a_person or FLAGGED in str(conversation.texts)),
             "the effect stands after its rollback": not (is_rolled_back and stand),
             "a request follows the rollback": not is_rolled_back
             or max(backend.sent_s, default=0) < self._rolled_back_s,
