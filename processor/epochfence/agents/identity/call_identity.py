@@ -213,10 +213,10 @@ def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, mod
             keys.append(key)
     if not keys:
         reason = "it gave None or an empty text" if cause is None else f"it raised {type(cause).__name__}"
-        raise NoKeyError(
-            f"{arguments.tool.name}: its key= cannot make a key from these arguments: {reason}. "
-            'It gets a dict of the arguments, and must return a value, as in key=lambda args: args["PARAMETER"]'
-        ) from cause
+        no_key = NoKeyError(f"{arguments.tool.name}: its key= cannot make a key from these arguments: {reason}")
+        # A model may read the message, but only the developer sees a note.
+        no_key.add_note('key= gets a dict of the arguments, and must return a value: key=lambda args: args["NAME"]')
+        raise no_key from cause
     return keys
 
 
