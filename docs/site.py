@@ -25,6 +25,7 @@ PLUMBING = {
     "Calls": ["plan_close", "recovery", "running", "tasks"],
 }
 """The members that only the package itself needs. The reference leaves them out, and the constructors too."""
+_RANK_BELOW_GUIDES = "---\nsearch: {boost: 0.3}\n---"
 _CONFIG = {
     "site_name": "epochfence",
     "theme": {"name": "material", "font": False, "features": ["content.code.copy", "navigation.indexes"]},
@@ -125,7 +126,7 @@ def write_api(folder: Path) -> list[dict[str, str]]:
         # A name that is a public module has a page of its own.
         parts = [_directive(module, name) for name in names.split() if f"{module}.{name}" not in PUBLIC_API]
         head = f"# {module}\n\n::: {module}\n    options: {{members: false, show_root_heading: false}}\n"
-        (folder / "api" / f"{module}.md").write_text("\n".join([head, *parts]), "utf-8")
+        (folder / "api" / f"{module}.md").write_text("\n".join([_RANK_BELOW_GUIDES, head, *parts]), "utf-8")
     return [{module.removeprefix("epochfence."): f"api/{module}.md"} for module in PUBLIC_API]
 
 
