@@ -35,6 +35,10 @@ class _ServeByDefault(TyperGroup):
     """Expands `mcp FILE`, `mcp URL` and `mcp -- COMMAND` to `mcp serve ...`. Client configs use these short forms."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        if not args and ctx.parent and ctx.parent.params.get("config") and not ctx.resilient_parsing:
+            raise UsageError(
+                "--config names the settings file. Pass the proxy's config without it: epochfence mcp FILE"
+            )
         if args and args[0] not in self.commands and (not args[0].startswith("-") or "--" in args):
             args = ["serve", *args]
         if args[:1] == ["serve"]:

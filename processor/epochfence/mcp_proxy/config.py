@@ -48,7 +48,14 @@ def _validate_pattern(text: str) -> str:
     try:
         re.compile(text)
     except (re.error, OverflowError, RecursionError) as error:
-        raise ValueError(f"is not a regular expression: {error}. Escape special characters, as in '\\('") from None
+        fix = "Escape special characters, as in '\\('"
+        if re.search(r"(^|[|^(]|\(\?i\))\*|\*\*", text):
+            fix = 'For any text, write .* instead of *, as in ".*not found.*"'
+        elif "global flags" in str(error):
+            fix = "Write (?i) only once, at the start"
+        elif "unknown extension ?<" in str(error):
+            fix = "Write the group without a name, as in '(\\w+)'"
+        raise ValueError(f"is not a regular expression: {error}. {fix}") from None
     return text
 
 

@@ -39,6 +39,10 @@ _FIX_BY_UNKNOWN_KEY = {
     "type|transport": "remove it. `command` means stdio, and `url` means HTTP",
     "cwd|working_dir(ectory)?": "the server runs in the client's directory. Use absolute paths in `command`",
     "token|api_key|authorization|bearer_token.*": "put credentials in `env` of [server], or in `headers` with a `url`",
+    "mcp_?servers": "a config has one server. Write [server], with `name` and either `command` or `url`",
+    "rollback|revert|compensat(e|ion)|inverse": "write `undo` in [tools.NAME]",
+    "idempotency_key": "write `key` in [tools.NAME]",
+    "read_?only": "a tool that only reads needs no table. Remove its table, or else this key",
     "enabled|disabled|description": "remove it, or make it a # comment",
 }
 
@@ -67,6 +71,12 @@ def format_validation_error(detail: Mapping[str, Any], keys_by_table: Mapping[st
         return f"{table} must be a table. Write the line {header}, and its keys below it"
     requirement = _REQUIREMENT_BY_LOCATION.get(location) or _REQUIREMENT_BY_ERROR_TYPE.get(detail["type"], "")
     message = requirement.format(**detail.get("ctx", {})) or detail["msg"].removeprefix("Value error, ")
+    if detail["type"] == "string_type" and key in ("undo", "undo_new", "before", "lookup"):
+        message += f". Name one tool here, and put its arguments in `{key}_arguments`"
+    elif detail["type"] == "string_type" and re.fullmatch(
+        r"\w*absent|doubtful|harmless|refused|needs_answer|undo_failed", key
+    ):
+        message += '. It is a regular expression, such as "first text|second text"'
     return f"{table} `{key}`: {message}" if key else f"{table} {message}"
 
 

@@ -61,6 +61,8 @@ async def open_session(
     advice = "Check that its URL is an MCP endpoint"
     if config.server.command:  # its arguments may hold secrets
         advice = f"Run its command ({config.server.command[0]} ...) by hand, and check that it serves MCP on stdio"
+        if hint := config_mistakes.explain_failed_command(config.server.command):
+            advice += f". {hint}"
     try:
         async with timeout(_HANDSHAKE_TIMEOUT_S):
             await initialize_session(session)
@@ -152,6 +154,9 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
         print(printable(f"epochfence: {path} {warning}"), file=sys.stderr)
     async with open_session(config) as session:
         tools = await fetch_tools(session, path)
+    for name, table in config.tools.items():
+        for warning in config_mistakes.find_suspect_names(table, tools[name]) if name in tools else ():
+            print(printable(f"epochfence: {path} [tools.{name}]: {warning}"), file=sys.stderr)
     missing = [ListedTool(name) for name in config.tools if name not in tools]
     assessments = [_assess_tool(path, config_text, config, tool, tools) for tool in (*tools.values(), *missing)]
     return _add_resources(assessments)
