@@ -251,6 +251,8 @@ def load_settings(**options: Any) -> Settings:
         settings = Settings(**overrides)
     except ValidationError as error:
         details = sorted(error.errors(), key=lambda detail: detail["type"] != "extra_forbidden")  # unknown names first
+        if any(detail["loc"] == ("server",) for detail in details):  # an MCP config: give the advice once
+            details = [detail for detail in details if detail["loc"] != ("tools",)]
         raise SettingsError([_explain_error(detail, overrides) for detail in details]) from None
     except ValueError:  # EPOCHFENCE_KAFKA is not valid JSON
         example = '{"security.protocol": "SSL"}'
@@ -301,6 +303,17 @@ def _format_source(setting: str, overrides: dict[str, Any]) -> str:
         return f"keyword {setting}"
     variable = _find_env_variable(setting)
     return variable if variable is not None and os.environ[variable] else f"{setting} in {_get_settings_path()}"
+
+
+def describe_origin(setting: str) -> str:
+    """Say where a setting that was not passed as an option came from."""
+    path, source = _get_settings_path(), _format_source(setting, {})
+    is_in_file = setting in _read_settings_file()
+    if source in os.environ:
+        return f"from {source}" + (f", which overrides {path}: unset it to use the file" if is_in_file else "")
+    if is_in_file:
+        return f"from {source}"
+    return "the default" if path.exists() else f"the default; the working directory has no {path}"
 
 
 def _format_unknown_setting(name: str) -> str:

@@ -109,6 +109,13 @@ class LinePrinter:
         sys.stdout.flush()
 
 
+def fix_plurals(summary: str) -> str:
+    """Turn "1 calls" into "1 call" on a terminal. Piped output keeps its words, which scripts may parse."""
+    if not sys.stdout.isatty():
+        return summary
+    return re.sub(r"(?<!\S)(1 (?:call|decision|input|transaction))s\b", r"\1", summary).replace("call have", "call has")
+
+
 def format_row(cells: Iterable[Cell], terminal_width: int | None, id_width: int = _DEFAULT_ID_WIDTH) -> Text:
     """Join padded cells into one line. `terminal_width` is None if the output is not a terminal."""
     cells = list(cells)

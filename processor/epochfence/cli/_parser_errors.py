@@ -20,12 +20,21 @@ _EQUIVALENTS = {
     "--prefix": ("--topic", "--topic-prefix", "-t"),
     "--replication": ("--replication-factor", "--replicas"),
     "--json": ("--format", "--formatter", "--output", "-o", "-J", "-j"),
-    "--apply": ("--execute", "--yes"),
+    "--apply": ("--execute", "--yes", "-y", "--force", "--confirm"),
+    "--since": ("--last", "--after", "--start"),
+    "--until": ("--before", "--end", "--to"),
+    "--outcome": ("--status", "--state"),
+    "--conversation": ("--thread", "--thread-id", "--session"),
+    "--note": ("--message", "--comment", "--reason", "-m"),
     "--follow": ("-f",),
     "--limit": ("--max-messages", "--num", "-n"),
     "--version": ("-v", "-V"),
     "apply": ("create", "alter", "--create", "--alter"),
     "check": ("list", "describe", "--list", "--describe"),
+    "undo": ("rollback", "revert"),
+    "resolve": ("retry",),
+    "console": ("ui", "dashboard", "web"),
+    "find": ("search", "grep"),
     "send": ("produce",),
     "decisions": ("consume", "log", "logs", "tail"),
     "run": ("start", "serve", "up"),
@@ -68,12 +77,12 @@ def report_parser_errors(root_context: Any) -> Iterator[None]:
                 message += " Write it alone, or leave it out."
             elif re.search(r"-ms'.* a valid int", message):
                 message = message.rstrip(".") + ". Write milliseconds without a unit, such as 60000 for one minute."
-            elif message.startswith("Missing"):
-                message = f"{message.rstrip('.')}.{_format_example(context)}"
         command = context.command_path
+        example = _format_example(context.command)
         if error.ctx is None and context.invoked_subcommand:
             command += f" {context.invoked_subcommand}"
-        notify(f"{message}{'' if message.endswith(('.', '?')) else '.'} See `{command} --help`.")
+            example = _format_example(context.command.get_command(context, context.invoked_subcommand))
+        notify(f"{message}{'' if message.endswith(('.', '?')) else '.'}{example} See `{command} --help`.")
         raise typer.Exit(error.exit_code) from None
 
 
@@ -96,12 +105,16 @@ def _explain_extra_arguments(words: str, context: Any) -> str:
     if context.info_name in ("send", "fold"):
         return f"Pass events on standard input: `{context.command_path} < FILE`."
     if context.info_name == "probe":
-        return f"Pass the tool's arguments as one JSON object in single quotes.{_format_example(context)}"
+        return "Pass the tool's arguments as one JSON object in single quotes."
     options = _list_options(context)
     if words.startswith(("\N{EM DASH}", "\N{EN DASH}")):
         return "Start an option with two plain hyphens."
     if words.lower() in ("true", "false", "yes", "no"):
         return "A flag takes no value: write it alone, or leave it out."
+    if "--since" in options and re.match(r"\d\d?:\d\d", words):
+        return "Join the date and time with T, and add a zone, as in 2026-01-31T14:30Z."
+    if re.match(r"((second|minute|min|hour|day|week)s?|ago)( |$)", words):
+        return "Write a duration as one word, such as 10m, 2h or 7d."
     if words.endswith(".toml"):
         return "Pass a settings file with --config FILE."
     if "--log" in options and (words.startswith("file:") or words.endswith(".epochfence")):
@@ -118,11 +131,11 @@ def _format_accepted(context: Any) -> str:
         item.metavar or item.name.upper() for item in context.command.params if item.param_type_name == "argument"
     ]
     options = [option for option in _list_options(context) if option not in context.help_option_names]
-    return f" The command takes {', '.join(arguments + options) or 'no arguments'}.{_format_example(context)}"
+    return f" The command takes {', '.join(arguments + options) or 'no arguments'}."
 
 
-def _format_example(context: Any) -> str:
-    example = re.search(r"Example: (.+)", context.command.epilog or "")
+def _format_example(command: Any) -> str:
+    example = re.search(r"Example: (.+)", command.epilog or "")
     return f" Example: `{example[1]}`." if example else ""
 
 
@@ -144,6 +157,8 @@ def _explain_unknown_option(name: str, context: Any) -> str:
         hint = f" Set {_VARIABLE_BY_OPTION[name]} instead."
     elif name in SHARED_OPTIONS:
         hint = f" `{context.command_path}` does not take it."
+    elif name in ("--port", "--host", "--bind", "-p") and "--listen" in options:
+        hint = " Use --listen HOST:PORT, such as --listen 127.0.0.1:8080."
     elif name == "--dry-run" and "--apply" in options:
         hint = " Leave out --apply for a dry run."
     elif subcommands:

@@ -18,7 +18,15 @@ from epochfence.audit.render.report_sections import ReportSections, build_report
 from epochfence.audit.render.sections import CallList, CellKind, Column, CountTable, Figure
 from epochfence.audit.report import Buckets, Report
 from epochfence.audit.time_ranges import format_duration
-from epochfence.cli._line_printer import MAX_LINE_WIDTH, Cell, format_utc_time, get_output_width, no_wrap, truncate
+from epochfence.cli._line_printer import (
+    MAX_LINE_WIDTH,
+    Cell,
+    fix_plurals,
+    format_utc_time,
+    get_output_width,
+    no_wrap,
+    truncate,
+)
 from epochfence.cli._print_columns import CallRow, render_columns
 from epochfence.cli._styles import STATE_STYLES
 from epochfence.protocol.vocabulary import Verdict
@@ -47,7 +55,7 @@ def render_report(
     """
     sections = build_report_sections(report, _MAX_CALLS, live_options)
     yield from _render_unresolved_effects(sections)
-    yield from wrap(printable(f"{report.log_name}: {sections.range}"), get_output_width())
+    yield from wrap(printable(f"{report.log_name}: {fix_plurals(sections.range)}"), get_output_width())
     if not report.decisions:
         return
     yield from ("", _build_outcome_table(report.outcomes), "")

@@ -39,6 +39,7 @@ from epochfence.stories import State, Story, state_after
 from epochfence.stories.causes import describe_escalation
 from epochfence.stories.commands import format_tool_option, shell_quote
 from epochfence.stories.resolutions import describe_resolution
+from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import encode_decision_line
 
@@ -219,7 +220,9 @@ def _report_totals(
             "`epochfence audit find --unresolved` shows whether the undos fail"
         )
     if resolved.errors:
-        raise EpochfenceError(f"{len(resolved.errors):,} calls could not be resolved. The first: {resolved.errors[0]}")
+        raise EpochfenceError(
+            f"{pluralize(len(resolved.errors), 'call')} could not be resolved. The first: {resolved.errors[0]}"
+        )
     if resolved.closed < resolved.selected:
         raise typer.Exit(1)
 

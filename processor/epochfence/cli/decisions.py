@@ -128,7 +128,7 @@ def decisions(
     if tool is not None:
         _require_tool(tool, bootstrap_servers, prefix)
     if not as_json and (tool is not None or since is not None or after is not None):
-        notify("no decision matches these options")
+        notify("no decision matches these options. Leave out --tool, --since or --after to see more")
     elif not as_json and call is not None:
         notify(f"there is no decision about call {call!r}. Search for its id with `epochfence audit find TEXT`")
     elif not as_json:

@@ -21,6 +21,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 from typer.main import get_group
 
+from epochfence.cli._location_hints import explain_location
 from epochfence.cli._options import COMPLETION_VARIABLE, ConfigFile, LogFile
 from epochfence.cli._parser_errors import report_parser_errors
 from epochfence.cli._shared_options import HELP_OPTIONS, move_shared_options
@@ -133,6 +134,10 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
                 return function(**kwargs)
             except SettingsError as error:
                 raise _blame_options(error, {**kwargs, "log": log}) from None
+            except EpochfenceError as error:
+                if hint := explain_location(str(error), {**kwargs, "log": log}):
+                    error.args = (f"{error}{hint}",)
+                raise
 
     # Typer discovers options from the signature and annotations, so extend both.
     extra_parameters = [

@@ -52,6 +52,8 @@ _STATE_BY_STATUS = {
 
 def parse_state(name: str) -> State:
     """Parse a state name, accepting `-` or `_` for spaces. Raises UsageError if it is unknown."""
+    if name.strip().lower() == "escalated":
+        return State.NEEDS_A_PERSON
     try:
         return State(name.strip().lower().replace("-", " ").replace("_", " "))
     except ValueError:

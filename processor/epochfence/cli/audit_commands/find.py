@@ -3,6 +3,7 @@
 Both print one summary (`Story`) per call on standard output, and totals and warnings on standard error.
 """
 
+import re
 from collections import Counter
 from typing import Annotated
 
@@ -18,6 +19,7 @@ from epochfence.cli._log_options import FromDir, Since, Until, format_current_op
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix, ToolOption
 from epochfence.cli._print_summaries import print_summaries
 from epochfence.cli._streams import notify
+from epochfence.cli._unknown_call import explain_partial_uuid
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories import Story
@@ -69,6 +71,8 @@ def find(
     """
     state = None if outcome is None else parse_state(outcome)
     call_filter = OutcomeFilter(tool, state, unanswered, finished, unresolved)
+    if since and text and re.fullmatch(r"\d{4}-\d\d-\d\d \d\d:\d\d(:\d\d)?", f"{since} {text}"):
+        raise UsageError(f"--since takes one word with a time zone: write {since}T{text}Z for UTC")
     time_window = parse_time_range(since, until)
     if text is not None and not text.strip():
         raise UsageError("TEXT is empty: give a word to search for, such as an order number")
@@ -89,6 +93,9 @@ def find(
     if_empty = "no call matches" if text is None else f"no call matches {text!r:.300}"
     has_filter = call_filter != OutcomeFilter() or time_window != ALL_TIME
     hint = ". Try fewer filters" if has_filter else ". Try a shorter text, or replace it with --since 1h"
+    if text and "*" in text:
+        hint = ". TEXT is matched literally: leave out wildcards"
+    hint = explain_partial_uuid(text or "") + hint
     _report_totals(log, time_window, result.summaries, if_empty, hint)
 
 

@@ -21,6 +21,7 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories.commands import shell_quote
 from epochfence.stories.rejections import SENDER_FAULTS
 from epochfence.system.clock import wall_clock_ms
+from epochfence.text.formatting import pluralize
 
 
 def register(audit: typer.Typer) -> None:
@@ -80,7 +81,7 @@ def report(
     if html_file is not None:
         bodies = not no_bodies
         count = write_pages(log, incident, html_file, timelines, cluster_options, bodies=bodies, warnings=warnings)
-        notify(f"wrote {html_file}, and the timelines of {count} calls")
+        notify(f"wrote {html_file}, and the timelines of {pluralize(count, 'call')}")
     elif as_json:
         extra_fields = {"rejected_inputs": rejections.to_json()} if rejections.groups else {}
         print_json(incident.to_json() | extra_fields)

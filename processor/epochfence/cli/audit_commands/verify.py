@@ -16,7 +16,7 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 from epochfence.audit.verification.findings import CLAIMS, Finding, FindingKind, Proof
 from epochfence.audit.verification.verifier import prove, verify_in_parallel
 from epochfence.cli import _log_options
-from epochfence.cli._line_printer import LinePrinter
+from epochfence.cli._line_printer import LinePrinter, fix_plurals
 from epochfence.cli._log_options import FromDir
 from epochfence.cli._options import BootstrapServers, PartitionOption, Prefix
 from epochfence.cli._streams import print_json
@@ -107,7 +107,7 @@ def _describe_contradiction(finding: Finding) -> str:
 
 def format_proof(proof: Proof) -> Iterator[str]:
     counts = proof.counts
-    yield (
+    yield fix_plurals(
         f"{proof.prefix}*: {counts['decisions']:,} decisions in {counts['transactions']:,} transactions, "
         f"{counts['inputs']:,} inputs, {counts['calls']:,} calls"
     )

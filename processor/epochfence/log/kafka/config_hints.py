@@ -3,6 +3,8 @@
 import re
 from difflib import get_close_matches
 
+from epochfence.settings import Settings
+
 _COMMON_PROPERTIES = (
     "security.protocol",
     "sasl.mechanism",
@@ -27,6 +29,8 @@ _HINT_BY_ERROR_TEXT = {
 
 def add_config_hint(message: str) -> str:
     unknown = re.search(r'No such configuration property: "(.+)"', message)
+    if unknown and unknown[1] in Settings.model_fields:
+        return f"{message}. It is a setting of epochfence: move its line above [kafka]"
     if unknown and (matches := get_close_matches(unknown[1].lower(), _COMMON_PROPERTIES, n=1, cutoff=0.8)):
         return f'{message}. Did you mean "{matches[0]}"?'
     hint = next((hint for text, hint in _HINT_BY_ERROR_TEXT.items() if text in message), None)
