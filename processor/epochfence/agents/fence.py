@@ -143,7 +143,7 @@ class Fence(LegacyRunMixin):
 
     @classmethod
     @explain_arguments("Fence.open([tool, …], connection=…)")
-    @explain_context("use `async with`, or Fence.start() in synchronous code")
+    @explain_context("use `async with`, or Fence.start()")
     @asynccontextmanager
     async def open(
         cls,

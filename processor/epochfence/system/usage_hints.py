@@ -1,12 +1,14 @@
-"""Add the fix to Python's own errors for a misspelt keyword, or for the wrong one of `with`, `async with` and `await`.
+"""Add the fix to Python's own errors for a wrong argument, or for the wrong one of `with`, `async with` and `await`.
 
-These errors remain TypeErrors. No object gets a stub of a protocol that it does not support, because dependency
+The errors keep their classes. No object gets a stub of a protocol that it does not support, because dependency
 injectors choose how to enter an object with `hasattr`, `isinstance` and `inspect.isawaitable`.
 """
 
-from collections.abc import Callable, Iterable
+import inspect
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache, wraps
-from typing import Any, NoReturn, TypeVar, cast
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Any, NoReturn, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 from epochfence.system.annotations import get_signature
 
@@ -23,37 +25,85 @@ def suggest_name(name: str, valid_names: Iterable[str]) -> str:
 
 
 def explain_arguments(usage: str, *, suggest_keywords: bool = True) -> Callable[[Function], Function]:
-    """If a call does not match the function's signature, suggest the right keyword, or else show `usage`."""
+    """If a call fails, name any argument that does not match the signature or its annotation, and show `usage`.
+
+    Nothing is checked before a failure, so a duck-typed argument that works is still accepted.
+    """
 
     def decorate(function: Function) -> Function:
+        name = function.__qualname__.removesuffix(".__init__")
+
+        def explain(error: Exception, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+            signature = get_signature(function)
+            try:
+                arguments = signature.bind(*args, **kwargs)
+            except TypeError as mismatch:
+                problem = _describe_unknown_keyword(signature, kwargs) or f"{mismatch}. Write {usage}"
+                raise TypeError(f"{name}(): {problem if suggest_keywords else usage}") from None
+            if wrong_types := "; ".join(_describe_wrong_types(function, arguments)):
+                error.add_note(f"{name}(): {wrong_types}. {'Write ' if suggest_keywords else ''}{usage}")
+
         @wraps(function)
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             try:
                 return function(*args, **kwargs)
-            except TypeError:
-                signature = get_signature(function)
-                try:
-                    signature.bind(*args, **kwargs)
-                except TypeError as mismatch:
-                    problem = f"{mismatch}. Write {usage}"
-                    unknown = [name for name in kwargs if name not in signature.parameters]
-                    if not suggest_keywords:
-                        problem = usage
-                    elif unknown:
-                        keywords = [name for name in signature.parameters if name not in ("self", "cls", "function")]
-                        problem = f"unexpected keyword argument {unknown[0]!r}. {suggest_name(unknown[0], keywords)}"
-                    raise TypeError(f"{function.__qualname__.removesuffix('.__init__')}(): {problem}") from None
+            except (TypeError, AttributeError) as error:
+                explain(error, args, kwargs)
                 raise
 
-        return cast(Function, wrapper)
+        @wraps(function)
+        async def async_wrapper(*args: Any, **kwargs: Any) -> Any:
+            try:
+                return await function(*args, **kwargs)
+            except (TypeError, AttributeError) as error:
+                explain(error, args, kwargs)
+                raise
+
+        return cast(Function, async_wrapper if inspect.iscoroutinefunction(function) else wrapper)
 
     return decorate
+
+
+def _describe_unknown_keyword(signature: inspect.Signature, keywords: Iterable[str]) -> str | None:
+    parameters = signature.parameters
+    unknown = [name for name in keywords if name not in parameters]
+    if not unknown or any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
+        return None
+    valid_names = [name for name in parameters if name not in ("self", "cls", "function")]
+    return f"unexpected keyword argument {unknown[0]!r}. {suggest_name(unknown[0], valid_names)}"
+
+
+def _describe_wrong_types(function: Callable[..., Any], bound: inspect.BoundArguments) -> Iterator[str]:
+    """Compare only outer types, and never quote a value, which may be secret."""
+    namespace = inspect.unwrap(function).__globals__
+    for name, value in bound.arguments.items():
+        parameter = bound.signature.parameters[name]
+        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        if is_variadic or parameter.annotation is parameter.empty:
+            continue
+        try:
+            classes = _resolve_classes(parameter.annotation, namespace)
+            if isinstance(value, classes) or (float in classes and isinstance(value, int)):
+                continue
+        except (NameError, TypeError, AttributeError):  # imported only for type checking, or Any, a Literal, a Protocol
+            continue
+        expected = " or ".join("None" if cls is NoneType else cls.__name__ for cls in classes)
+        actual = f"the class {value.__name__}" if isinstance(value, type) else type(value).__name__
+        yield f"{name} must be {expected}, not {actual}"
+
+
+def _resolve_classes(annotation: Any, namespace: dict[str, Any]) -> tuple[type, ...]:
+    """Turn "list[str] | None" into (list, NoneType)."""
+    hint = get_type_hints(SimpleNamespace(__annotations__={"value": annotation}), namespace)["value"]
+    members = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
+    return tuple(get_origin(member) or member for member in members)
 
 
 def explain_context(usage: str) -> Callable[[Function], Function]:
     """Put `usage` in the class name of the context manager that a function returns.
 
-    Python quotes that name for every misuse: the wrong kind of `with`, `await`, and reading an attribute.
+    Python quotes that name for every misuse: the wrong kind of `with`, `await`, and reading an attribute. An
+    AttributeError shows only its first 50 characters.
     """
 
     def decorate(function: Function) -> Function:
