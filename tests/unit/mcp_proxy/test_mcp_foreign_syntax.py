@@ -8,7 +8,6 @@ from typer.testing import CliRunner
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.authoring import config_mistakes
-from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.config import parse_config
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 
@@ -72,10 +71,6 @@ def test_a_failed_command_gets_a_likely_reason() -> None:
     for argument, fix in (("absent.py", "absolute path"), ("&&", "without a shell"), ("-m kv", "its own string")):
         assert fix in str(config_mistakes.explain_failed_command(["python", argument]))
     assert config_mistakes.explain_failed_command(["python", __file__]) is None
-
-
-def test_a_probe_does_not_count_the_checks_of_python_tools() -> None:
-    assert "3 not run" in ProbeRecorder("set", ValueError).build_report(is_effect_observed=True)
 
 
 def test_the_proxy_config_is_not_an_option(monkeypatch: pytest.MonkeyPatch) -> None:

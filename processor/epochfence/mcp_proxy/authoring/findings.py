@@ -49,6 +49,8 @@ class ProbeRecorder:
         reason = "correct the failed checks first" if results.findings else "no reading shows the effect: use --read"
         for check in (ProbeCheck.EFFECT, *_FIXES):
             results.add_skip(check, reason)
+        for check in ProbeCheck:  # `add_skip` keeps an earlier result or reason
+            results.add_skip(check, "only the probe of Python tools has this check")
         if not results.calls:
             results.left_behind = "nothing"
         elif is_effect_observed and not results.findings:
