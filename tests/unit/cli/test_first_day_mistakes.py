@@ -8,7 +8,7 @@ from typer.testing import CliRunner
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
 from epochfence.log import topics
-from epochfence.mcp_proxy.authoring import config_mistakes
+from epochfence.mcp_proxy.authoring import suspect_values
 from epochfence.mcp_proxy.config import parse_config
 from epochfence.settings import load_settings
 
@@ -52,7 +52,7 @@ def test_setting_in_an_mcp_config():
 
 def test_only_malformed_variables_get_a_warning():
     env = 'env = { A = "$SECRET", B = "Bearer ${env:SECRET}", C = "${SECRET}", D = "pa$SWORD", E = "$2b$12$x" }'
-    warnings = list(config_mistakes.find_suspect_values(parse_config(SERVER + env, Path("kv.toml"))))
+    warnings = list(suspect_values.find_suspect_values(parse_config(SERVER + env, Path("kv.toml"))))
     assert [warning.split("`")[1] for warning in warnings] == ["env.A", "env.B"]
     assert "SECRET" not in str(warnings)
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy.authoring import config_mistakes, drafts, proofs, resource_guessing
+from epochfence.mcp_proxy.authoring import config_mistakes, drafts, proofs, resource_guessing, suspect_values
 from epochfence.mcp_proxy.authoring.drafts import ToolTable
 from epochfence.mcp_proxy.authoring.observed import load_observations
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, guess_undo
@@ -61,7 +61,7 @@ async def open_session(
     advice = "Check that its URL is an MCP endpoint"
     if config.server.command:  # its arguments may hold secrets
         advice = f"Run its command ({config.server.command[0]} ...) by hand, and check that it serves MCP on stdio"
-        if hint := config_mistakes.explain_failed_command(config.server.command):
+        if hint := suspect_values.explain_failed_command(config.server.command):
             advice += f". {hint}"
     try:
         async with timeout(_HANDSHAKE_TIMEOUT_S):
@@ -150,12 +150,12 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
     config_text = config_text or read_file(path)
     config = parse_config(config_text, path)
     # Kept apart from the assessments' warnings, which fail the check: a long time may be intended.
-    for warning in config_mistakes.find_suspect_values(config):
+    for warning in suspect_values.find_suspect_values(config):
         print(printable(f"epochfence: {path} {warning}"), file=sys.stderr)
     async with open_session(config) as session:
         tools = await fetch_tools(session, path)
     for name, table in config.tools.items():
-        for warning in config_mistakes.find_suspect_names(table, tools[name]) if name in tools else ():
+        for warning in suspect_values.find_suspect_names(table, tools[name]) if name in tools else ():
             print(printable(f"epochfence: {path} [tools.{name}]: {warning}"), file=sys.stderr)
     missing = [ListedTool(name) for name in config.tools if name not in tools]
     assessments = [_assess_tool(path, config_text, config, tool, tools) for tool in (*tools.values(), *missing)]

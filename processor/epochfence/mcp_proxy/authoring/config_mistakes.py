@@ -5,42 +5,26 @@ result of the tool that reads the old state). A typical mistake is `$.result.id`
 `table.calls` maps each helper's config key, such as "undo", to its (tool name, arguments template).
 """
 
-import os
 import re
 from collections.abc import Collection, Iterator, Mapping
 from difflib import get_close_matches
-from pathlib import Path
 from typing import Any
 
 from epochfence.mcp_proxy import json_paths
 from epochfence.mcp_proxy.authoring.undo_guessing import find_expiry_name
-from epochfence.mcp_proxy.config import Config, ServerConfig, ToolConfig
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.json_paths import EACH, MAKE, is_optional, is_path, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.patterns import is_slow
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
-from epochfence.text.time_units import suspect_milliseconds
 
 _MALFORMED_PATH = re.compile(
     r"(?<![\w/-])(arguments|args|result|before|meta|item)[.\[]['\"\w*]|^\$(result|before|item)$"
 )
-_MALFORMED_VARIABLE = re.compile(
-    r"(\w+ )?(\$[A-Z_][A-Z\d_]+|%[A-Z_]{3,}%|\$\{\w+[:.][^}]*\}"
-    r"|\$?\{\{? *[\w.]*[A-Z_]{3} *\}\}|\{[A-Z_]{3,}\}|\$\(.+\))($|[/:])"
-)
-"""`$TOKEN`, `%TOKEN%`, `{{TOKEN}}`, `$(cmd)`, `${env:TOKEN}` or `${TOKEN:-default}`, also after "Bearer"."""
 _PLACEHOLDER = re.compile(r"\$?\{\{[^{}]+\}\}|\$\{[^{}]+\}|\$\[.+\]|\$(response|output|input|params)\..+")
-_FIX_BY_SUSPECT_PATTERN = {
-    r"[A-Za-z]{3}:? ?\*$|\w \* \w|'\*'|^%\w.*%$": "is a regular expression, not a wildcard. Write .* for any text",
-    r"^/.+/[gi]{1,2}$|^/.*[ |].*/$": "matches its slashes literally. Remove them, and start with (?i) to ignore case",
-    r"\x08": r"contains a backspace. To write \b, put the pattern in single quotes",
-    r"^\||[^\\]\|$|[\w ]\|\|[\w ]": "has an empty alternative, which can match any text. Remove the extra |",
-    r"(?<!\\)\$\.\w|(?<!\\)(?<!\\N)\{ ?[a-z][\w.]* ?\}": "cannot use paths or placeholders. Write .* for any text",
-    r"(?<!\\)\[[A-Za-z]{4,} \d+\]": r"has brackets, which match one character. Write \[ and \], in single quotes",
-}
 _RESULT_FIELDS = ("content", "structuredContent", "json", "text", "isError", "_meta", "resultType")
 _PATH_EXAMPLES = 'such as "$.arguments.id", "$.result.json.id" or "$.before.text"'
 _NON_OBJECT_TYPES = ("array", "string", "integer", "number", "boolean")
-_PATTERN_KEYS = (
+PATTERN_KEYS = (
     "absent",
     "before_absent",
     "doubtful",
@@ -50,48 +34,6 @@ _PATTERN_KEYS = (
     "refused",
     "undo_failed",
 )
-
-
-def find_suspect_values(config: Config) -> Iterator[str]:
-    """Yield a warning, with its table, for each value that is probably not meant as it will be read."""
-    yield from (f"[server]: {warning}" for warning in _find_unexpanded_variables(config.server))
-    yield from (f"[server]: {warning}" for warning in _find_ineffective_settings(config.server))
-    tool_tables = ((f"tools.{name}", table) for name, table in config.tools.items())
-    for name, table in (("server", config.server), *tool_tables):
-        for key, value in table:
-            if key.endswith("_s") and value and (warning := suspect_milliseconds(key, value)):
-                yield f"[{name}]: {warning}"
-            is_inherited = name != "server" and key == "doubtful" and value == config.server.doubtful
-            if key in _PATTERN_KEYS and value and not is_inherited:
-                fixes = (fix for sign, fix in _FIX_BY_SUSPECT_PATTERN.items() if re.search(sign, value))
-                yield from (f"[{name}]: `{key}` {fix}" for fix in fixes)
-
-
-def _find_ineffective_settings(server: ServerConfig) -> Iterator[str]:
-    if server.all_clear and server.on_attention is None:
-        yield "`all_clear` does nothing without `on_attention`. Set `on_attention` to a shell command"
-    if any(re.search(r"[$=,@ ]", name) for name in server.account or ()):
-        yield '`account` takes only names of variables, such as ["API_TOKEN", "REGION"]'
-
-
-def find_suspect_names(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
-    """Yield a warning where names and paths of arguments seem confused. Each of these can be intended."""
-    for key in ("undo_covers", "undo_only_if"):
-        for name in getattr(table, key) or ():
-            if tool.parameters and name.removesuffix("?") not in tool.parameters:
-                yield f"`{key}`: the tool has no argument {name!r}. {suggest_name(name, tool.parameters)}"
-    for name, value in table.undo_only_if.items():
-        is_flag = tool.parameters.get(name.removesuffix("?"), {}).get("type") == "boolean"
-        if is_path(value) or (is_flag and isinstance(value, str)):
-            yield f"`undo_only_if.{name}` is compared as text. Write the value itself, and true or false without quotes"
-    literals = [("resource", value) for value in json_paths.iter_nodes(table.resource) if isinstance(value, str)]
-    for key, (_, arguments) in table.calls.items():
-        literals += [(f"{key}_arguments", name) for name, value in arguments.items() if name == value]
-    for key, name in literals:
-        if name in tool.parameters:
-            yield f'`{key}`: {name!r} is the same text for every call. For the argument, write "$.arguments.{name}"'
-    if table.before == tool.name and not tool.is_read_only and table.before_arguments.keys() >= tool.parameters.keys():
-        yield "`before` calls this tool a second time. Name a tool that reads the old value"
 
 
 def _find_placeholders(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
@@ -105,38 +47,6 @@ def _find_placeholders(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
             yield f'{value!r} is sent as literal text. Write "$.arguments.{name}", as the whole value'
         elif _PLACEHOLDER.fullmatch(value):
             yield f"{value!r} is sent as literal text. Write the value itself, or a path {_PATH_EXAMPLES}"
-
-
-def explain_failed_command(command: list[str]) -> str | None:
-    """Return a likely reason why the server exited at once. Never quotes an argument, which may be a secret."""
-    if {"docker", "podman", "ssh", "wsl", "--directory"} & {Path(command[0]).stem, *command}:
-        return None  # it runs somewhere else
-    for argument in command[1:]:
-        if re.fullmatch(r"[\w.][\w./-]*\.(py|[cm]?js|ts|jar|sh|rb)", argument) and not os.path.exists(argument):  # noqa: PTH110
-            return "Its script is not in the current directory, where relative paths start. Write an absolute path"
-        if argument in ("&&", "|", ";", ">", "2>&1"):
-            return 'The command runs without a shell. For shell syntax, write ["sh", "-c", "..."]'
-        if re.match(r"(--?\w[\w-]*|run|\S+\.(py|js)) \S", argument):
-            return 'Write each argument as its own string, as in ["npx", "-y", "some-server"]'
-        if re.fullmatch(r"(--transport=)?(sse|http|streamable-?[hH]ttp)", argument):
-            return "If it serves HTTP, start it yourself, and set `url` instead of `command`"
-    return None
-
-
-def _find_unexpanded_variables(server: ServerConfig) -> Iterator[str]:
-    """Name only the key, because the value may be a secret."""
-    oauth = {"client_secret": server.oauth.client_secret or ""}
-    for name, table in (("env", server.env), ("headers", server.headers), ("oauth", oauth)):
-        for key, value in table.items():
-            if _MALFORMED_VARIABLE.match(value):
-                yield f"`{name}.{key}` is sent as literal text. To use a variable, write exactly ${{NAME}}, with braces"
-    if "${" in (server.url or ""):
-        yield "variables are not expanded in `url`. Write the value, or use `headers`"
-    program, *arguments = server.command or [""]
-    # Other programs, such as sh and ssh, may expand their arguments themselves.
-    is_runtime = re.fullmatch(r"(.*/)?(npx|node|uvx?|python[\d.]*)", program) and "-c" not in arguments
-    if is_runtime and any(re.match(r"(--[\w-]+=)?\$\{?[A-Z_]", argument) for argument in arguments):
-        yield "variables are not expanded in `command`. Write the value, or use `env`"
 
 
 def suggest_name(name: str, valid_names: Collection[str]) -> str:
@@ -156,7 +66,7 @@ def find_static_mistakes(table: ToolConfig) -> Iterator[str]:
         yield from (warning for path in iter_paths(template) if (warning := _check_result_path(path)))
         if _has_unbound_item(template):
             yield f"$.item has a value only in `{MAKE}`, beside `{EACH}`"
-    for key in _PATTERN_KEYS:
+    for key in PATTERN_KEYS:
         if (pattern := getattr(table, key)) is not None and is_slow(pattern):
             yield f"`{key}` is too slow on ordinary texts, and is stopped. Remove the repetition inside a repetition"
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence.logger import Logger
-from epochfence.mcp_proxy.authoring import config_mistakes, proofs
+from epochfence.mcp_proxy.authoring import config_mistakes, proofs, suspect_values
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.legacy.guessed_undos import may_be_legacy_guess
 from epochfence.mcp_proxy.state_directory import DaemonFiles
@@ -27,7 +27,7 @@ class ConfigWarnings:
         self._reported: set[str] = set()
 
     def report_static_mistakes(self) -> None:
-        self._report_lines(config_mistakes.find_suspect_values(self._config))
+        self._report_lines(suspect_values.find_suspect_values(self._config))
         for name, table in self._config.tools.items():
             self._report(name, config_mistakes.find_static_mistakes(table))
             if may_be_legacy_guess(table) and not proofs.is_proven(self._path, self._config.server, name, table):
