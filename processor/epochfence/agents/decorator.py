@@ -168,6 +168,11 @@ def fenced(
     if in_doubt == "finish":
         _validate_finish_options(undo, timeout_ms, max_timeout_ms)
         _validate_retry_safety(idempotent, error_matchers)
+    elif (max_attempts or 1) > 1 and not (idempotent or error_matchers):
+        warn_of_argument(
+            "max_attempts= only limits retries, and this tool is never retried. If its backend deduplicates requests "
+            "by this_call().uuid, add idempotent=True. Otherwise remove max_attempts"
+        )
     if idempotent and str(idempotent).lower() in ("false", "no", "0"):
         warn_of_argument(f"idempotent={idempotent!r} is a string, which counts as True: write idempotent=False")
 
@@ -294,6 +299,8 @@ def _wrap_tool(tool: FencedTool) -> Any:
         raise UsageError(
             f"a {type(function).__name__} has many tools: load them, and apply fenced(…) to each one that writes"
         )
+    if isinstance(cast(object, function), str):
+        raise UsageError(f"{function!r:.60} is not a function: to name the tool, write @fenced(name=…, undo=…)")
     if not inspect.isroutine(function):
         raise UsageError(f"{function!r:.60} is not a function: write @fenced below the framework's own decorator")
     unknown = [name for name in tool.unlogged if not tool.parameters.accepts(name)]
@@ -337,6 +344,11 @@ def _find_fence(tool: FencedTool) -> FenceInterface | RecordedResult:
         if fence.has(tool):
             return fence
     name = tool.function.__name__
+    if tool.undo is UNSET:  # @fenced(release) fences `release`, and then calls it with the tool
+        raise UsageError(
+            f"{tool.name} is fenced, but no Fence is open with it, and it has no undo. If {name} is itself the undo, "
+            f"write @fenced(undo={name}). Otherwise add undo=, and call it inside `with Fence.start([{name}])`"
+        )
     if OPEN_FENCES:
         raise UsageError(
             f"{tool.name} is fenced, but no Fence is open with it. Add this function to the list: Fence.open([…, "

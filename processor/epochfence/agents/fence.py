@@ -34,6 +34,7 @@ from pathlib import Path
 from types import EllipsisType, TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
+from epochfence.agents import fence_hints
 from epochfence.agents.durations import to_milliseconds, to_seconds, warn_if_wrong_unit
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fenced_call import FencedCall
@@ -65,7 +66,6 @@ from epochfence.clients.connections.interface import Connection, OwnerLoop
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
-from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import EpochfenceError, UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.system.asyncio_compat import timeout
@@ -177,8 +177,8 @@ class Fence(LegacyRunMixin):
         close_timeout_s = _parse_close_timeout(close_timeout)
         # The runtime's Planner checks the unit of answer_timeout_ms.
         warn_if_wrong_unit("Fence", close_timeout=close_timeout, wait_timeout_ms=wait_timeout_ms)
-        if on_attention is not None and not callable(cast(object, on_attention)):
-            warn_of_argument("on_attention must be a function, as in on_attention=lambda story: print(story)")
+        if on_attention is not None:
+            fence_hints.warn_if_wrong_on_attention(on_attention)
         limit_wait_at_exit(None)  # clear a previous fence's timeout
         tools_by_name, instances = collect_tools(tools)
         agent_prefix = "" if name is None else f"{name}/"
@@ -317,6 +317,8 @@ class Fence(LegacyRunMixin):
         self._bridge.require_same_process()
         return TransactionBlock(self, self._bridge, name, timeout_ms, covers_reader)
 
+    @fence_hints.name_blocking_version
+    @explain_arguments("await fence.undo(CALL_ID)")
     async def undo(self, call_id: str) -> TakenBack:
         """Undo a call and its nested calls once, whatever their state, and report what was and was not undone.
 
@@ -324,14 +326,23 @@ class Fence(LegacyRunMixin):
         """
         return await self._bridge.run(self._prepare_undo(call_id), "fence.undo")
 
+    @explain_arguments("fence.undo_blocking(CALL_ID)")
     def undo_blocking(self, call_id: str) -> TakenBack:
         """Blocking version of `undo`."""
         return self._bridge.run_blocking(self._prepare_undo(call_id), "fence.undo_blocking")
 
     def _prepare_undo(self, call_id: str) -> Callable[[], Coroutine[Any, Any, TakenBack]]:
         """Capture the enclosing calls in the caller's context, before switching to the fence's loop."""
-        return partial(self._bridge.runtime.undo, call_id, asking=call_sites.list_enclosing_call_ids(self))
+        return partial(self._undo_call, call_id, call_sites.list_enclosing_call_ids(self))
 
+    async def _undo_call(self, call_id: str, requester_ids: Iterable[str]) -> TakenBack:
+        fence_hints.require_call_id(call_id)
+        report = await self._bridge.runtime.undo(call_id, asking=requester_ids)
+        fence_hints.warn_if_not_call_id(call_id, report)
+        return report
+
+    @fence_hints.name_blocking_version
+    @explain_arguments('await fence.rollback("CONVERSATION"), optionally with after=CALL_ID')
     async def rollback(
         self,
         conversation: str,
@@ -352,6 +363,7 @@ class Fence(LegacyRunMixin):
         rollback = self._prepare_rollback(conversation, after, bookmark, after_turn)
         return await self._bridge.run(rollback, "fence.rollback")
 
+    @explain_arguments('fence.rollback_blocking("CONVERSATION"), optionally with after=CALL_ID')
     def rollback_blocking(
         self,
         conversation: str,
@@ -370,15 +382,19 @@ class Fence(LegacyRunMixin):
         requester_ids = call_sites.list_enclosing_call_ids(self)
         runtime = self._bridge.runtime
         if isinstance(after_turn, EllipsisType):
+            fence_hints.warn_if_not_bookmark(bookmark)
             return partial(runtime.rollback, conversation, after=after, bookmark=bookmark, asking=requester_ids)
         if after is not None or bookmark is not None:
             raise UsageError("after_turn cannot be combined with after or bookmark. Nothing was undone")
         return partial(runtime.rollback_after_turn, conversation, after_turn, requester_ids)
 
+    @fence_hints.name_blocking_version
+    @explain_arguments('await fence.calls_of("CONVERSATION")')
     async def calls_of(self, conversation: str) -> list[ListedCall]:
         """Fetch a conversation's unexpired calls, oldest first."""
         return await self._bridge.run(partial(self._fetch_calls, conversation), "fence.calls_of")
 
+    @explain_arguments('fence.calls_of_blocking("CONVERSATION")')
     def calls_of_blocking(self, conversation: str) -> list[ListedCall]:
         """Blocking version of `calls_of`."""
         return self._bridge.run_blocking(partial(self._fetch_calls, conversation), "fence.calls_of_blocking")
@@ -481,6 +497,8 @@ class Fence(LegacyRunMixin):
             )
         await TurnLog(self._bridge.runtime.log, self._agent_prefix, conversation, turn, bookmark=None).begin_run()
 
+    @fence_hints.name_blocking_version
+    @explain_arguments('await fence.missed("CONVERSATION")')
     async def missed(
         self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = assume_known
     ) -> Missed:
@@ -494,6 +512,7 @@ class Fence(LegacyRunMixin):
         """
         return await self._bridge.run(self._prepare_missed_query(conversation, bookmark, is_known), "the conversation")
 
+    @explain_arguments('fence.missed_blocking("CONVERSATION")')
     def missed_blocking(
         self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = assume_known
     ) -> Missed:
@@ -502,6 +521,7 @@ class Fence(LegacyRunMixin):
         return self._bridge.run_blocking(query, "fence.missed_blocking")
 
     def _prepare_missed_query(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Callable[[], Any]:
+        fence_hints.warn_if_not_bookmark(bookmark)
         reader = self._create_missed_reader()
         return partial(reader.read_for_application, conversation, bookmark, is_known, self._bridge.step_outcomes)
 
@@ -550,7 +570,7 @@ class Fence(LegacyRunMixin):
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run an async tool as a fenced call. `named` holds the keyword arguments."""
-        arguments = dict(tool.signature.bind(*args, **named).arguments)
+        arguments = _bind_arguments(tool, args, named)
         with use_digests(await precompute_digests(tool, self._runtime_tools[tool.name].name, arguments)):
             call = self._create_call(tool, arguments)
         try:
@@ -570,7 +590,7 @@ class Fence(LegacyRunMixin):
         loop = find_running_loop() if tool.wraps_coroutine_function else None
         if loop is not None and (loop is self._bridge.owner.loop or tool.returns_awaitable):
             return self.call_function(tool, args, named)
-        call = self._create_call(tool, dict(tool.signature.bind(*args, **named).arguments))
+        call = self._create_call(tool, _bind_arguments(tool, args, named))
         is_in_transaction = is_in_database_transaction(tool)
         try:
             if loop is not None:
@@ -579,6 +599,14 @@ class Fence(LegacyRunMixin):
         except NotDone as error:
             not_done = error
         raise call.results.to_caller_error(not_done, is_in_transaction=is_in_transaction)
+
+
+def _bind_arguments(tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
+    try:
+        return dict(tool.signature.bind(*args, **named).arguments)
+    except TypeError as error:
+        error.add_note(f"Call it as {tool.function.__name__}({', '.join(tool.signature.parameters)}).")
+        raise
 
 
 # ---- setup and teardown helpers --------------------------------------------------------------------------------------

@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 
 from epochfence.agents.call_waiter import CallWaiter
 from epochfence.agents.event_loop_bridge import RuntimeBridge
+from epochfence.agents.fence_hints import has_timed_out
 from epochfence.agents.history.model_messages import (
     NotDone,
     build_aborted_error,
@@ -244,6 +245,11 @@ class ResultConverter:
             error.__cause__ = MisplacedError(f"{self._tool.name} {_WORKER_THREAD_WARNING}")
             error.__cause__.__cause__ = cause
             error.add_note(str(error.__cause__))
+        if self._model_call is None and has_timed_out(error):
+            error.add_note(
+                f"{self._tool.name} has timeout={self._tool.timeout_ms / 1000:g} (seconds). If it needs longer, raise "
+                "that in @fenced. Extending it takes both max_timeout= and regular calls of this_call().heartbeat()."
+            )
         return error
 
 

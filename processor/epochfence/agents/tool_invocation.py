@@ -171,10 +171,18 @@ class ToolInvocation:
         if was_awaitable:
             stored, payload = mark_awaited(stored)
         self._warn_if_lossy(value, stored)
-        if self.tool.refused is not None and to_sync_bool(self.tool.refused(value)):
+        if self._is_refused(value):
             raise NoEffect(stored | {"refused": True})
         self.success_payload = payload
         return self.success_payload
+
+    def _is_refused(self, value: Any) -> bool:
+        try:
+            return self.tool.refused is not None and to_sync_bool(self.tool.refused(value))
+        except (TypeError, AttributeError, LookupError):
+            fix = f"it gets every result, here of type {type(value).__name__}. Make it return False for a success"
+            self.tool.warn_once("its refused= failed", what_to_do=fix)
+            raise
 
     def _warn_if_lossy(self, value: Any, stored: dict[str, Any]) -> None:
         """Warn if a repeated call, which has only the `stored` JSON, would not get `value` back."""

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.compensator import CompensationRun, NoAnswer
 from epochfence.clients.function_runner import ToolRun
+from epochfence.clients.misuse import warn_of_argument
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.system.bulkhead import ThreadSlot
 
@@ -234,6 +235,12 @@ class RunningCall(ToolRun):
 
     def heartbeat(self) -> None:
         """Signal that the tool is still working. This restarts its timeout, up to `max_timeout`."""
+        tool = self.run.tool
+        if tool.max_timeout_ms is None and not tool.finishes:
+            warn_of_argument(
+                f"heartbeat() has no effect, because {tool.name} has no max_timeout: add max_timeout=SECONDS to "
+                "@fenced, or max_timeout_ms to its Tool"
+            )
         self.run.heartbeat()
 
 

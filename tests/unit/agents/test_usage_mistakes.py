@@ -1,5 +1,6 @@
 """A newcomer's mistakes with the agent API get the fix, and keep their exception classes."""
 
+import asyncio
 import inspect
 import re
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -11,6 +12,7 @@ from structlog.testing import capture_logs
 
 from epochfence.agents import Fence, NotDone, durations, fenced, this_call
 from epochfence.agents.loop import ToolLoop
+from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster, MemoryFence, probe, probe_blocking, run, unfenced
 
@@ -57,6 +59,14 @@ NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, probe_b
         ("Fence.start([book], 'file:a')", TypeError, "connection="),
         ("ToolLoop(fence, 'a', [], [{}])", AttributeError, "the functions themselves"),
         ("this_call()", UsageError, "undo.uuid"),
+        ("this_call()", UsageError, "fence.calls_of("),
+        ("fenced(reserve)(print)", UsageError, "@fenced(undo=reserve)"),
+        ("fenced('book')", UsageError, "name="),
+        ("book(sit=1)", TypeError, "reserve(seat)"),
+        ("await fence.undo(book)", UsageError, ".call_id"),
+        ("await fence.rollback('trip', 'a')", TypeError, "after=CALL_ID"),
+        ("await fence.missed(7)", AttributeError, "conversation must be str"),
+        ("async with fence.transaction('t') as t: t.commit()", AttributeError, "commits when its block ends"),
         ("unfenced(book)", TypeError, "`with unfenced():`"),
         ("probe_blocking(book, {})", TypeError, "observe=FUNCTION"),
     ],
@@ -118,6 +128,10 @@ def test_each_time_option_of_a_fence_is_checked(long, short, warning_count):
     ("options", "fix"),
     [
         ({"undo": lambda undo: this_call()}, "undo.uuid"),
+        ({"undo": lambda undo: undo.result["id"]}, "undo.result is None"),
+        ({"undo": lambda undo: undo.before["id"]}, "undo.before is None"),
+        ({"undo": lambda undo: undo.uuid()}, "remove the parentheses"),
+        ({"undo": lambda undo: undo.run.arguments["seat"]}, "json.loads("),
         ({"undo": lambda undo: undo.arg}, "Did you mean 'args'?"),
         ({"undo": lambda undo: undo["seat"]}, "undo.args[NAME]"),
         ({"undo": lambda undo: undo.args["sea"]}, "no such argument"),
@@ -139,6 +153,29 @@ def test_a_mistake_in_a_callback_logs_its_fix(options, fix):
     with capture_logs() as logs:
         run(main())
     assert any(fix in line.get("what_to_do", "") for line in logs)
+
+
+def test_input_that_has_no_effect_is_explained():
+    async def slow() -> None:
+        this_call().heartbeat()
+        await asyncio.sleep(2)
+
+    async def main():
+        tool = fenced(undo=lambda undo: None, timeout=1, max_attempts=3)(slow)
+        async with Fence.open([tool], connection=MemoryCluster().connect(), on_attention=lambda: None) as fence:
+            with fence.step("a", step=1, tool_call_id="b"), pytest.raises(NotDone, match="timeout=1 ") as raised:
+                await tool()
+            assert "timeout=" not in str(raised.value)
+            await fence.undo("b")
+            await fence.rollback("a", bookmark="b")
+            with pytest.warns(RuntimeWarning, match="rollback_blocking"):
+                fence.rollback("a")
+
+    warn_of_argument.cache_clear()
+    with capture_logs() as logs:
+        run(main())
+    for fix in ("add max_timeout=", "not a tool_call_id", "not a bookmark", "never retried", "of one argument"):
+        assert fix in str(logs)
 
 
 def test_an_adapter_warns_of_tools_in_place_of_its_fence():

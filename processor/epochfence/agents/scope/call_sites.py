@@ -525,6 +525,7 @@ def this_call() -> RunningCall:
     if site is None or site.running_tool is None:
         raise UsageError(
             "this_call() was called outside a running @fenced tool. In an undo or lookup, use its argument "
-            "(undo.uuid). In a thread that the tool starts, wrap the target in epochfence.agents.carry(function)"
+            "(undo.uuid). In a thread that the tool starts, wrap the target in epochfence.agents.carry(function). "
+            "Elsewhere, move it into the tool and return the value, or get call ids from fence.calls_of(conversation)"
         )
     return site.running_tool

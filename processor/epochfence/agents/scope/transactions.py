@@ -16,7 +16,8 @@ from functools import partial
 from types import FrameType, TracebackType
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.history.model_messages import FenceAwayError, build_aborted_error, build_no_effect_error
+from epochfence.agents.fence_hints import has_timed_out
+from epochfence.agents.history.model_messages import FenceAwayError, NotDone, build_aborted_error, build_no_effect_error
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import get_running_future
 from epochfence.agents.scope.block_coverage import Block, find_block_frame
@@ -33,6 +34,7 @@ from epochfence.system.event_loops import find_running_loop
 log = Logger()
 
 _MAX_LISTED_CALLS = 10
+_TIMEOUT_HINT = "The transaction timed out. If its block needs longer, write fence.transaction(NAME, timeout=SECONDS)."
 
 
 class TransactionBlock:
@@ -164,6 +166,12 @@ class TransactionBlock:
             return
         error.add_note(_describe_rollback(self._label, self._transaction, call_result, not_undone))
         self._checks.report_outside_calls(error)
+        if isinstance(error, AttributeError) and error.obj is self:
+            error.add_note(
+                "A transaction has only .call_id. It commits when its block ends. To roll back, raise in it."
+            )
+        elif isinstance(error, NotDone) and getattr(call_result.outcome, "reason", "").startswith("deadline"):
+            error.add_note(_TIMEOUT_HINT)
 
     def _report_unavailable(self, unavailable: FenceAwayError, error: BaseException | None) -> None:
         if error is None:
@@ -175,7 +183,10 @@ class TransactionBlock:
             raise build_no_effect_error(self._label, call_result.outcome, "it did not begin")
         if not isinstance(call_result.outcome, Committed):
             details = AdviceInputs(can_undo=self._transaction.has_all_undos)
-            raise build_aborted_error(self._label, call_result.outcome, details)
+            error = build_aborted_error(self._label, call_result.outcome, details)
+            if has_timed_out(error):
+                error.add_note(_TIMEOUT_HINT)
+            raise error
 
 
 class _UsageChecks:

@@ -3,6 +3,7 @@
 The program's log omits exception messages, which may quote a tool's arguments. These hints contain only names.
 """
 
+import linecache
 import re
 import traceback
 
@@ -11,12 +12,44 @@ from epochfence.system.usage_hints import suggest_name
 
 _CONTEXT_FUNCTIONS = ("this_call", "carry", "_find_fence")  # their messages quote no values
 _NOT_A_DICT = re.compile(r"'(Undo|ToolRun|CompensationRun)' object is not subscriptable")
+_CALLBACK_ARGUMENTS = ("Undo", "ToolRun", "RunningCall", "CompensationRun")
+
+# A pattern for Python's message, a pattern for the failing line, and the fix.
+_LINE_HINTS = (
+    ("'function' object", r"\bthis_call[.\[]", "this_call is a function: write this_call().uuid"),
+    ("'RunningCall' object is not", "", "the call is an object: read an attribute, such as this_call().uuid"),
+    (r"heartbeat\(\) (takes|got)", "", "heartbeat() takes no arguments: set timeout= and max_timeout= on the tool"),
+    ("NoneType.*await", r"\.heartbeat\(", "heartbeat() is not async: remove the await"),
+    (
+        "object is not callable",
+        r"\.(uuid|key|idempotency_key|call_id|token|args|result|before)\(",
+        "the call's fields are not methods: remove the parentheses, as in .uuid",
+    ),
+    (
+        "byte indices|'bytes' object|not bytes",
+        r"\.(arguments|evidence)\b",
+        "the call's .arguments and .evidence are bytes: decode them, as in json.loads(run.arguments)[NAME]",
+    ),
+    (
+        "NoneType",
+        r"\.result\b(?!\()",
+        "undo.result is None if the tool timed out, raised or returned nothing: find the effect by undo.uuid instead",
+    ),
+    ("'dict' object has no", r"\.result\.", "undo.result holds JSON values, not objects: write undo.result[NAME]"),
+    (
+        "NoneType",
+        r"\.before\b",
+        "undo.before is None: give @fenced resource=, and a before= that returns the old state",
+    ),
+)
 
 
 def suggest_fix(error: BaseException) -> str | None:
     """Return the cause and the fix, or None if the error is not a known misuse."""
     if type(error) is AttributeError and error.name and str(type(error.obj).__module__).startswith("epochfence."):
         if issubclass(type(error.obj), dict):
+            if error.name in ("args", "arguments"):
+                return "this is already the dict of the tool's arguments: write args[NAME]"
             return f"the arguments are a dict: write args[{error.name!r}], with the name of a parameter of the tool"
         names = [name for name in dir(error.obj) if not name.startswith("_")]
         return f"{type(error.obj).__name__} has no attribute {error.name!r}. {suggest_name(error.name, names)}"
@@ -25,8 +58,22 @@ def suggest_fix(error: BaseException) -> str | None:
         return f"{match[1]} is not a dict: read {'undo.args[NAME]' if match[1] == 'Undo' else 'run.arguments'}"
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if not frames or not str(frames[-1].f_globals.get("__name__")).startswith("epochfence.agents."):
-        return None
+        return _match_failing_line(error) if frames and type(error) in (TypeError, AttributeError) else None
     function = frames[-1].f_code.co_name
     if type(error) is KeyError and function in ("__getitem__", "__missing__"):
         return "the call has no such argument: in args[NAME], use a parameter of the tool that is not unlogged"
     return str(error) if type(error) is UsageError and function in _CONTEXT_FUNCTIONS else None
+
+
+def _match_failing_line(error: BaseException) -> str | None:
+    """Recognize a misused field of a call. Its value has a builtin type, so only the source shows its origin."""
+    frame, line_number = list(traceback.walk_tb(error.__traceback__))[-1]
+    has_call = any(type(value).__name__ in _CALLBACK_ARGUMENTS for value in list(frame.f_locals.values()))
+    message = error.args[0] if error.args else None
+    if not isinstance(message, str) or not (has_call or "this_call" in frame.f_code.co_names):
+        return None
+    line = linecache.getline(frame.f_code.co_filename, line_number)
+    for message_pattern, line_pattern, fix in _LINE_HINTS:
+        if re.search(message_pattern, message) and re.search(line_pattern, line):
+            return fix
+    return None

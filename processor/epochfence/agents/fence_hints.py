@@ -1,0 +1,54 @@
+"""Explain mistakes in the use of a `Fence`. Hints go to the program's log or to exception notes, never to a model."""
+
+import re
+from contextlib import suppress
+
+from epochfence.agents.history.model_messages import NotDone
+from epochfence.calls.rollback.reports import NotUndoneReason, TakenBack
+from epochfence.clients.misuse import warn_of_argument
+from epochfence.errors import UsageError
+from epochfence.system.annotations import get_signature
+from epochfence.system.usage_hints import Function
+
+_CALL_ID_HINT = "Pass the .call_id of an item of fence.calls_of(conversation), or this_call().call_id from the tool"
+
+
+def name_blocking_version(method: Function) -> Function:
+    """Put the fix in the name that Python quotes in its "never awaited" warning."""
+    method.__qualname__ += f" [use `await`, or {method.__name__}_blocking() in synchronous code]"
+    return method
+
+
+def require_call_id(call_id: object) -> None:
+    if not isinstance(call_id, str):
+        raise UsageError(f"call_id is {call_id!r:.60}: it must be a str. {_CALL_ID_HINT}")
+
+
+def warn_if_not_call_id(call_id: str, report: TakenBack) -> None:
+    """Tell a wrong kind of id from an expired one: the ids that a fence derives contain a slash."""
+    if "/" not in call_id and any(call.reason == NotUndoneReason.EXPIRED.value for call in report.not_undone):
+        warn_of_argument(
+            f"fence.undo takes a call_id, not a tool_call_id, uuid, key or name. {_CALL_ID_HINT}. To undo a whole "
+            "conversation, use fence.rollback"
+        )
+
+
+def warn_if_not_bookmark(bookmark: object) -> None:
+    if bookmark and not re.match("[0-9a-f]{8}-.*/", str(bookmark)):
+        warn_of_argument(
+            "bookmark= is not a bookmark, so it selects the whole conversation. Pass the .bookmark of a result of "
+            "fence.missed. To roll back to a call, use after=call_id"
+        )
+
+
+def warn_if_wrong_on_attention(function: object) -> None:
+    if callable(function):
+        with suppress(TypeError):
+            with suppress(ValueError):  # some functions in C have no signature
+                get_signature(function).bind(None)
+            return
+    warn_of_argument("on_attention must be a function of one argument, as in on_attention=lambda story: print(story)")
+
+
+def has_timed_out(error: NotDone) -> bool:
+    return error.__cause__ is None and getattr(error.outcome, "reason", "").startswith("deadline")
