@@ -168,10 +168,10 @@ def fenced(
     if in_doubt == "finish":
         _validate_finish_options(undo, timeout_ms, max_timeout_ms)
         _validate_retry_safety(idempotent, error_matchers)
-    elif (max_attempts or 1) > 1 and not (idempotent or error_matchers):
+    elif (max_attempts or 1) > 1 and not idempotent:
         warn_of_argument(
-            "max_attempts= only limits retries, and this tool is never retried. If its backend deduplicates requests "
-            "by this_call().uuid, add idempotent=True. Otherwise remove max_attempts"
+            "max_attempts= only limits retries, and this tool is never retried. Remove it, or add "
+            'in_doubt="finish" with a lookup=, or with idempotent=True if the backend deduplicates by this_call().uuid'
         )
     if idempotent and str(idempotent).lower() in ("false", "no", "0"):
         warn_of_argument(f"idempotent={idempotent!r} is a string, which counts as True: write idempotent=False")

@@ -184,8 +184,8 @@ class Rollbacks:
         if not any(self._is_call_entry(record.entry) for record in entries):
             raise UnknownConversationError(
                 f"no calls found in the conversation {conversation!r:.300}: its id is wrong, another agent "
-                "has made its calls, or they have expired. Nothing was undone. Pass the first argument of fence.step, "
-                "or your framework's thread or session id. For a single call or a transaction, use fence.undo(call_id)"
+                "has made its calls, or they have expired. Nothing was undone. Pass the thread or session id "
+                "(the first argument of fence.step), not the id of a call or the name of a transaction"
             )
         if after is not None:
             openings = await read_opening_records(self._call_log, entries, self._agent, head.now_ms)
@@ -193,7 +193,7 @@ class Rollbacks:
             if after not in entry_number_by_id:
                 raise UsageError(
                     f"{after!r:.300} is not a call of the conversation {conversation!r:.300}. See fence.calls_of, "
-                    "and pass the .call_id of the last call to keep, not its tool_call_id or step"
+                    "and pass the call_id of the last call to keep, not its tool_call_id or step"
                 )
             after_entry = entry_number_by_id[after]
         return RollbackRange(conversation, after, head.incarnation, after_entry, head.count, tuple(requester_ids))
