@@ -1,7 +1,8 @@
-"""Explain a framework adapter that is missing, or that was given something other than a fence."""
+"""Explain a framework adapter that is missing, or that was given the wrong kind of argument."""
 
 import sys
-from types import FunctionType, MethodType
+from collections.abc import Iterable
+from types import CoroutineType, FunctionType, MethodType
 
 from epochfence.clients.misuse import warn_of_argument
 
@@ -27,8 +28,50 @@ def suggest_adapter() -> str:
 
 def warn_if_not_fence(adapter: str, fence: object) -> None:
     """Look only at the type, so that mocks and lazy proxies are left alone."""
-    if issubclass(type(fence), type | str | list | tuple | dict | FunctionType | MethodType):
+    kind = type(fence)
+    if "Fence.open()" in kind.__name__:  # named by `explain_context`
+        warn_of_argument(
+            f"{adapter} got a fence that is not open yet. Pass the fence from `async with Fence.open([tool]) as "
+            "fence`, or from `with Fence.start([tool]) as fence` in synchronous code"
+        )
+    elif kind.__name__ == "RunContext":  # Pydantic AI treats a class as a factory
+        warn_of_argument(f"the agent got the class {adapter}: write capabilities=[{adapter}(fence)]")
+    elif issubclass(kind, type | str | list | tuple | dict | FunctionType | MethodType):
         warn_of_argument(
             f"{adapter} got a {type(fence).__name__} as its fence. Check the order of the arguments, and pass the "
             "fence from `with Fence.start([tool]) as fence` or `async with Fence.open([tool]) as fence`"
         )
+
+
+def warn_if_wrong_messages(messages: Iterable[object], api: str) -> None:
+    """Warn of items that a ToolLoop would silently ignore."""
+    for message in messages:
+        if isinstance(message, FunctionType | MethodType):
+            warn_of_argument("ToolLoop got tools as its messages: write ToolLoop(fence, conversation, messages, tools)")
+        elif isinstance(message, str):
+            warn_of_argument('ToolLoop got a str as a message: write {"role": "user", "content": TEXT}')
+        elif isinstance(message, dict):
+            content = message.get("content", message.get("output"))
+            if isinstance(content, CoroutineType):
+                warn_of_argument("a message contains a coroutine: write `await loop.call(…)`, or loop.call_blocking(…)")
+            if (actual := _detect_result_api(message)) not in (None, api):
+                warn_of_argument(f'ToolLoop has api="{api}", but a tool result has another format: pass api="{actual}"')
+
+
+def _detect_result_api(message: dict[str, object]) -> str | None:
+    if message.get("role") == "tool":
+        return "chat.completions"
+    if message.get("type") == "function_call_output":
+        return "responses"
+    blocks = content if isinstance(content := message.get("content"), list) else []
+    has_result = any(isinstance(block, dict) and block.get("type") == "tool_result" for block in blocks)
+    return "anthropic" if has_result else None
+
+
+def warn_if_not_functions(tools: object) -> None:
+    for name, tool in tools.items() if isinstance(tools, dict) else ():
+        if tool is not None and not callable(tool):
+            warn_of_argument(
+                f"ToolLoop got a {type(tool).__name__} as the tool {name!r:.60}: "
+                'pass the functions themselves, as {"book": book}'
+            )

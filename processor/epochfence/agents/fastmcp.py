@@ -40,6 +40,7 @@ from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.scope import call_sites
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.errors import extra
+from epochfence.system.usage_hints import explain_arguments
 
 with extra("fastmcp"):
     from fastmcp import Context, __version__
@@ -102,6 +103,7 @@ _CURRENT_CALL: ContextVar[_ServedCall | None] = ContextVar("epochfence_fastmcp_c
 class FenceMiddleware(Middleware):
     """Fences the tools passed to `Fence.open`. Other tools run unfenced."""
 
+    @explain_arguments("middleware=[FenceMiddleware(fence)]")
     def __init__(self, fence: Fence) -> None:
         warn_if_not_fence("FenceMiddleware", fence)
         self._fence = fence

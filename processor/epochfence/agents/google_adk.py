@@ -59,6 +59,7 @@ from epochfence.agents.tool_copies import route_adk_tool
 from epochfence.agents.tool_options import find_fenced_tool
 from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.errors import extra
+from epochfence.system.usage_hints import explain_arguments
 
 with extra("google-adk"):
     from google.adk import Context, Runner
@@ -87,6 +88,7 @@ class FencePlugin(BasePlugin):
     To identify a run's turn, set both `turn` and `after`, and optionally `exclusive`, in `RunConfig.custom_metadata`.
     """
 
+    @explain_arguments("plugins=[FencePlugin(fence)]")
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         super().__init__("epochfence")
         warn_if_not_fence("FencePlugin", fence)
@@ -200,6 +202,7 @@ class FencedToolset(BaseToolset):
         await self._wrapped.close()
 
 
+@explain_arguments("await rewind(fence, runner, user_id=…, session_id=…, before_invocation_id=…)")
 async def rewind(fence: Fence, runner: Runner, *, user_id: str, session_id: str, before_invocation_id: str) -> Any:
     """Call `runner.rewind_async`, roll back the calls that it discards, and return the rollback report.
 

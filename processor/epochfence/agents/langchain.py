@@ -70,6 +70,7 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import exclusive_runs
 from epochfence.calls.rollback import TakenBack
 from epochfence.errors import UsageError, extra
+from epochfence.system.usage_hints import explain_arguments
 
 with extra("langchain"):
     from langchain.agents.middleware import (
@@ -118,6 +119,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
     state_schema = _BookmarkState
 
+    @explain_arguments("middleware=[FenceMiddleware(fence)], and list the tools in Fence.start([tool])")
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         super().__init__()
         warn_if_not_fence("FenceMiddleware", fence)
@@ -253,6 +255,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         self._end_turn_if_final_blocking(node_run, response.result)
         return _extend_response(response, node_run, request.state)
 
+    @explain_arguments("FenceMiddleware(fence).model_node(model.bind_tools(tools))")
     def model_node(
         self, model: Runnable[Any, Any], *, tools: Collection[str] | None = None
     ) -> Runnable[Any, dict[str, Any]]:
@@ -349,6 +352,7 @@ class _ModelNode(RunnableLambda[Any, dict[str, Any]]):
         return update
 
 
+@explain_arguments("only_new_calls(HumanInTheLoopMiddleware(interrupt_on=…))")
 def only_new_calls(asking: HumanInTheLoopMiddleware[Any, Any, Any]) -> HumanInTheLoopMiddleware[Any, Any, Any]:
     """Return a copy of the middleware that skips approval for restored calls, since they have already run.
 
@@ -368,11 +372,13 @@ def _needs_approval(when: Callable[[ToolCallRequest], bool] | None, request: Too
     return when is None or when(request)
 
 
+@explain_arguments("await rollback_to(fence, checkpoint), with one item of agent.aget_state_history(config)")
 async def rollback_to(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:
     """Roll back the thread's calls made after a checkpoint from `get_state_history`, and return a report."""
     return await restoring.rollback_to(fence, build_history(checkpoint.values, checkpoint.config))
 
 
+@explain_arguments("rollback_to_blocking(fence, checkpoint), with one item of agent.get_state_history(config)")
 def rollback_to_blocking(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:
     """Blocking version of `rollback_to`."""
     return restoring.rollback_to_blocking(fence, build_history(checkpoint.values, checkpoint.config))

@@ -20,7 +20,7 @@ from typing import Any, Literal, NamedTuple
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, ModelCall
-from epochfence.agents.adapter_hints import warn_if_not_fence
+from epochfence.agents.adapter_hints import warn_if_not_fence, warn_if_not_functions, warn_if_wrong_messages
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import ordering, provider_messages, rules
 from epochfence.agents.history.loop_messages import LoopMessageWriter, list_results
@@ -41,7 +41,7 @@ from epochfence.agents.values.serialization import ValueCodec
 from epochfence.calls import TakenBack
 from epochfence.calls.turn_order import TurnId, hash_turn_id
 from epochfence.clients.function_runner import run_in_owner_thread
-from epochfence.clients.misuse import require_attribute
+from epochfence.clients.misuse import require_attribute, warn_of_argument
 from epochfence.errors import UsageError, require_type
 from epochfence.system.usage_hints import explain_arguments
 
@@ -133,9 +133,21 @@ class ToolLoop:
         if not conversation:
             raise UsageError("conversation is empty: pass a stable id, such as that of the chat or session")
         if not isinstance(messages, list):
-            raise UsageError(f"messages must be the list that the loop appends to, not a {type(messages).__name__}")
+            raise UsageError(
+                f"messages must be the list that the loop appends to, not a {type(messages).__name__}. "
+                'Write ToolLoop(fence, conversation, messages, tools), with messages = [{"role": "user", …}]'
+            )
         if api not in _FORMATS:
             raise UsageError(f"api is {api!r:.40}: it must be one of {', '.join(_FORMATS)}")
+        warn_if_wrong_messages(messages, api)
+        warn_if_not_functions(tools)
+        if (
+            inspect.isfunction(render)
+            and render.__code__.co_argcount < 2
+            and not inspect.getfullargspec(render).varargs
+        ):
+            warn_of_argument("render must take two arguments: write render=lambda name, answer: str(answer)")
+        self._api = api
         self._fence = fence
         self._conversation = conversation
         self._messages = messages
@@ -179,6 +191,7 @@ class ToolLoop:
         The first request of a turn compares all results, and later ones only those since the previous `restore`.
         A rewind compares all of them again, because the application may have truncated the messages.
         """
+        warn_if_wrong_messages(self._messages[-1:], self._api)
         messages = self._format.wrap_all(self._messages)
         executed_tool_by_id = dict(self._returned_results.keys())
         bookmark = None if for_rewind else self._bookmark
@@ -263,6 +276,8 @@ class ToolLoop:
             raise UsageError("response_id is empty. If the provider sends none, make a uuid4 for each response")
         function = self._tools.get(name)
         if function is None:
+            if callable(name) or (isinstance(arguments, str) and arguments in self._tools):
+                warn_of_argument('the name of the tool comes first, as a str: write loop.call("book", arguments, …)')
             message = f"there is no such tool. The tools are: {', '.join(self._tools)}"
             raise build_no_effect_error(name, outcome=None, message=message)
         raw_arguments = arguments if isinstance(arguments, Mapping) else parse_arguments(arguments)

@@ -64,6 +64,7 @@ from epochfence.clients.token import MCP_KEY, MCP_PREFIX
 from epochfence.clients.tool_errors.table import get_mro_names
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.system.bounded_dict import BoundedDict
+from epochfence.system.usage_hints import explain_arguments
 
 with extra("mcp"):
     from mcp import types
@@ -83,6 +84,7 @@ class FencedTools(Extension):
 
     identifier = "dev.epochfence/fence"
 
+    @explain_arguments("extensions=[FencedTools(fence)]")
     def __init__(self, fence: Fence) -> None:
         warn_if_not_fence("FencedTools", fence)
         self._fence = fence

@@ -61,6 +61,7 @@ from epochfence.calls.rollback import TakenBack
 from epochfence.calls.turn_order import TurnId
 from epochfence.errors import UsageError, extra, require_type
 from epochfence.logger import Logger
+from epochfence.system.usage_hints import explain_arguments
 
 with extra("openai-agents"):
     from agents import Agent, AgentHooks, FunctionTool, RunConfig, Session, exceptions, function_tool, get_current_trace
@@ -108,6 +109,7 @@ def _propagate_fatal_errors() -> Iterator[None]:
 # ---- tools ----------------------------------------------------------------------------------------------------------
 
 
+@explain_arguments("fenced_tool(function, fence), once for each @fenced function")
 def fenced_tool(
     function: Callable[..., Any] | FunctionTool,
     fence: Fence,
@@ -268,6 +270,7 @@ def _assign_ordinal(context: ToolContext[Any], identity: CallIdentity) -> int:
 # ---- model requests --------------------------------------------------------------------------------------------------
 
 
+@explain_arguments('run_config=fenced_run(fence, "CONVERSATION"), with each option by name')
 def fenced_run(
     fence: Fence,
     conversation: str,
@@ -303,6 +306,7 @@ def fenced_run(
     return RunConfig(call_model_input_filter=input_filter, **options)
 
 
+@explain_arguments('await rollback_to(fence, "CONVERSATION", items), with to_input_list() of an earlier result')
 async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> TakenBack:
     """Roll back the calls made after `items`, an earlier state of the history, and return a report.
 

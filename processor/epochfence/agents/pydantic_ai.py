@@ -76,7 +76,9 @@ from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback import TakenBack
+from epochfence.clients.misuse import require_attribute
 from epochfence.errors import extra
+from epochfence.system.usage_hints import explain_arguments
 
 with extra("pydantic-ai"):
     from pydantic_ai import ModelRetry, RunContext, ToolReturn
@@ -120,6 +122,7 @@ class FenceCapability(AbstractCapability[Any]):
 
     _exclusive_run: ExclusiveRun | None = None
 
+    @explain_arguments("capabilities=[FenceCapability(fence)], and pass conversation_id= to the run")
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         warn_if_not_fence("FenceCapability", fence)
         self._fence = fence
@@ -317,6 +320,7 @@ class FencedToolset(WrapperToolset[Any]):
         return await call_fenced_stub(self.stub, tool_args, send)
 
 
+@explain_arguments("await rollback_to(fence, messages), with all_messages() of an earlier result")
 async def rollback_to(
     fence: Fence, messages: Sequence[ModelMessage], *, conversation_id: str | None = None
 ) -> TakenBack:
@@ -324,6 +328,8 @@ async def rollback_to(
 
     Raises UsageError, without undoing anything, if the end of `messages` cannot be located in the log.
     """
+    if isinstance(messages, str | list) and messages and not conversation_id:
+        require_attribute(messages[-1], "conversation_id", "message", "all_messages() of an earlier result as messages")
     stored_ids = (message.conversation_id for message in reversed(messages) if message.conversation_id)
     conversation = conversation_id or next(stored_ids, None)
     bookmark_index, _ = find_last_bookmark(messages)

@@ -26,7 +26,7 @@ from epochfence.protocol.events import Compensation, Event, ToolCall
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.records import CallRecord
 from epochfence.system.abandoned_tasks import raise_if_abandoned
-from epochfence.system.usage_hints import explain_context
+from epochfence.system.usage_hints import explain_arguments, explain_context
 from epochfence.testing.endless_undos import EndlessUndoDetector
 from epochfence.testing.memory_partition import MemoryPartition
 from epochfence.wire.codec import EventDecoder, NoLookup, SchemaLookup, encode_event
@@ -61,6 +61,7 @@ class MemoryCluster:
         assert cluster.prove().holds
     """
 
+    @explain_arguments("MemoryCluster(), which needs no address or settings")
     def __init__(
         self,
         partitions: int = 4,
@@ -87,6 +88,7 @@ class MemoryCluster:
 
     # ---- Used by tests -----------------------------------------------------------------------------------------------
 
+    @explain_arguments("`async with MemoryCluster().connect() as connection`")
     @explain_context("use `async with`")
     @asynccontextmanager
     async def connect(self) -> "AsyncIterator[MemoryConnection]":

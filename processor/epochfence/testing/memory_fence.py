@@ -29,7 +29,7 @@ from epochfence.protocol.vocabulary import Status
 from epochfence.stories import Story
 from epochfence.system.annotations import wraps
 from epochfence.system.backoff import backoff_delays
-from epochfence.system.usage_hints import explain_context, suggest_name
+from epochfence.system.usage_hints import explain_arguments, explain_context, suggest_name
 from epochfence.testing.endless_undos import UndoKeepsFailingError
 from epochfence.testing.memory import MemoryCluster
 
@@ -130,14 +130,17 @@ class MemoryFence(Fence):
         super().__enter__()
         return self
 
+    @explain_arguments("fence.delay_next(tool). It delays one call past its deadline, which timeout= sets")
     def delay_next(self, tool: object) -> None:
         """Delay the tool's next call until after its deadline. `tool` is a function, a tool object or a name."""
         self._inject(tool, _Fault.LATE)
 
+    @explain_arguments("fence.lose_next_request(tool), once for each attempt that should fail")
     def lose_next_request(self, tool: object) -> None:
         """Make the tool's next call raise ConnectionResetError without running its function."""
         self._inject(tool, _Fault.LOST_REQUEST)
 
+    @explain_arguments("fence.lose_next_answer(tool), once for each attempt that should fail")
     def lose_next_answer(self, tool: object) -> None:
         """Make the tool's next call run its function and then raise ConnectionResetError."""
         self._inject(tool, _Fault.LOST_RESPONSE)
@@ -146,7 +149,10 @@ class MemoryFence(Fence):
         tool = self.tool_of(tool_ref)
         if tool is None:
             name = getattr(tool_ref, "__name__", tool_ref)
-            raise UsageError(f"{name!r:.60} is not a tool of this fence. {suggest_name(str(name), self.tools)}")
+            raise UsageError(
+                f"{name!r:.60} is not a tool of this fence. {suggest_name(str(name), self.tools)} "
+                f"({fault} takes one of the @fenced tools that the fence was opened with)"
+            )
         self._injector.faults_by_tool[tool.name].append(fault)
 
     async def _wait_for_undos(self) -> None:

@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from typing import Any, TypeVar
 
 from epochfence.system.threads import is_client_pool
+from epochfence.system.usage_hints import explain_arguments
 from epochfence.testing.busy_threads import BusyThreads
 
 Value = TypeVar("Value")
@@ -205,6 +206,7 @@ def _warn(message: str) -> None:
     warnings.warn(f"{message}. To test with the real clock, use asyncio.run", VirtualClockWarning, stacklevel=2)
 
 
+@explain_arguments("run(scenario(ARGUMENTS))")
 def run(main: Coroutine[Any, Any, Value]) -> Value:
     """Run a test's coroutine in virtual time. Raises its exceptions, and NothingWillComeError if it hangs.
 
@@ -220,4 +222,9 @@ def run(main: Coroutine[Any, Any, Value]) -> Value:
         assert round(run(a_day())) == 86_400
     """
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        return runner.run(main)
+        try:
+            return runner.run(main)
+        except (TypeError, ValueError) as error:
+            if not hasattr(main, "send"):
+                error.add_note("Define the scenario with `async def`, and call it: run(scenario())")
+            raise

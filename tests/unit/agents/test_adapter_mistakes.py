@@ -1,0 +1,65 @@
+"""Mistakes with the adapters, ToolLoop and the test helpers get the fix."""
+
+import pytest
+from structlog.testing import capture_logs
+
+from epochfence.agents import Fence, fenced
+from epochfence.agents.loop import ToolLoop
+from epochfence.clients.misuse import warn_of_argument
+from epochfence.testing import MemoryFence, plugin, run
+
+
+@fenced(undo=None)
+def book(seat: int) -> None: ...
+
+
+@pytest.fixture
+def fence():
+    warn_of_argument.cache_clear()
+    with MemoryFence.start([book]) as fence:
+        yield fence
+
+
+@pytest.mark.parametrize(
+    ("messages", "tools", "options", "fix"),
+    [
+        ([book], [], {}, "messages, tools)"),
+        (["Seat 12"], [book], {}, '"role": "user"'),
+        ([{"type": "function_call_output"}], [book], {}, 'pass api="responses"'),
+        ([{"content": [{"type": "tool_result"}]}], [book], {}, 'pass api="anthropic"'),
+        ([{"role": "tool"}], [book], {"api": "responses"}, 'pass api="chat.completions"'),
+        ([], {"book": {}}, {}, "the functions themselves"),
+        ([], [book], {"render": lambda answer: ""}, "name, answer"),
+    ],
+)
+def test_a_loop_warns_of_wrong_arguments(fence, messages, tools, options, fix):
+    with capture_logs() as logs:
+        ToolLoop(fence, "trip", [{"role": "tool"}], [book], render=lambda *args: "")
+        assert not logs
+        ToolLoop(fence, "trip", messages, tools, **options)
+    assert fix in logs[0]["what_to_do"]
+
+
+def test_a_fence_that_was_never_entered_is_explained(fence):
+    with capture_logs() as logs:
+        ToolLoop(Fence.open([book]), "trip", [], [book])
+    assert "not open yet" in logs[0]["what_to_do"]
+
+
+def test_a_delay_takes_no_seconds(fence):
+    with pytest.raises(TypeError, match=r"delay_next\(tool\)"):
+        fence.delay_next(book, 5)
+
+
+def test_run_needs_a_coroutine():
+    with pytest.raises((TypeError, ValueError), match=r"run\(scenario\(\)\)"):
+        run(book)
+
+
+def test_a_fixture_that_is_called_is_explained():
+    def misuse(unfenced_tools=None):
+        unfenced_tools()
+
+    call = pytest.CallInfo.from_call(misuse, "call")
+    plugin.pytest_runtest_makereport(call)
+    assert "just call the tool" in call.excinfo.value.__notes__[0]
