@@ -96,6 +96,10 @@ class BlockingConnection:
         self._loop.call_soon_threadsafe(act, *args)
 
 
+@explain_arguments(
+    'write connect("HOST:PORT"), connect("file:PATH") or connect(load_settings(topic_prefix=...))',
+    suggest_keywords=False,
+)
 @explain_context("use a plain `with`, or epochfence.clients.connect in async code")
 @contextmanager
 def connect(settings: "Settings | str | None" = None) -> Iterator[BlockingConnection]:
@@ -173,6 +177,7 @@ def waiting(
 class Planner:
     """Opens calls and waits for their outcomes. The blocking version of `epochfence.clients.Planner`."""
 
+    @explain_arguments('Planner(connection, "NAME"), with any options by name')
     def __init__(
         self,
         connection: BlockingConnection,
@@ -262,6 +267,7 @@ class _CompensatorOptions(_DispatchOptions, total=False):
 class ToolGateway(_DispatchClient):
     """Runs the functions in `tools` for the calls of its runner. It has the options of `clients.ToolGateway`."""
 
+    @explain_arguments('ToolGateway(connection, {"ship": ship}, journal=FileJournal(path))')
     def __init__(
         self, connection: BlockingConnection, tools: Mapping[str, ToolFunction], **options: Unpack[_GatewayOptions]
     ) -> None:
@@ -271,6 +277,7 @@ class ToolGateway(_DispatchClient):
 class Compensator(_DispatchClient):
     """Undoes aborted calls. Takes the options of `epochfence.clients.Compensator`."""
 
+    @explain_arguments('Compensator(connection, {"ship": undo_ship}, journal=FileJournal(path))')
     def __init__(
         self,
         connection: BlockingConnection,
@@ -288,6 +295,7 @@ class Compensator(_DispatchClient):
 class Decisions:
     """Reads the decisions that match the filter `wanted`. The blocking version of `epochfence.clients.Decisions`."""
 
+    @explain_arguments("Decisions(connection, DecisionFilter(verdicts={Verdict.COMMIT}))")
     def __init__(self, connection: BlockingConnection, wanted: DecisionFilter = EVERY_DECISION) -> None:
         self._connection = connection
         self._decisions = decision_reader.Decisions(_unwrap(connection), wanted)
@@ -304,6 +312,7 @@ class Decisions:
         finally:
             self._connection.wait_for(_close(decisions))
 
+    @explain_arguments('apply(create_engine(url), handler, view="NAME")')
     def apply(
         self, engine: "Engine", handler: "Handler", *, view: str, follow: bool = True, shared: bool = False
     ) -> None:

@@ -55,6 +55,7 @@ from epochfence.stories.commands import format_command
 from epochfence.system.backoff import backoff_delay
 from epochfence.system.bounded_dict import BoundedDict
 from epochfence.system.threads import callback_threads, run_in_thread
+from epochfence.system.usage_hints import explain_arguments
 from epochfence.text.secret_masking import mask_credentials
 from epochfence.wire.call_uuid import HasUuid
 
@@ -167,6 +168,7 @@ class Compensator(DispatchLoop):
     skips_finished_calls = True  # at startup, their old decisions need not be read
     answers_with = Compensation  # the event that reports an outcome
 
+    @explain_arguments('Compensator(connection, {"ship": undo_ship}, journal=FileJournal(path))')
     def __init__(
         self,
         connection: Connection,
@@ -228,6 +230,7 @@ class Compensator(DispatchLoop):
         self._decided_offsets: dict[tuple[str, int], int] = {}  # decided, as far as the reader has seen
         self._calls_to_drain: frozenset[str] | None = None
 
+    @explain_arguments('register("ship", undo_ship)')
     def register(self, tool: str, function: CompensationFunction) -> None:
         """Set the tool's undo function. It also applies to calls that are already waiting. Thread-safe."""
         require_type(str, tool=tool)

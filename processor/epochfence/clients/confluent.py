@@ -9,16 +9,26 @@ docs/clients/confluent-kafka.md has examples. Each `settings` argument defaults 
 
 import base64
 import json
+import math
+import sys
 import time
 import uuid
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.serialization import Deserializer, SerializationContext, SerializationError, Serializer
 
-from epochfence.clients.misuse import require_attribute, require_settings, warn_if_seconds, warn_of_unit
+from epochfence.clients.misuse import (
+    require_attribute,
+    require_settings,
+    warn_if_seconds,
+    warn_of_argument,
+    warn_of_unit,
+)
+from epochfence.clients.routing_hints import partition_counts, warn_if_misrouted
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.discovery import find_cluster
@@ -38,6 +48,7 @@ from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import Reason
 from epochfence.settings import Settings, load_settings
 from epochfence.system.clock import wall_clock_ms
+from epochfence.system.usage_hints import explain_arguments
 from epochfence.text.time_units import suspect_milliseconds
 from epochfence.wire.codec import OutputDecoder, ValueDecoder, encode_event
 from epochfence.wire.errors import DecodeError
@@ -52,14 +63,20 @@ _REBALANCE_ERRORS = (
     KafkaError.STALE_MEMBER_EPOCH,
     KafkaError._ASSIGNMENT_LOST,
 )
+_AUTO_COMMIT_CHECK_S = 5.5  # just after librdkafka's default auto.commit.interval.ms
 
 
+@explain_arguments(
+    'write producer_config() | {"linger.ms": 5}, or pass load_settings(bootstrap_servers=...)', suggest_keywords=False
+)
 def producer_config(settings: Settings | None = None) -> dict[str, Any]:
     """Return a `Producer` config for events: brokers, `[kafka]`, murmur2, idempotence and `acks=all`."""
     settings = _resolve_settings(settings)
+    partition_counts.setdefault(settings.topic_prefix, set())
     return _with_default_logging(sender_config(settings, find_cluster(settings)))
 
 
+@explain_arguments('consumer_config("GROUP_ID"), or consumer_config("GROUP_ID", settings)')
 def consumer_config(group_id: str, settings: Settings | None = None) -> dict[str, Any]:
     """Return a `Consumer` config: brokers, `[kafka]`, `read_committed`, the earliest offset, and no auto commit."""
     settings = _resolve_settings(settings)
@@ -89,9 +106,11 @@ class Partitioner:
     The constructor queries the cluster, and raises ClusterError, or UsageError if a topic is missing.
     """
 
+    @explain_arguments("partition_of = Partitioner(), then partition_of(call_id)")
     def __init__(self, settings: Settings | None = None) -> None:
         settings = _resolve_settings(settings)
         self.partition_count = connect_and_fetch_metadata(settings, find_cluster(settings)).partition_count
+        partition_counts.setdefault(settings.topic_prefix, set()).add(self.partition_count)
 
     def __call__(self, call_id: str) -> int:
         """The partition of all records of this call."""
@@ -106,6 +125,7 @@ class EventSerializer(Serializer):
     is COMPENSATE.
     """
 
+    @explain_arguments('serialize = EventSerializer(source="NAME"), and use that instance as the serializer')
     def __init__(self, source: str = "") -> None:
         self._source = source
 
@@ -117,6 +137,7 @@ class EventSerializer(Serializer):
         if event_type not in TOPIC_BY_EVENT_CLASS:
             raise SerializationError(
                 f"expected an event or a dict, not {event_type.__name__}. Use EventSerializer only for the value"
+                ", and pass the dict itself, without json.dumps"
             )
         expected_topic = TOPIC_BY_EVENT_CLASS[event_type]
         if topic not in (None, expected_topic):
@@ -130,6 +151,8 @@ class EventSerializer(Serializer):
         if violation is not None and violation.reason is Reason.MALFORMED:
             raise SerializationError(violation.message)
         warn_if_seconds("timeout_ms", getattr(event, "timeout_ms", None))
+        if ctx is not None:
+            warn_if_misrouted(event.call_id, ctx.topic.removesuffix(expected_topic), expected_topic, sys._getframe(1))
         return value
 
     def _from_fields(self, values: Mapping[str, Any], topic: str | None) -> Event:
@@ -185,6 +208,7 @@ class RecordDeserializer(Deserializer):
     A single decision may be void. To act on decisions, read them with `SealedConsumer`.
     """
 
+    @explain_arguments("deserialize = RecordDeserializer(), then deserialize(message.value())")
     def __init__(self, settings: Settings | None = None) -> None:
         lookup = _LazySchemaLookup(settings)
         schemas = {DECISIONS: "decision", **EVENT_SCHEMAS}
@@ -212,6 +236,7 @@ class SealedConsumer:
     directly, but close it when you are done. Not thread-safe.
     """
 
+    @explain_arguments('SealedConsumer(Consumer(consumer_config("GROUP_ID"))), which subscribes by itself')
     def __init__(self, consumer: Consumer, settings: Settings | None = None) -> None:
         settings = _resolve_settings(settings)
         require_attribute(consumer, "subscribe", "consumer", "confluent_kafka.Consumer(consumer_config(group_id))")
@@ -223,6 +248,7 @@ class SealedConsumer:
         self._first_polled_offsets: dict[int, int] = {}
         self._synced_partitions: set[int] = set()
         """Partitions whose filter has seen every polled record. Elsewhere, `_skip_markers` could skip a decision."""
+        self._check_commits_at_s = time.monotonic() + _AUTO_COMMIT_CHECK_S
         consumer.subscribe([self._topic], on_assign=self._on_assign, on_revoke=self._reset_partitions)
 
     def poll(self, timeout: float = 1.0) -> list[CommittedDecision]:
@@ -233,10 +259,25 @@ class SealedConsumer:
         """
         warn_of_unit("timeout", suspect_milliseconds("timeout", timeout))
         try:
+            self._warn_if_auto_committed()
             return self._poll(timeout)
         except BaseException:
             self._synced_partitions.clear()  # an interrupt may have dropped a message
             raise
+
+    def _warn_if_auto_committed(self) -> None:
+        """Check once whether the group has advanced without `offsets()`. A Consumer does not reveal its config."""
+        first_offsets = self._first_polled_offsets
+        if not first_offsets or time.monotonic() < self._check_commits_at_s:
+            return
+        self._check_commits_at_s = math.inf
+        with suppress(KafkaException):
+            committed = self._consumer.committed([TopicPartition(self._topic, number) for number in first_offsets], 0.5)
+            if any(tp.offset > first_offsets.get(tp.partition, math.inf) for tp in committed):
+                warn_of_argument(
+                    "the Consumer commits its own offsets, which can skip decisions. Create it from "
+                    "consumer_config(group_id), which turns enable.auto.commit off, and call SealedConsumer.commit()"
+                )
 
     def _poll(self, timeout: float) -> list[CommittedDecision]:
         deadline_s = time.monotonic() + timeout
@@ -252,8 +293,17 @@ class SealedConsumer:
             if decisions or remaining_s == 0:
                 return decisions
 
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise AttributeError(
+                f"{type(self).__name__!r} object has no attribute {name!r}. It subscribes by itself, and has poll(), "
+                "commit() and offsets(). To finish, call close() on the Consumer"
+            )
+
     def offsets(self) -> list[TopicPartition]:
         """Return the offsets to commit for everything polled so far, for `Producer.send_offsets_to_transaction`."""
+        self._check_commits_at_s = math.inf
         return [TopicPartition(self._topic, partition, offset) for partition, offset in self._offsets_to_commit.items()]
 
     def commit(self) -> bool:

@@ -32,6 +32,7 @@ from epochfence.clients.sql_transaction import aborted_transaction_error, detect
 from epochfence.clients.token import FenceToken
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.system.clock import wall_clock_ms
+from epochfence.system.usage_hints import explain_arguments
 from epochfence.wire.routing import key_of
 
 with extra("sql"):
@@ -110,6 +111,7 @@ class FenceGuard:
             print(error)
     """
 
+    @explain_arguments('FenceGuard() or FenceGuard("TABLE"), then guard.create(engine)')
     def __init__(
         self, table_name: str = "epochfence_fences", *, metadata: MetaData | None = None, schema: str | None = None
     ) -> None:
@@ -124,6 +126,7 @@ class FenceGuard:
             schema=schema,
         )
 
+    @explain_arguments("guard.create(sqlalchemy.create_engine(url))")
     def create(self, bind: Engine | Connection) -> None:
         """Create the table if it is missing."""
         self.table.create(bind, checkfirst=True)
@@ -177,6 +180,7 @@ class FenceGuard:
         row = core_connection.execute(query).one_or_none()
         return None if row is None else FenceToken(*row)
 
+    @explain_arguments("guard.forget(connection, older_than_ms=...) inside `with engine.begin() as connection`")
     def forget(self, connection: Connection | Session, older_than_ms: int) -> int:
         """Delete the tokens of calls last seen more than `older_than_ms` ago, and return how many were deleted.
 

@@ -37,6 +37,7 @@ from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason
 from epochfence.system.threads import run_in_thread
+from epochfence.system.usage_hints import explain_arguments
 
 log = Logger()
 
@@ -85,6 +86,7 @@ class ToolGateway(DispatchLoop):
     skips_finished_calls = True  # startup need not read their decisions
     answers_with = Result  # the event type that reports an outcome
 
+    @explain_arguments('ToolGateway(connection, {"ship": ship}, journal=FileJournal(path))')
     def __init__(
         self,
         connection: Connection,

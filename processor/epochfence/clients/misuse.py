@@ -58,11 +58,15 @@ def warn_of_argument(problem: str) -> None:
     log.warning("an argument looks wrong", what_to_do=problem)
 
 
-def warn_if_wrong_signature(tool: str, function: object) -> None:
-    """Warn if a plain function cannot take one argument. `inspect.signature` would be too slow for every call."""
+def accepts_arguments(function: object, count: int) -> bool:
+    """False if a plain function cannot take `count` arguments. `inspect.signature` would be too slow for every call."""
     if not inspect.isfunction(function):
-        return
+        return True
     code = function.__code__
-    takes_none = code.co_argcount == 0 and not code.co_flags & inspect.CO_VARARGS
-    if takes_none or code.co_argcount - len(function.__defaults__ or ()) > 1:
+    takes_fewer = code.co_argcount < count and not code.co_flags & inspect.CO_VARARGS
+    return not takes_fewer and code.co_argcount - len(function.__defaults__ or ()) <= count
+
+
+def warn_if_wrong_signature(tool: str, function: object) -> None:
+    if not accepts_arguments(function, 1):
         warn_of_argument(f"the function of {tool} must take one argument, `run`. Read its input from run.arguments")

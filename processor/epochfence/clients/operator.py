@@ -39,6 +39,7 @@ from epochfence.stories import State, state_after
 from epochfence.stories.progress import ends_call
 from epochfence.stories.resolutions import describe_resolution
 from epochfence.stories.sentences import matches_tool_name
+from epochfence.system.usage_hints import explain_arguments
 
 _OPEN_STATE_BY_STATUS: dict[Status | None, str] = {
     Status.INFLIGHT: State.RUNNING,
@@ -112,6 +113,7 @@ class Operator:
         asyncio.run(main())
     """
 
+    @explain_arguments('Operator(connection, "YOUR NAME")')
     def __init__(self, connection: Connection, name: str, *, answer_timeout_ms: int = 30_000) -> None:
         require_text(name=name)
         self._connection = connection
@@ -119,6 +121,7 @@ class Operator:
         warn_if_seconds("answer_timeout_ms", answer_timeout_ms)
         self._decision_timeout_ms = answer_timeout_ms
 
+    @explain_arguments('standing(tool="NAME")')
     async def standing(
         self, *, tool: str | None = None, since_ms: int | None = None, until_ms: int | None = None
     ) -> list[CallRecord]:

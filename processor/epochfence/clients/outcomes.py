@@ -11,10 +11,25 @@ may need another undo, during which even a final state is `unsettled`.
 """
 
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NoReturn
 
 from epochfence.clients.token import FenceToken
 from epochfence.stories.states import State
 from epochfence.wire.call_uuid import HasUuid
+
+
+class _Outcome:
+    """Explains a read of a field that this outcome lacks, such as the `payload` of an aborted call."""
+
+    __slots__ = ()
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise AttributeError(
+                f"{type(self).__name__!r} object has no attribute {name!r}. It has {', '.join(self.__match_args__)}. "
+                "For the tool's result, check isinstance(outcome, Committed), then read outcome.payload"
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +60,7 @@ class Permit(HasUuid):
 
 
 @dataclass(frozen=True, slots=True)
-class Committed:
+class Committed(_Outcome):
     """The tool succeeded, and `payload` is the call's final result."""
 
     call_id: str
@@ -66,7 +81,7 @@ class KeptAnswer(Committed):
 
 
 @dataclass(frozen=True, slots=True)
-class Failed:
+class Failed(_Outcome):
     """The tool failed without an effect, and the failure is final. `payload` comes from the tool."""
 
     call_id: str
@@ -79,7 +94,7 @@ class Failed:
 
 
 @dataclass(frozen=True, slots=True)
-class Compensated:
+class Compensated(_Outcome):
     """The call was aborted, and its undo has confirmed that no effect remains."""
 
     call_id: str
@@ -90,7 +105,7 @@ class Compensated:
 
 
 @dataclass(frozen=True, slots=True)
-class Compensating:
+class Compensating(_Outcome):
     """The call was aborted, and no result will be accepted. Its undo is requested but has not completed."""
 
     call_id: str
@@ -105,14 +120,14 @@ class UnderWay(Compensating):
 
 
 @dataclass(frozen=True, slots=True)
-class Cancelled:
+class Cancelled(_Outcome):
     """The call was cancelled before it opened. The tool did not run."""
 
     call_id: str
 
 
 @dataclass(frozen=True, slots=True)
-class Escalated:
+class Escalated(_Outcome):
     """The call has used up its epochs, so an operator must resolve it (`epochfence resolve`).
 
     If its undo succeeds after all, it still becomes `Compensated`.
@@ -133,7 +148,7 @@ class Kept(Escalated):
 
 
 @dataclass(frozen=True, slots=True)
-class Unknown:
+class Unknown(_Outcome):
     """The processor did not respond in time. The call may still have run or succeeded, so retry with the same ids."""
 
     call_id: str

@@ -43,7 +43,8 @@ from epochfence.clients.start_rights import new_opening_id
 from epochfence.errors import ClusterError, UsageError, require_callable, require_text, require_type
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
-from epochfence.system.usage_hints import UnsupportedMethod
+from epochfence.system.annotations import get_signature
+from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments
 
 Value = TypeVar("Value")
 Choice = TypeVar("Choice", bound=StrEnum)
@@ -103,14 +104,20 @@ def _in_connection_loop(
     method: "Callable[Concatenate[Planner, Parameters], Coroutine[Any, Any, Value]]",
 ) -> "Callable[Concatenate[Planner, Parameters], Coroutine[Any, Any, Value]]":
     """Run the decorated method in the connection's event loop, whichever loop calls it."""
+    parameters = list(get_signature(method).parameters.values())[1:]
+    usage = ", ".join(f"{p.name}=..." if p.kind is p.KEYWORD_ONLY else p.name for p in parameters)
+    explained = explain_arguments(f"planner.{method.__name__}({usage})")(method)
 
     @wraps(method)
     async def wrapper(self: "Planner", /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Value:
         owner_loop = get_owner_loop(self._connection)
-        if owner_loop is None:
-            return await method(self, *args, **kwargs)
-        owner_loop.require_same_process()
-        return await owner_loop.run(method(self, *args, **kwargs))
+        if owner_loop is not None:
+            owner_loop.require_same_process()
+        try:
+            request = method(self, *args, **kwargs)
+        except TypeError:  # the arguments do not match the signature, so nothing has run
+            request = explained(self, *args, **kwargs)
+        return await (request if owner_loop is None else owner_loop.run(request))
 
     return wrapper
 
@@ -154,6 +161,7 @@ class Planner:
         asyncio.run(main())
     """
 
+    @explain_arguments('Planner(connection, "NAME"), with any options by name')
     def __init__(
         self,
         connection: Connection,

@@ -43,6 +43,7 @@ from epochfence.log.file.sqlite_side_files import (
 )
 from epochfence.logger import Logger
 from epochfence.system.locks import lock_directory
+from epochfence.system.usage_hints import explain_arguments
 
 log = Logger()
 
@@ -91,6 +92,7 @@ class FileJournal:
     # The journal interface reports database failovers through these. A local file has none.
     losses = in_doubt_before_ms = 0
 
+    @explain_arguments('FileJournal("gateway.journal")')
     def __init__(self, path: Path | str) -> None:
         self._path = _resolve_path(str(path))
         self._pid = os.getpid()
@@ -100,7 +102,9 @@ class FileJournal:
                 self._connection.ensure_intact()
                 self._connection.journals.add(self)
         except (sqlite3.Error, OSError) as error:
-            raise UsageError(f"the journal {self._path} cannot be opened: {error}") from None
+            raise UsageError(
+                f"the journal {self._path} cannot be opened: {error}{_suggest_path_fix(str(path))}"
+            ) from None
 
     def __enter__(self) -> "FileJournal":
         return self
@@ -406,6 +410,20 @@ class _ConnectionRegistry:
 
 
 _connections = _ConnectionRegistry()
+
+
+def _suggest_path_fix(path: str) -> str:
+    if "://" in path or path.startswith(("file:", "~")):
+        return ". Pass a plain file path, without a scheme or `~`. For PostgreSQL, use SqlJournal(create_engine(url))"
+    with suppress(OSError):
+        directory = Path(path).absolute().parent
+        if Path(path).is_dir():
+            return ". It is a directory: pass the path of a file in it"
+        if not directory.is_dir():
+            return f". The directory {directory} does not exist: create it first"
+        if not os.access(directory, os.W_OK):
+            return f". The directory {directory} is not writable: change its permissions, or choose another"
+    return ""
 
 
 def _resolve_path(path: str) -> str:

@@ -29,6 +29,7 @@ from epochfence.clients.sql_transaction import SqlTransactions
 from epochfence.errors import UsageError, extra
 from epochfence.logger import Logger
 from epochfence.system.clock import wall_clock_ms
+from epochfence.system.usage_hints import explain_arguments
 
 with extra("sql"):
     from sqlalchemy import Connection, Engine, text
@@ -95,6 +96,7 @@ class SqlJournal:
         engine.dispose()
     """
 
+    @explain_arguments("SqlJournal(sqlalchemy.create_engine(url))")
     def __init__(self, engine: Engine, *, asynchronous_standby: Literal["warn", "refuse", "accept"] = "warn") -> None:
         if engine.dialect.name != "postgresql":
             raise UsageError(f"SqlJournal needs PostgreSQL, not {engine.dialect.name}. On one machine, use FileJournal")

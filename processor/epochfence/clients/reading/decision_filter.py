@@ -8,6 +8,7 @@ effect has yet to be undone.
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from epochfence.clients.misuse import warn_of_argument
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
@@ -39,6 +40,16 @@ class DecisionFilter:
     dispatched_tools: Collection[str] | None = None
     unsettled: bool | None = None
     orphaned_effect: bool | None = None
+
+    def __post_init__(self) -> None:
+        for name, enum in (("verdicts", Verdict), ("reasons", Reason), ("events", EventType), ("statuses", Status)):
+            values = getattr(self, name)
+            values = [values] if isinstance(values, str) else values
+            if isinstance(values, Collection) and any(value not in (None, *enum) for value in values):
+                warn_of_argument(f"a value in DecisionFilter({name}=...) matches nothing: use {', '.join(enum)}")
+        for name in ("call_ids", "dispatched_tools"):
+            if isinstance(getattr(self, name), str):
+                warn_of_argument(f'DecisionFilter takes a set, not one string: write {name}={{"NAME"}}')
 
     def fits(self, decision: Decision) -> bool:
         """Return whether the decision matches the filter."""

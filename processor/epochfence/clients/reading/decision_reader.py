@@ -5,16 +5,19 @@ writes. `sql_view.py` implements that transaction, and this module feeds it.
 """
 
 import asyncio
+import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, ParamSpec, Protocol, TypeVar, runtime_checkable
 
 from epochfence.clients.connections.interface import Batch, Connection
+from epochfence.clients.misuse import accepts_arguments, warn_of_argument
 from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionFilter
 from epochfence.errors import LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.threads import run_in_thread
+from epochfence.system.usage_hints import explain_arguments
 
 if TYPE_CHECKING:  # SQLAlchemy needs epochfence[sql]
     from sqlalchemy import Engine
@@ -71,7 +74,12 @@ class Decisions:
         asyncio.run(main())
     """
 
+    @explain_arguments("Decisions(connection, DecisionFilter(verdicts={Verdict.COMMIT}))")
     def __init__(self, connection: Connection, wanted: DecisionFilter = EVERY_DECISION) -> None:
+        if not hasattr(connection, "read"):
+            warn_of_argument("Decisions needs the connection from `async with connect() as connection`")
+        if not hasattr(wanted, "fits"):
+            warn_of_argument("Decisions needs a filter such as DecisionFilter(verdicts={Verdict.COMMIT})")
         self._connection = connection
         self._filter = wanted
 
@@ -92,6 +100,7 @@ class Decisions:
                 if batch.caught_up and not follow:
                     return
 
+    @explain_arguments('apply(create_engine(url), handler, view="NAME")')
     async def apply(
         self, engine: "Engine", handler: "Handler", *, view: str, follow: bool = True, shared: bool = False
     ) -> None:
@@ -114,6 +123,11 @@ class Decisions:
         """
         from epochfence.clients.reading.sql_view import SqlView
 
+        if not hasattr(engine, "connect"):
+            warn_of_argument(
+                f"apply() needs an engine, not a {type(engine).__name__}: pass sqlalchemy.create_engine(url)"
+            )
+        _warn_if_wrong_handler(handler)
         if shared and not follow:
             raise UsageError("shared=True needs follow=True, because no process knows when the others are done")
         connection = self._connection
@@ -148,6 +162,14 @@ class Decisions:
                     await reader.seek_to_stored_offsets()
         finally:
             await reader.close()
+
+
+def _warn_if_wrong_handler(handler: object) -> None:
+    fix = "write `def handler(connection, committed)`"
+    if inspect.iscoroutinefunction(handler):
+        warn_of_argument(f"apply() never awaits an async handler, so its decisions are skipped: {fix}")
+    elif not accepts_arguments(handler, 2):
+        warn_of_argument(f"the handler of apply() must take two arguments: {fix}")
 
 
 @asynccontextmanager
