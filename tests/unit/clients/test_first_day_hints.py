@@ -88,5 +88,5 @@ def test_the_error_names_the_fix(mistake, error_class, fix):
 )
 def test_a_tool_hears_that_its_arguments_are_bytes(tool):
     with pytest.raises((TypeError, AttributeError)) as raised:
-        tool(Mock(arguments=b"{}"))
+        tool(type("ToolRun", (), {"arguments": b"{}"})())
     assert "json.loads(run.arguments)" in suggest_fix(raised.value)

@@ -26,7 +26,7 @@ _LINE_HINTS = (
         "the call's fields are not methods: remove the parentheses, as in .uuid",
     ),
     (
-        "byte indices|'bytes' object|not bytes",
+        r"\bbytes?\b",
         r"\.(arguments|evidence)\b",
         "the call's .arguments and .evidence are bytes: decode them, as in json.loads(run.arguments)[NAME]",
     ),
