@@ -171,7 +171,13 @@ class EventSerializer(Serializer):
         try:
             return parse_event_line(json.dumps(fields).encode(), line_index=0, now_ms=wall_clock_ms()).event
         except (LineError, TypeError, ValueError) as error:
-            raise SerializationError(str(error)) from None
+            raise SerializationError(f"{error}{_suggest_missing_field(str(error))}") from None
+
+
+def _suggest_missing_field(problem: str) -> str:
+    if problem in ("epoch is missing", "incarnation is missing"):
+        return ". Copy epoch and incarnation into the dict from the decision.dispatch that this event answers"
+    return ". Add it to the event's dict" if problem.endswith(" is missing") else ""
 
 
 def _strip_topic_prefix(topic: str) -> str:
