@@ -317,7 +317,6 @@ class Fence(LegacyRunMixin):
         self._bridge.require_same_process()
         return TransactionBlock(self, self._bridge, name, timeout_ms, covers_reader)
 
-    @fence_hints.name_blocking_version
     @explain_arguments("await fence.undo(CALL_ID)")
     async def undo(self, call_id: str) -> TakenBack:
         """Undo a call and its nested calls once, whatever their state, and report what was and was not undone.
@@ -341,7 +340,6 @@ class Fence(LegacyRunMixin):
         fence_hints.warn_if_not_call_id(call_id, report)
         return report
 
-    @fence_hints.name_blocking_version
     @explain_arguments('await fence.rollback("CONVERSATION"), optionally with after=CALL_ID')
     async def rollback(
         self,
@@ -388,7 +386,6 @@ class Fence(LegacyRunMixin):
             raise UsageError("after_turn cannot be combined with after or bookmark. Nothing was undone")
         return partial(runtime.rollback_after_turn, conversation, after_turn, requester_ids)
 
-    @fence_hints.name_blocking_version
     @explain_arguments('await fence.calls_of("CONVERSATION")')
     async def calls_of(self, conversation: str) -> list[ListedCall]:
         """Fetch a conversation's unexpired calls, oldest first."""
@@ -497,7 +494,6 @@ class Fence(LegacyRunMixin):
             )
         await TurnLog(self._bridge.runtime.log, self._agent_prefix, conversation, turn, bookmark=None).begin_run()
 
-    @fence_hints.name_blocking_version
     @explain_arguments('await fence.missed("CONVERSATION")')
     async def missed(
         self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = assume_known

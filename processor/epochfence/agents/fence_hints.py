@@ -8,15 +8,8 @@ from epochfence.calls.rollback.reports import NotUndoneReason, TakenBack
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
 from epochfence.system.annotations import get_signature
-from epochfence.system.usage_hints import Function
 
 _CALL_ID_HINT = "Pass the .call_id of an item of fence.calls_of(conversation), or this_call().call_id from the tool"
-
-
-def name_blocking_version(method: Function) -> Function:
-    """Put the fix in the name that Python quotes in its "never awaited" warning."""
-    method.__qualname__ += f" [use `await`, or {method.__name__}_blocking() in synchronous code]"
-    return method
 
 
 def require_call_id(call_id: object) -> None:

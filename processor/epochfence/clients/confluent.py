@@ -9,12 +9,9 @@ docs/clients/confluent-kafka.md has examples. Each `settings` argument defaults 
 
 import base64
 import json
-import math
-import sys
 import time
 import uuid
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -25,10 +22,8 @@ from epochfence.clients.misuse import (
     require_attribute,
     require_settings,
     warn_if_seconds,
-    warn_of_argument,
     warn_of_unit,
 )
-from epochfence.clients.routing_hints import partition_counts, warn_if_misrouted
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.discovery import find_cluster
@@ -63,7 +58,6 @@ _REBALANCE_ERRORS = (
     KafkaError.STALE_MEMBER_EPOCH,
     KafkaError._ASSIGNMENT_LOST,
 )
-_AUTO_COMMIT_CHECK_S = 5.5  # just after librdkafka's default auto.commit.interval.ms
 
 
 @explain_arguments(
@@ -72,7 +66,6 @@ _AUTO_COMMIT_CHECK_S = 5.5  # just after librdkafka's default auto.commit.interv
 def producer_config(settings: Settings | None = None) -> dict[str, Any]:
     """Return a `Producer` config for events: brokers, `[kafka]`, murmur2, idempotence and `acks=all`."""
     settings = _resolve_settings(settings)
-    partition_counts.setdefault(settings.topic_prefix, set())
     return _with_default_logging(sender_config(settings, find_cluster(settings)))
 
 
@@ -110,7 +103,6 @@ class Partitioner:
     def __init__(self, settings: Settings | None = None) -> None:
         settings = _resolve_settings(settings)
         self.partition_count = connect_and_fetch_metadata(settings, find_cluster(settings)).partition_count
-        partition_counts.setdefault(settings.topic_prefix, set()).add(self.partition_count)
 
     def __call__(self, call_id: str) -> int:
         """The partition of all records of this call."""
@@ -151,8 +143,6 @@ class EventSerializer(Serializer):
         if violation is not None and violation.reason is Reason.MALFORMED:
             raise SerializationError(violation.message)
         warn_if_seconds("timeout_ms", getattr(event, "timeout_ms", None))
-        if ctx is not None:
-            warn_if_misrouted(event.call_id, ctx.topic.removesuffix(expected_topic), expected_topic, sys._getframe(1))
         return value
 
     def _from_fields(self, values: Mapping[str, Any], topic: str | None) -> Event:
@@ -254,7 +244,6 @@ class SealedConsumer:
         self._first_polled_offsets: dict[int, int] = {}
         self._synced_partitions: set[int] = set()
         """Partitions whose filter has seen every polled record. Elsewhere, `_skip_markers` could skip a decision."""
-        self._check_commits_at_s = time.monotonic() + _AUTO_COMMIT_CHECK_S
         consumer.subscribe([self._topic], on_assign=self._on_assign, on_revoke=self._reset_partitions)
 
     def poll(self, timeout: float = 1.0) -> list[CommittedDecision]:
@@ -265,25 +254,10 @@ class SealedConsumer:
         """
         warn_of_unit("timeout", suspect_milliseconds("timeout", timeout))
         try:
-            self._warn_if_auto_committed()
             return self._poll(timeout)
         except BaseException:
             self._synced_partitions.clear()  # an interrupt may have dropped a message
             raise
-
-    def _warn_if_auto_committed(self) -> None:
-        """Check once whether the group has advanced without `offsets()`. A Consumer does not reveal its config."""
-        first_offsets = self._first_polled_offsets
-        if not first_offsets or time.monotonic() < self._check_commits_at_s:
-            return
-        self._check_commits_at_s = math.inf
-        with suppress(KafkaException):
-            committed = self._consumer.committed([TopicPartition(self._topic, number) for number in first_offsets], 0.5)
-            if any(tp.offset > first_offsets.get(tp.partition, math.inf) for tp in committed):
-                warn_of_argument(
-                    "the Consumer commits its own offsets, which can skip decisions. Create it from "
-                    "consumer_config(group_id), which turns enable.auto.commit off, and call SealedConsumer.commit()"
-                )
 
     def _poll(self, timeout: float) -> list[CommittedDecision]:
         deadline_s = time.monotonic() + timeout
@@ -309,7 +283,6 @@ class SealedConsumer:
 
     def offsets(self) -> list[TopicPartition]:
         """Return the offsets to commit for everything polled so far, for `Producer.send_offsets_to_transaction`."""
-        self._check_commits_at_s = math.inf
         return [TopicPartition(self._topic, partition, offset) for partition, offset in self._offsets_to_commit.items()]
 
     def commit(self) -> bool:

@@ -168,8 +168,6 @@ def test_input_that_has_no_effect_is_explained():
             assert "timeout=" not in str(raised.value)
             await fence.undo("b")
             await fence.rollback("a", bookmark="b")
-            with pytest.warns(RuntimeWarning, match="rollback_blocking"):
-                fence.rollback("a")
 
     warn_of_argument.cache_clear()
     with capture_logs() as logs:

@@ -75,5 +75,5 @@ def _match_failing_line(error: BaseException) -> str | None:
     line = linecache.getline(frame.f_code.co_filename, line_number)
     for message_pattern, line_pattern, fix in _LINE_HINTS:
         if re.search(message_pattern, message) and re.search(line_pattern, line):
-            return fix
+            return f"likely cause: {fix}"
     return None
