@@ -273,3 +273,24 @@ def test_a_use_that_cannot_be_exactly_once_is_refused(engine: Engine) -> None:
 def test_reading_decisions_needs_no_sqlalchemy() -> None:
     code = "import sys; sys.modules['sqlalchemy'] = None; import epochfence.clients; epochfence.clients.Decisions"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+async def insert_async(connection: Connection, found: CommittedDecision) -> None:
+    insert(connection, found)
+
+
+def insert_lazily(connection: Connection, found: CommittedDecision) -> Iterator[None]:
+    yield insert(connection, found)
+
+
+@pytest.mark.parametrize("handler", [insert_async, lambda *args: insert_async(*args), insert_lazily])
+def test_a_handler_whose_body_does_not_run_loses_no_decision(engine: Engine, handler) -> None:
+    async def scene() -> None:
+        async with MemoryCluster().connect() as connection, Planner(connection) as planner:
+            await commit_calls(planner, "one")
+            with pytest.raises(UsageError, match="without `async` or `yield`"):
+                await Decisions(connection).apply(engine, handler, view="orders", follow=False)
+            await Decisions(connection).apply(engine, insert, view="orders", follow=False)
+            assert len(places(engine)) == 2
+
+    run(scene())

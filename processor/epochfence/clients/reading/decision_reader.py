@@ -5,7 +5,6 @@ writes. `sql_view.py` implements that transaction, and this module feeds it.
 """
 
 import asyncio
-import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, ParamSpec, Protocol, TypeVar, runtime_checkable
@@ -127,7 +126,8 @@ class Decisions:
             warn_of_argument(
                 f"apply() needs an engine, not a {type(engine).__name__}: pass sqlalchemy.create_engine(url)"
             )
-        _warn_if_wrong_handler(handler)
+        if not accepts_arguments(handler, 2):
+            warn_of_argument("the handler of apply() takes two arguments: write `def handler(connection, committed)`")
         if shared and not follow:
             raise UsageError("shared=True needs follow=True, because no process knows when the others are done")
         connection = self._connection
@@ -162,14 +162,6 @@ class Decisions:
                     await reader.seek_to_stored_offsets()
         finally:
             await reader.close()
-
-
-def _warn_if_wrong_handler(handler: object) -> None:
-    fix = "write `def handler(connection, committed)`"
-    if inspect.iscoroutinefunction(handler):
-        warn_of_argument(f"apply() never awaits an async handler, so its decisions are skipped: {fix}")
-    elif not accepts_arguments(handler, 2):
-        warn_of_argument(f"the handler of apply() must take two arguments: {fix}")
 
 
 @asynccontextmanager

@@ -15,6 +15,7 @@ Decisions are numbered consecutively by `seq` within a partition, so a gap raise
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import NamedTuple
 
 from epochfence.clients.reading.decision_filter import DecisionFilter
@@ -36,7 +37,7 @@ with extra("sql"):
 
 log = Logger()
 
-Handler = Callable[[Connection, CommittedDecision], None]
+Handler = Callable[[Connection, CommittedDecision], object]
 """Applies a decision through the connection, without committing. It may run again after a rollback."""
 
 _MAX_NAME_LENGTH = 200
@@ -172,7 +173,17 @@ class SqlView:
         for committed in unapplied:
             if self._filter.fits(committed.decision):
                 with savepoint_per_statement(connection) if self._use_savepoints else nullcontext():
-                    self._handler(connection, committed)
+                    self._require_finished(self._handler(connection, committed))
+
+    def _require_finished(self, handler_result: object) -> None:
+        """A coroutine or generator has not run, so storing the position would skip its decision."""
+        if isinstance(handler_result, CoroutineType):
+            handler_result.close()  # or Python would advise awaiting it
+        if isinstance(handler_result, CoroutineType | GeneratorType | AsyncGeneratorType):
+            raise UsageError(
+                f"the handler of view {self.name!r} returned without running its body. "
+                "Write `def handler(connection, committed)`, without `async` or `yield`"
+            )
 
     def _compare_and_set_position(self, connection: Connection, partition: int, new_position: _ViewPosition) -> bool:
         """Store `new_position`. Return False if the stored position differs from the cached one."""
