@@ -1,6 +1,8 @@
 """Explains an error about a missing log, topic or cluster: which value was in effect, and where it was set."""
 
+import os
 import re
+from pathlib import Path
 from typing import Any
 
 from epochfence.errors import UsageError
@@ -43,7 +45,19 @@ def explain_location(message: str, arguments: dict[str, Any]) -> str:
         text += f". The {name} setting is {redacted!r} ({origin})"
         if hint := _diagnose(value, message):
             text += f". {hint}"
-    return text
+    return text + _explain_dotenv()
+
+
+def _explain_dotenv() -> str:
+    path = Path(".env")
+    try:
+        text = path.read_text(errors="replace") if path.is_file() else ""  # a named pipe would block
+    except OSError:
+        return ""
+    for name in re.findall(r"(?m)^(?:export )?(EPOCHFENCE_(?:LOG|BOOTSTRAP_SERVERS|TOPIC_PREFIX|CONFIG)) *=", text):
+        if name not in os.environ:
+            return f". {name} is in .env, which epochfence does not load: export the variable, or use epochfence.toml"
+    return ""
 
 
 def _diagnose(value: str, message: str) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 
 import typer
 
+from epochfence.cli import _command_tree
 from epochfence.cli._shared_options import SHARED_OPTIONS
 from epochfence.cli._streams import notify
 
@@ -59,31 +60,41 @@ _CLIENT_PROPERTY_OPTIONS = (
 
 @contextmanager
 def report_parser_errors(root_context: Any) -> Iterator[None]:
+    words = list(root_context.args)  # Click clears them
     try:
         yield
     except _ClickUsageError as error:
         if type(error).__name__ == "NoArgsIsHelpError":  # the help page of a group
             raise
-        context = error.ctx or root_context
+        context = error.ctx or _command_tree.find_invoked_context(root_context, words)
         if type(error).__name__ == "NoSuchOption":
             message = _explain_unknown_option(error.option_name, context)
         elif error.message.startswith("No such command '"):
             message = explain_unknown_command(error.message.split("'")[1], context)
         elif error.message.startswith("Got unexpected extra"):
             message = f"{error.message}. {_explain_extra_arguments(error.message.rpartition(' (')[2][:-1], context)}"
+            message += _command_tree.format_usage(context)
         else:
             message = " ".join(error.format_message().replace("Value error, ", "").split())
             if error.message.endswith("does not take a value."):
                 message += " Write it alone, or leave it out."
             elif re.search(r"-ms'.* a valid int", message):
                 message = message.rstrip(".") + ". Write milliseconds without a unit, such as 60000 for one minute."
+            message += ("" if message.endswith((".", "?")) else ".") + _explain_parameter(error, words, context)
         command = context.command_path
         example = _format_example(context.command)
-        if error.ctx is None and context.invoked_subcommand:
-            command += f" {context.invoked_subcommand}"
-            example = _format_example(context.command.get_command(context, context.invoked_subcommand))
         notify(f"{message}{'' if message.endswith(('.', '?')) else '.'}{example} See `{command} --help`.")
         raise typer.Exit(error.exit_code) from None
+
+
+def _explain_parameter(error: Any, words: list[str], context: Any) -> str:
+    parameter = getattr(error, "param", None) or _command_tree.find_option(getattr(error, "option_name", ""), context)
+    if parameter is None:
+        return ""
+    help_text = _command_tree.format_parameter_help(parameter)
+    if parameter.param_type_name == "argument":
+        return help_text + _command_tree.format_usage(context)
+    return help_text + _command_tree.suggest_sibling(parameter, words, context)
 
 
 def explain_unknown_command(name: str, context: Any) -> str:
@@ -94,9 +105,9 @@ def explain_unknown_command(name: str, context: Any) -> str:
         if matches := [f"'{group} {name}'" for group, commands in groups.items() if name in commands]:
             matches += [repr(ours) for ours in ("run", "table", "doctor") if name in _EQUIVALENTS[ours]]
             return f"No such command {name!r}. Did you mean {' or '.join(matches)}?"
-    elif name in _list_subcommands(context.find_root()):
+    elif name in _command_tree.list_subcommands(context.find_root()):
         return f"No such command {name!r}. Did you mean `epochfence {name}`?"
-    subcommands = _list_subcommands(context)
+    subcommands = _command_tree.list_subcommands(context)
     hint = _suggest(name, subcommands) or (f" Use one of {', '.join(subcommands)}." if subcommands else "")
     return f"No such command {name!r}.{hint}"
 
@@ -123,7 +134,8 @@ def _explain_extra_arguments(words: str, context: Any) -> str:
         return "Pass an export with --from DIR."
     if (option := f"--{re.split('[ =]', words)[0]}") in options:
         return f"Did you mean {option!r}?"
-    return f"Put each value after its option, in quotes if it has spaces.{_format_accepted(context)}"
+    several = "For several calls, list their ids in a file and pass --ids FILE. " if "--ids" in options else ""
+    return f"{several}Put each value after its option, in quotes if it has spaces.{_format_accepted(context)}"
 
 
 def _format_accepted(context: Any) -> str:
@@ -146,7 +158,7 @@ def _list_options(context: Any) -> list[str]:
 
 def _explain_unknown_option(name: str, context: Any) -> str:
     options = _list_options(context)
-    subcommands = _list_subcommands(context)
+    subcommands = _command_tree.list_subcommands(context)
     if name in _CLIENT_PROPERTY_OPTIONS:
         hint = " Put Kafka client properties under [kafka] in epochfence.toml, or in the file that --config names."
     elif name in SHARED_OPTIONS and subcommands:
@@ -164,7 +176,8 @@ def _explain_unknown_option(name: str, context: Any) -> str:
     elif subcommands:
         hint = _suggest(name, [*options, *SHARED_OPTIONS, *subcommands]) or " A subcommand's own options go after it."
     else:
-        hint = _suggest(name, options) or _suggest_variable(name) or _format_accepted(context)
+        hint = _suggest(name, options) or _suggest_variable(name)
+        hint = hint or _command_tree.suggest_commands(name, context) + _format_accepted(context)
     return f"No such option: {name}.{hint}"
 
 
@@ -173,10 +186,6 @@ def _suggest_variable(option: str) -> str:
 
     name = option.lstrip("-").replace("-", "_")
     return f" Set EPOCHFENCE_{name.upper()}, or `{name}` in epochfence.toml." if name in Settings.model_fields else ""
-
-
-def _list_subcommands(context: Any) -> list[str]:
-    return context.command.list_commands(context) if hasattr(context.command, "list_commands") else []
 
 
 def _suggest(name: str, candidates: list[str]) -> str:

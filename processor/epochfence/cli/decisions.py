@@ -92,7 +92,7 @@ def decisions(
         raise UsageError("--from-now needs --follow")
     if after is not None and (since is not None or not from_beginning):
         raise UsageError("--after, --since and --from-now cannot be combined: give one of them")
-    position = ReaderPosition(after) if follow or after is not None else None
+    position = _parse_position(after) if follow or after is not None else None
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     configure_logs()
@@ -291,3 +291,10 @@ def _format_dispatch(decision: Decision) -> str:
     if decision.payload is None:
         return ""
     return f"payload {format_body_size(decision.payload)}"
+
+
+def _parse_position(after: str | None) -> ReaderPosition:
+    try:
+        return ReaderPosition(after)
+    except UsageError as error:
+        raise UsageError(f"{error}. For a time, use --since instead of --after") from None

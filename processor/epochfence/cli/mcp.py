@@ -220,8 +220,9 @@ def check(
 
     Exit codes:
 
-    - 0: the config matches the server.
-    - 1: there are warnings.
+    - 0: the config matches the server. Hints on standard error do not fail the check.
+    - 1: a tool has warnings, which follow the table, or the server failed.
+    - 2: FILE is missing or invalid.
     """
     from shutil import which
 
@@ -339,6 +340,8 @@ def probe(
     configure_logs(WARNING)
     if tool.endswith(".toml") and not os.path.exists(file):  # noqa: PTH110
         raise UsageError(f"put the config first: epochfence mcp probe {shlex.join([tool, str(file)])} ARGUMENTS")
+    if tool.lstrip().startswith("{"):
+        raise UsageError("the tool's name is missing before its arguments: epochfence mcp probe FILE TOOL ARGUMENTS")
     read_specs = (spec.partition(" ") for spec in read or [])
     reads = [ToolRequest(name, parse_tool_arguments(text or "{}")) for name, _, text in read_specs]
     undo_probe = McpProbe(file, tool, parse_tool_arguments(arguments or "{}"), _print_probe_step, reads, ignore or ())

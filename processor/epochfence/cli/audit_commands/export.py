@@ -71,6 +71,11 @@ def export(
     for line in _format_summary(directory, manifest):
         printer.print_text(line)
     printer.flush()
+    if directory.suffix.lower() in (".json", ".jsonl", ".csv", ".html", ".txt", ".zip", ".gz"):
+        notify(
+            f"{directory} is a directory of Avro files, not a {directory.suffix} file. For JSON, use "
+            "`epochfence decisions --json`. For a web page, use `epochfence audit report --html FILE`"
+        )
     for warning in iter_import_warnings(directory, manifest, unknown_schemas):
         notify(warning)
     warn_of_stray_records(log)

@@ -38,6 +38,10 @@ from epochfence.text.toml_text import format_toml_lines
 
 _HANDSHAKE_TIMEOUT_S = 60.0
 """`npx` may have to install the server first."""
+_LEFTOVER_FINISH_HINT = (
+    'the drafted in_doubt = "finish" is still set, so a late call is finished, not undone. Remove that line to undo '
+    "late calls, or remove its comment to keep it"
+)
 
 
 @asynccontextmanager
@@ -157,6 +161,8 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
     for name, table in config.tools.items():
         for warning in suspect_values.find_suspect_names(table, tools[name]) if name in tools else ():
             print(printable(f"epochfence: {path} [tools.{name}]: {warning}"), file=sys.stderr)
+        if table.has_undo and drafts.has_finish_line(config_text, name):
+            print(printable(f"epochfence: {path} [tools.{name}]: {_LEFTOVER_FINISH_HINT}"), file=sys.stderr)
     missing = [ListedTool(name) for name in config.tools if name not in tools]
     assessments = [_assess_tool(path, config_text, config, tool, tools) for tool in (*tools.values(), *missing)]
     return _add_resources(assessments)

@@ -33,6 +33,7 @@ _OTHER_TOOLS_LINE = 'other_tools = "finish"  # a tool without a table passes thr
 """Matches the behavior without a config: ambiguous tools such as `open_ticket`, and tools added later, are fenced."""
 _NO_UNDO_COMMENT = "# No undo is known."
 _GUESS_COMMENT = "# A guess, and not active. Try it with a thing that you can spare:"
+_ABSENT_COMMENT = "# To activate it by hand, also set before_absent: a pattern for the `before` tool's not-found reply."
 _LEGACY_COMMENTS = (
     "# No undo is known: if a call is given up, a person is asked.",
     "# A guess, and not active: if a call is given up, a person is asked. Try it with a thing that you can spare:",
@@ -43,7 +44,7 @@ _DOUBTFUL_COMMENT = (
 )
 _OBSERVE_COMMENT = "# Use the tool once under `epochfence mcp serve --observe FILE`, and check again."
 _GENERATED_COMMENT = re.compile(
-    "|".join(map(re.escape, (_NO_UNDO_COMMENT, _GUESS_COMMENT, _OBSERVE_COMMENT, *_LEGACY_COMMENTS)))
+    "|".join(map(re.escape, (_NO_UNDO_COMMENT, _GUESS_COMMENT, _ABSENT_COMMENT, _OBSERVE_COMMENT, *_LEGACY_COMMENTS)))
     + r"|#   epochfence mcp probe .*|# (before|undo|needs_answer)\w* = .*|# \S+ may undo it, but the server does .*"
 )
 
@@ -75,7 +76,9 @@ def format_guess_comment(path: Path, tool: ListedTool, guess: UndoGuess | None) 
     example = {name: _make_example_value(tool.parameters[name]) for name in (*tool.required, *needed_by_undo)}
     command = shlex.join(["epochfence", "mcp", "probe", str(path), tool.name, json.dumps(example), "--apply"])
     command = re.sub(r"[\x00-\x1f\x7f]", "?", command)  # TOML forbids control characters in comments
-    return [_GUESS_COMMENT, f"#   {command}", *(f"# {line}" for line in format_toml_lines(guess.as_table()))]
+    table = guess.as_table()
+    notes = [_ABSENT_COMMENT] if "undo_new" in table else []
+    return [_GUESS_COMMENT, f"#   {command}", *notes, *(f"# {line}" for line in format_toml_lines(table))]
 
 
 def _make_example_value(schema: Mapping[str, Any]) -> Any:
@@ -89,6 +92,11 @@ def has_generated_comment(config_text: str, name: str) -> bool:
     """Whether the tool's table still has a comment from `check`. Users opt out of suggestions by deleting it."""
     lines = config_text.splitlines()
     return any(_GENERATED_COMMENT.fullmatch(lines[index]) for index in _find_table_range(lines, name))
+
+
+def has_finish_line(config_text: str, name: str) -> bool:
+    lines = config_text.splitlines()
+    return any(lines[index] == FINISH_LINE for index in _find_table_range(lines, name))
 
 
 def _find_table_range(lines: list[str], name: str) -> range:

@@ -62,6 +62,9 @@ def find_suspect_names(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
     literals = [("resource", value) for value in json_paths.iter_nodes(table.resource) if isinstance(value, str)]
     for key, (_, arguments) in table.calls.items():
         literals += [(f"{key}_arguments", name) for name, value in arguments.items() if name == value]
+        for name, value in arguments.items():
+            if value in ("$.before", "$.result"):
+                yield f'`{key}_arguments.{name}` gets the whole MCP result object. For its text, write "{value}.text"'
     for key, name in literals:
         if name in tool.parameters:
             yield f'`{key}`: {name!r} is the same text for every call. For the argument, write "$.arguments.{name}"'
