@@ -78,3 +78,9 @@ def test_secrets_are_found_in_a_model_field_named_keys():
         keys: list[SecretStr]
 
     assert list(iter_secrets(Account(keys=["s3cr3t"]))) == ["s3cr3t"]
+
+
+def test_rates_and_the_status_of_a_secret_are_not_masked():
+    fields = {"cost_per_token": 0.002, "timeToFirstToken": 120, "authorization": {"status": "declined", "amount": 100}}
+    assert Mask().apply(fields) == fields
+    assert "4711" not in str(Mask().apply({"otp": {"code": 4711, "status": {"sent": "4711"}}, "developer_token": 4711}))

@@ -76,3 +76,9 @@ def test_a_failed_command_gets_a_likely_reason() -> None:
 def test_the_proxy_config_is_not_an_option(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("EPOCHFENCE_CONFIG", "")  # so that it is restored
     assert "epochfence mcp FILE" in str(CliRunner().invoke(app, ["mcp", "--config", "kv.toml"]).exception)
+
+
+def test_a_template_for_the_server_does_not_fail_the_check() -> None:
+    text = '[server]\nname = "kv"\ncommand = ["kv"]\n[tools.set]\nundo = "drop"\nundo_arguments.route = "/kv/{key}"'
+    table = parse_config(text, Path("kv.toml")).tools["set"]
+    assert not list(config_mistakes.find_server_mismatches("set", table, {"set": SET, "drop": ListedTool("drop")}))

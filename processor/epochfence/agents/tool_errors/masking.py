@@ -29,6 +29,11 @@ _ERROR_CODE = re.compile(r"[A-Za-z_.]{0,48}|\d[\dA-Z]{1,4}")
 """As in `card_declined`, `ConditionalCheckFailedException` and `23505`."""
 _ORDINARY_WORD = re.compile(r"\W{0,4}(?:[A-Z]?[a-z_.'-]{0,48}|[A-Z_]{1,48}|\d\d?)\W{0,4}")
 _NUMERIC_TYPES = (int, float, Decimal, UUID)
+_TOKEN_MEASURE = re.compile(r"(?i:tokens|(?<![a-z])(per|first)[_-]token)$|(Per|First)Token$")
+_STATUS_FIELD = re.compile(
+    r"status|reason|type|amount|currency|(error|decline|status)_?code|expires_?(at|in)", re.IGNORECASE
+)
+"""Handlers of a replayed error branch on these, as in `body["authorization"]["status"]`."""
 _MIN_SECRET_LENGTH = 4
 _FRAGMENT_LENGTH = 8
 """Errors may truncate a secret, so any substring of this length is masked."""
@@ -106,8 +111,10 @@ def filter_safe_headers(headers: Any) -> dict[str, str]:
     return {str(name): str(value) for name, value in headers.items() if _SAFE_HEADER.fullmatch(str(name))}
 
 
-def _inherit_name(parent: str, key: object) -> str:
-    """Return the name by which to judge a dict's item. Everything nested under a secret name is secret."""
+def _inherit_name(parent: str, key: object, item: object) -> str:
+    """Return the name by which to judge a dict's item. Under a secret name, all but status fields are secret."""
+    if isinstance(item, str | Number) and _STATUS_FIELD.fullmatch(str(key)):
+        return str(key)
     return parent if is_secret_name(parent) and not is_secret_name(str(key)) else str(key)
 
 
@@ -124,7 +131,8 @@ class Mask:
             value = filter_safe_headers(value)
         if type(value) is dict:
             return {
-                self._mask_fragments(key): self.apply(item, _inherit_name(name, key)) for key, item in value.items()
+                self._mask_fragments(key): self.apply(item, _inherit_name(name, key, item))
+                for key, item in value.items()
             }
         if type(value) in (list, tuple, set, frozenset):
             return type(value)(self.apply(item, name) for item in value)
@@ -132,8 +140,7 @@ class Mask:
             return self.apply(value.decode(errors="replace"), name).encode()
         if type(value) is str:
             return _MASK if is_secret_name(name) else self._mask_text(value)
-        is_count = name.lower().endswith("tokens")
-        if type(value) in _NUMERIC_TYPES and is_secret_name(name) and not is_count:
+        if type(value) in _NUMERIC_TYPES and is_secret_name(name) and not _TOKEN_MEASURE.search(name):
             return _MASK
         return self._mask_fragments(value)
 

@@ -125,6 +125,9 @@ def _iter_sets(value: Any, seen_ids: set[int]) -> Iterator[set[Any] | frozenset[
     seen_ids.add(id(value))
     if isinstance(value, set | frozenset):
         yield value
-    fields = value if isinstance(value, dict) else get_field_values(value)
+    try:
+        fields = value if isinstance(value, dict) else get_field_values(value)
+    except AttributeError:  # a dataclass field with init=False may be unset
+        return
     for child in value if isinstance(value, list | tuple) else (fields or {}).values():
         yield from _iter_sets(child, seen_ids)

@@ -68,12 +68,14 @@ def suggest_fix(error: BaseException) -> str | None:
 def _match_failing_line(error: BaseException) -> str | None:
     """Recognize a misused field of a call. Its value has a builtin type, so only the source shows its origin."""
     frame, line_number = list(traceback.walk_tb(error.__traceback__))[-1]
-    has_call = any(type(value).__name__ in _CALLBACK_ARGUMENTS for value in list(frame.f_locals.values()))
+    call_names = [name for name, value in list(frame.f_locals.items()) if type(value).__name__ in _CALLBACK_ARGUMENTS]
     message = error.args[0] if error.args else None
-    if not isinstance(message, str) or not (has_call or "this_call" in frame.f_code.co_names):
+    if not isinstance(message, str) or not (call_names or "this_call" in frame.f_code.co_names):
         return None
     line = linecache.getline(frame.f_code.co_filename, line_number)
+    receivers = "|".join([*map(re.escape, call_names), r"this_call(?:\(\))?"])
+    uses = " ".join(re.findall(rf"\b(?:{receivers})(?:\.run)?[.\[]\w*[.(]?", line))  # other objects have a .result too
     for message_pattern, line_pattern, fix in _LINE_HINTS:
-        if re.search(message_pattern, message) and re.search(line_pattern, line):
+        if re.search(message_pattern, message) and re.search(line_pattern, uses):
             return f"likely cause: {fix}"
     return None

@@ -36,7 +36,7 @@ PATTERN_KEYS = (
 )
 
 
-def _find_placeholders(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
+def find_placeholders(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
     """Yield a warning for each value in another template syntax, such as `{{key}}`, `${key}` or `<key>`."""
     for value in dict.fromkeys(node for node in json_paths.iter_nodes(table.templates) if isinstance(node, str)):
         if is_path(value) or _MALFORMED_PATH.search(value):  # see `find_static_mistakes`
@@ -102,7 +102,6 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
     if tool is None:
         yield f"the server has no such tool, so this table fences nothing. {suggest_name(name, tools)}"
         return
-    yield from _find_placeholders(table, tool)
     for argument in table.unlogged or ():
         if tool.parameters and argument not in tool.parameters:
             yield f"`unlogged`: the tool has no argument {argument!r}. {suggest_name(argument, tool.parameters)}"

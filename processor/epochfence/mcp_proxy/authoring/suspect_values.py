@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from epochfence.mcp_proxy import json_paths
-from epochfence.mcp_proxy.authoring.config_mistakes import PATTERN_KEYS, suggest_name
+from epochfence.mcp_proxy.authoring.config_mistakes import PATTERN_KEYS, find_placeholders, suggest_name
 from epochfence.mcp_proxy.config import Config, ServerConfig, ToolConfig
 from epochfence.mcp_proxy.json_paths import is_path
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
@@ -51,6 +51,7 @@ def _find_ineffective_settings(server: ServerConfig) -> Iterator[str]:
 
 def find_suspect_names(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
     """Yield a warning where names and paths of arguments seem confused. Each of these can be intended."""
+    yield from find_placeholders(table, tool)
     for key in ("undo_covers", "undo_only_if"):
         for name in getattr(table, key) or ():
             if tool.parameters and name.removesuffix("?") not in tool.parameters:
