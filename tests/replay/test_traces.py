@@ -167,7 +167,7 @@ def test_json() -> None:
     ("options", "why"),
     [
         (["--inject", "nobody"], "choose one of happy_success, timeout_then_compensate"),
-        (["--control", "no-compensation"], "there is no-fence"),
+        (["--control", "no-compensation"], "choose one of no-fence"),
         (["--inject", "happy_success", "--all"], "choose one of"),
         (["--inject", "happy_success", "--trace-file", "x"], "choose one of"),
         (["--trace-file", "no/such/file"], "cannot read the trace file no/such/file: No such file or directory"),
