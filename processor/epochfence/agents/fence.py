@@ -380,7 +380,7 @@ class Fence(LegacyRunMixin):
         requester_ids = call_sites.list_enclosing_call_ids(self)
         runtime = self._bridge.runtime
         if isinstance(after_turn, EllipsisType):
-            fence_hints.warn_if_not_bookmark(bookmark)
+            fence_hints.reject_invalid_bookmark(bookmark)
             return partial(runtime.rollback, conversation, after=after, bookmark=bookmark, asking=requester_ids)
         if after is not None or bookmark is not None:
             raise UsageError("after_turn cannot be combined with after or bookmark. Nothing was undone")

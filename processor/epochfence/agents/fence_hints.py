@@ -10,6 +10,8 @@ from epochfence.errors import UsageError
 from epochfence.system.annotations import get_signature
 
 _CALL_ID_HINT = "Pass the .call_id of an item of fence.calls_of(conversation), or this_call().call_id from the tool"
+_BOOKMARK_HINT = "Pass the .bookmark of a result of fence.missed. To roll back to a call, use after=call_id"
+_BOOKMARK_PATTERN = "[0-9a-f]{8}-[^/]+/[0-9]+(/p?[0-9]+)*"  # the same in every release
 
 
 def require_call_id(call_id: object) -> None:
@@ -26,12 +28,18 @@ def warn_if_not_call_id(call_id: str, report: TakenBack) -> None:
         )
 
 
+def _is_invalid_bookmark(bookmark: object) -> bool:
+    return bool(bookmark) and not re.fullmatch(_BOOKMARK_PATTERN, str(bookmark))
+
+
+def reject_invalid_bookmark(bookmark: object) -> None:
+    if _is_invalid_bookmark(bookmark):
+        raise UsageError(f"bookmark= is not a bookmark, so nothing was undone. {_BOOKMARK_HINT}")
+
+
 def warn_if_not_bookmark(bookmark: object) -> None:
-    if bookmark and not re.match("[0-9a-f]{8}-.*/", str(bookmark)):
-        warn_of_argument(
-            "bookmark= is not a bookmark, so it selects the whole conversation. Pass the .bookmark of a result of "
-            "fence.missed. To roll back to a call, use after=call_id"
-        )
+    if _is_invalid_bookmark(bookmark):
+        warn_of_argument(f"bookmark= is not a bookmark, so it selects the whole conversation. {_BOOKMARK_HINT}")
 
 
 def warn_if_wrong_on_attention(function: object) -> None:

@@ -172,6 +172,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 restoring.end_turn_blocking(self._fence, history, history.bookmark)
         return _mark_as_fenced(output, request)
 
+    @explain_arguments("await guard.arun_tool(tool, call, state, config), with one item of message.tool_calls")
     async def arun_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
         """Use instead of `tool.ainvoke(call)` in a custom tool node. Invalid arguments produce an error message."""
         try:
@@ -179,6 +180,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         except (ToolInvocationError, ValidationError) as error:
             return _build_error_message(call, error)
 
+    @explain_arguments("guard.run_tool(tool, call, state, config), with one item of message.tool_calls")
     def run_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
         """Sync version of `arun_tool`."""
         try:

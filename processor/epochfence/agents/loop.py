@@ -172,11 +172,13 @@ class ToolLoop:
 
     # ---- before each request ----------------------------------------------------------------------------------------
 
+    @explain_arguments("await loop.restore()")
     async def restore(self) -> None:
         """Add missing calls and notices to the messages. Call before each model request. Raises FenceAwayError."""
         history = self._build_history()
         self._apply_additions(history, await restoring.restored(self._fence, history, self._restore_mode))
 
+    @explain_arguments("loop.restore_blocking()")
     def restore_blocking(self) -> None:
         """Blocking version of `restore`."""
         history = self._build_history()
@@ -234,6 +236,7 @@ class ToolLoop:
 
     # ---- for each tool call -----------------------------------------------------------------------------------------
 
+    @explain_arguments("await loop.call(name, arguments, response_id=response.id, tool_call_id=call.id)")
     async def call(self, name: str, arguments: str | Mapping[str, Any], *, response_id: str, tool_call_id: str) -> Any:
         """Run one of the model's tool calls, and return the text or content blocks to send back.
 
@@ -247,6 +250,7 @@ class ToolLoop:
             except NotDone as error:  # its text is written for the model
                 return str(error)
 
+    @explain_arguments("loop.call_blocking(name, arguments, response_id=response.id, tool_call_id=call.id)")
     def call_blocking(
         self, name: str, arguments: str | Mapping[str, Any], *, response_id: str, tool_call_id: str
     ) -> Any:
@@ -329,6 +333,7 @@ class ToolLoop:
 
     # ---- after the final reply --------------------------------------------------------------------------------------
 
+    @explain_arguments("await loop.end_turn()")
     async def end_turn(self) -> None:
         """Record that the model has seen the turn's results. Without turn ids, store the final reply first.
 
@@ -336,6 +341,7 @@ class ToolLoop:
         """
         await restoring.end_turn(self._fence, self._build_end_history(), self._bookmark)
 
+    @explain_arguments("loop.end_turn_blocking()")
     def end_turn_blocking(self) -> None:
         """Blocking version of `end_turn`."""
         restoring.end_turn_blocking(self._fence, self._build_end_history(), self._bookmark)
@@ -356,6 +362,7 @@ class ToolLoop:
         kinds = [message.kind for message in self._format.wrap_all(self._messages)]
         return self._exclusive_run is not None and MessageKind.MODEL not in kinds
 
+    @explain_arguments("await loop.rewind()")
     async def rewind(self) -> TakenBack:
         """Roll back the calls made after the turn `after` or, without it, after the end of `messages`.
 
@@ -365,6 +372,7 @@ class ToolLoop:
             return await self._fence.rollback(self._conversation, after_turn=self._turn_ids.after)
         return await restoring.rollback_to(self._fence, self._build_history(for_rewind=True))
 
+    @explain_arguments("loop.rewind_blocking()")
     def rewind_blocking(self) -> TakenBack:
         """Blocking version of `rewind`."""
         if self._turn_ids is not None and self._can_rewind_by_id(self._turn_ids):

@@ -10,7 +10,8 @@ from types import SimpleNamespace
 import pytest
 from structlog.testing import capture_logs
 
-from epochfence.agents import Fence, NotDone, durations, fenced, this_call
+from epochfence.agents import Fence, NotDone, carry, durations, fenced, this_call
+from epochfence.agents.adapter import without_notes
 from epochfence.agents.loop import ToolLoop
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
@@ -167,7 +168,7 @@ def test_input_that_has_no_effect_is_explained():
                 await tool()
             assert "timeout=" not in str(raised.value)
             await fence.undo("b")
-            await fence.rollback("a", bookmark="b")
+            await fence.missed("a", bookmark="b")
 
     warn_of_argument.cache_clear()
     with capture_logs() as logs:
@@ -191,3 +192,54 @@ def test_the_plugin_explains_a_probe_that_was_not_awaited():
     report.close()
     pytest_runtest_makereport(SimpleNamespace(excinfo=raised))
     assert "probe_blocking" in raised.value.__notes__[0]
+
+
+@pytest.mark.parametrize("from_start", ["", None])
+def test_a_rollback_to_an_invalid_bookmark_undoes_nothing(from_start):
+    undone = []
+
+    @fenced(undo=lambda undo: undone.append(undo.uuid))
+    async def hold() -> None: ...
+
+    async def main():
+        async with Fence.open([hold], connection=MemoryCluster().connect()) as fence:
+            with fence.step("a", step=1, tool_call_id="b"):
+                await hold()
+            bookmark = (await fence.missed("a")).bookmark
+            for invalid in ("b", "step/a/1/b/0", f"{bookmark}\n"):
+                with pytest.raises(UsageError, match="not a bookmark, so nothing was undone"):
+                    await fence.rollback("a", bookmark=invalid)
+            await fence.rollback("a", bookmark=bookmark)
+            assert not undone
+            await fence.rollback("a", bookmark=from_start)
+            assert len(undone) == 1
+
+    run(main())
+
+
+def test_helpers_show_their_usage():
+    with pytest.raises(AttributeError, match="text must be str, not list"):
+        without_notes([])
+    with pytest.raises(TypeError, match="pass the arguments to its result"):
+        carry(reserve, 12)
+    with pytest.raises(TypeError, match=r"Write loop\.call_blocking\(name, arguments"):
+        ToolLoop.call_blocking(None, object(), response_id="a", tool_call_id="b")
+
+
+def test_each_rejected_lookup_result_is_logged_with_the_fix():
+    async def look(undo):
+        return False
+
+    @fenced(undo=None, in_doubt="finish", lookup=look, timeout=1, settle=1)
+    async def hold() -> None:
+        raise ConnectionResetError
+
+    async def main():
+        async with Fence.open([hold], connection=MemoryCluster().connect()) as fence:
+            with fence.step("a", step=1, tool_call_id="b"), pytest.raises(NotDone):
+                await hold()
+
+    with capture_logs() as logs:
+        run(main())
+    (advice,) = {line.get("what_to_do", "") for line in logs if line["event"] == "a lookup has failed"}
+    assert "return the tool's answer, or None" in advice

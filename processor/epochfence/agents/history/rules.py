@@ -26,6 +26,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from epochfence.system.usage_hints import explain_arguments
+
 Item = TypeVar("Item")
 
 NOTICE_HEADER = "[This note is from the program, not from the user.]"
@@ -111,6 +113,7 @@ def append_notice(text: str, notice: str) -> str:
     return f"{text}\n\n{notice}"
 
 
+@explain_arguments("without_notes(text), with the text of one message")
 def without_notes(text: str) -> str:
     r"""Strip notices from a stored message for display. Return "" if epochfence generated the entire message.
 

@@ -40,6 +40,7 @@ from epochfence.protocol.conventions.request_metadata import (
     build_model_call_metadata,
     build_step_metadata,
 )
+from epochfence.system.usage_hints import explain_arguments
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -345,6 +346,7 @@ def get_parent_site() -> CallSite | None:
     return site
 
 
+@explain_arguments("carry(function), and pass the arguments to its result: pool.submit(carry(book), 12)")
 def carry(function: Function) -> Function:
     """Bind a function to the current step, transaction or fenced tool, so that another thread can run it there.
 

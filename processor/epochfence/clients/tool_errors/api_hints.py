@@ -10,7 +10,7 @@ import traceback
 from epochfence.errors import UsageError
 from epochfence.system.usage_hints import suggest_name
 
-_CONTEXT_FUNCTIONS = ("this_call", "carry", "_find_fence")  # their messages quote no values
+_VALUE_FREE_FUNCTIONS = ("this_call", "carry", "_find_fence", "reject_finding")  # their messages quote no values
 _NOT_A_DICT = re.compile(r"'(Undo|ToolRun|CompensationRun)' object is not subscriptable")
 _CALLBACK_ARGUMENTS = ("Undo", "ToolRun", "RunningCall", "CompensationRun")
 
@@ -62,7 +62,7 @@ def suggest_fix(error: BaseException) -> str | None:
     function = frames[-1].f_code.co_name
     if type(error) is KeyError and function in ("__getitem__", "__missing__"):
         return "the call has no such argument: in args[NAME], use a parameter of the tool that is not unlogged"
-    return str(error) if type(error) is UsageError and function in _CONTEXT_FUNCTIONS else None
+    return str(error) if type(error) is UsageError and function in _VALUE_FREE_FUNCTIONS else None
 
 
 def _match_failing_line(error: BaseException) -> str | None:
