@@ -320,9 +320,9 @@ def test_the_first_page_begins_with_the_calls_that_need_a_person(console):
     [
         ("find?tool=chrage", 400, "Did you mean shop/charge?"),
         ("find?text=x&since=today", 400, "is not a valid time"),
-        ("waiting?page=0", 400, "invalid page"),
-        ("call?id=nobody", 404, "no call found with the id"),
-        ("conversation", 404, "no calls found for conversation"),
+        ("waiting?page=0", 400, "Invalid page"),
+        ("call?id=nobody", 404, "No call found with the id"),
+        ("conversation", 404, "No calls found for conversation"),
         ("nothing", 404, "no such page"),
     ],
 )
