@@ -17,7 +17,6 @@ from functools import cache
 from typing import Any, ClassVar
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.system.hangups import is_reader_gone
 from epochfence.text.input import LineInput, iter_lines
 from epochfence.text.printable import printable, printable_json
 
@@ -138,6 +137,9 @@ def flush_output() -> EpochfenceError | None:
 
 def raise_if_pipe_closed() -> None:
     """Raise ReaderLeftError if the output pipe is closed. An idle subcommand never writes, so it has to poll."""
+    # On Windows this import fails, and main() must be running by then to print the advice.
+    from epochfence.system.hangups import is_reader_gone
+
     output = _get_raw_stdout()
     if output is not None and is_reader_gone(output.fileno()):
         raise ReaderLeftError("the reader of the output has gone")
