@@ -20,6 +20,7 @@ from epochfence.errors import SettingsError, UsageError
 from epochfence.logger import Logger
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.text.input import CONFIG_VARIABLE, expand_home, read_file
+from epochfence.text.setting_hints import explain_unexpanded
 from epochfence.text.time_units import suspect_round_seconds
 from epochfence.text.toml_text import explain_toml_error
 
@@ -213,7 +214,8 @@ def _read_settings_file() -> dict[str, Any]:
     path = _get_settings_path()
     if not os.environ.get(CONFIG_VARIABLE) and not os.path.lexists(path):
         return {}
-    text = read_file(path)
+    advice = f"--config or {CONFIG_VARIABLE} must name a settings file, such as ./{SETTINGS_FILE}"
+    text = read_file(path, advice if os.environ.get(CONFIG_VARIABLE) else "")
     try:
         return tomllib.loads(text)
     except RecursionError:
@@ -294,7 +296,7 @@ def _explain_error(detail: ErrorDetails, overrides: dict[str, Any]) -> tuple[str
         advice += f" (in bytes; the default is {Settings.model_fields[name].default})"
     elif detail["type"].startswith("bool"):
         advice = "write true or false"
-    return name, _format_source(name, overrides), advice
+    return name, _format_source(name, overrides), advice + explain_unexpanded(name, detail["input"])
 
 
 def _format_source(setting: str, overrides: dict[str, Any]) -> str:

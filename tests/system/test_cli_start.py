@@ -121,7 +121,8 @@ def test_the_settings_file_can_be_named_before_and_after_every_verb(tmp_path: Pa
         wrong = run_in(tmp_path, *verb, "--config=missing.toml")
         assert (wrong.returncode, wrong.stderr) == (
             2,
-            b"epochfence: cannot read missing.toml: No such file or directory\n",
+            b"epochfence: cannot read missing.toml: No such file or directory. "
+            b"--config or EPOCHFENCE_CONFIG must name a settings file, such as ./epochfence.toml\n",
         )
 
 

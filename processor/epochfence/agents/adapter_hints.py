@@ -7,7 +7,8 @@ from types import CoroutineType, FunctionType, MethodType
 from epochfence.clients.misuse import warn_of_argument
 
 _ADAPTER_BY_MODULE = {
-    "langgraph": "middleware=[FenceMiddleware(fence)] from epochfence.agents.langchain",
+    "langgraph": "middleware=[FenceMiddleware(fence)] from epochfence.agents.langchain; in a StateGraph, pass both "
+    "its wrap_tool_call and its awrap_tool_call to ToolNode",
     "pydantic_ai": "capabilities=[FenceCapability(fence)] from epochfence.agents.pydantic_ai",
     "agents.run": "run_config=fenced_run(fence, CONVERSATION) from epochfence.agents.openai_agents",
     "google.adk": "plugins=[FencePlugin(fence)] from epochfence.agents.google_adk",

@@ -355,6 +355,8 @@ class Fence(LegacyRunMixin):
         and Regenerate. Pass the id of the last turn to keep, or None to keep none; an unknown id raises UsageError.
         An agent running in the conversation with its adapter's `exclusive=True` option can then start no more tools.
 
+        A bookmark from another conversation, or from before this one expired, is not refused: it selects all calls.
+
         Waits like `undo`, and any replica can complete the rollback. A tool that requests a rollback is not undone
         itself. Raises UnknownConversationError.
         """

@@ -1,8 +1,6 @@
 """Explains an error about a missing log, topic or cluster: which value was in effect, and where it was set."""
 
-import os
 import re
-from pathlib import Path
 from typing import Any
 
 from epochfence.errors import UsageError
@@ -30,6 +28,7 @@ def explain_location(message: str, arguments: dict[str, Any]) -> str:
     if not names or "bootstrap_servers" not in arguments or arguments.get("from_dir"):
         return ""
     from epochfence.settings import describe_origin, load_settings  # slow to import
+    from epochfence.text.setting_hints import explain_unexpanded, explain_unread_files
 
     options = {name: arguments.get(option[2:].replace("-", "_")) for name, option in _OPTION_BY_SETTING.items()}
     try:
@@ -43,26 +42,14 @@ def explain_location(message: str, arguments: dict[str, Any]) -> str:
         origin = describe_origin(name) if options[name] is None else f"from {_OPTION_BY_SETTING[name]}"
         redacted = re.sub(r"^(?!file:).*@", "***@", value)
         text += f". The {name} setting is {redacted!r} ({origin})"
-        if hint := _diagnose(value, message):
+        if unexpanded := explain_unexpanded(name, value):
+            text += unexpanded
+        elif hint := _diagnose(value, message):
             text += f". {hint}"
-    return text + _explain_dotenv()
-
-
-def _explain_dotenv() -> str:
-    path = Path(".env")
-    try:
-        text = path.read_text(errors="replace") if path.is_file() else ""  # a named pipe would block
-    except OSError:
-        return ""
-    for name in re.findall(r"(?m)^(?:export )?(EPOCHFENCE_(?:LOG|BOOTSTRAP_SERVERS|TOPIC_PREFIX|CONFIG)) *=", text):
-        if name not in os.environ:
-            return f". {name} is in .env, which epochfence does not load: export the variable, or use epochfence.toml"
-    return ""
+    return f"{text}. {unread}" if (unread := explain_unread_files()) else text
 
 
 def _diagnose(value: str, message: str) -> str:
-    if re.search(r"\$[{(A-Za-z_]|%\w+%", value):
-        return "It contains an unexpanded variable: write the value itself"
     if "the cluster does not answer" in message:
         return next((hint for pattern, hint in _ADDRESS_HINTS.items() if re.search(pattern, value.lower())), "")
     if "there is no log at" in message and not value.startswith(("file:/", "file:~")):

@@ -129,7 +129,8 @@ def resolve(
 
 def read_ids(path: Path) -> tuple[str, ...]:
     """Read one id per line, sorted. Lines are never split into columns, since one might say "not refunded"."""
-    ids = {_unquote(line.strip()) for line in read_file(path).split("\n")} - {""}
+    advice = "--ids takes a file with one call id or UUID per line. For one call, write `epochfence resolve CALL_ID`"
+    ids = {_unquote(line.strip()) for line in read_file(path, advice).split("\n")} - {""}
     if not ids:
         raise UsageError(f"--ids {path} is empty: write one call id or UUID per line")
     return tuple(sorted(ids))

@@ -22,6 +22,7 @@ from epochfence.clients.misuse import (
     require_attribute,
     require_settings,
     warn_if_seconds,
+    warn_of_argument,
     warn_of_unit,
 )
 from epochfence.errors import LogError
@@ -72,6 +73,11 @@ def producer_config(settings: Settings | None = None) -> dict[str, Any]:
 @explain_arguments('consumer_config("GROUP_ID"), or consumer_config("GROUP_ID", settings)')
 def consumer_config(group_id: str, settings: Settings | None = None) -> dict[str, Any]:
     """Return a `Consumer` config: brokers, `[kafka]`, `read_committed`, the earliest offset, and no auto commit."""
+    if issubclass(type(group_id), dict | list | tuple | set | Settings):  # confluent-kafka would apply str() to it
+        warn_of_argument(
+            f'consumer_config got a {type(group_id).__name__} as its group id: write consumer_config("GROUP_ID"), '
+            'with any Settings as the second argument. To add Kafka properties, append | {"NAME": VALUE}'
+        )
     settings = _resolve_settings(settings)
     return _with_default_logging(user_consumer_config(settings, find_cluster(settings), group_id))
 

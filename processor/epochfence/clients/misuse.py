@@ -37,6 +37,10 @@ def require_settings(settings: object) -> None:
     expected = "epochfence.settings.load_settings(bootstrap_servers=..., kafka={...}), or None for the defaults"
     if isinstance(settings, PurePath):
         expected = 'the string f"file:{path}" to connect to a log in a file, or ' + expected
+    elif hasattr(getattr(settings, "settings", None), "topic_prefix"):
+        expected = "its .settings attribute"
+    elif type(settings).__name__ == "MemoryCluster":
+        expected = "settings only for Kafka or a file. For this cluster, write `async with cluster.connect()`"
     require_attribute(settings, "topic_prefix", "settings", expected)
 
 

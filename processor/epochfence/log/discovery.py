@@ -8,6 +8,7 @@ from epochfence.log.local_broker import BrokerDirectory, RunningBroker
 from epochfence.logger import Logger
 from epochfence.settings import Settings
 from epochfence.stories.commands import shell_quote
+from epochfence.text.setting_hints import explain_unread_files
 
 log = Logger()
 
@@ -82,7 +83,8 @@ def _local_broker_has_topics(settings: Settings) -> bool:
 
 @cache  # logged once for each process
 def _warn_about_default_log(reason: str, address: str) -> None:
-    log.warning(f"no cluster is named and {reason}: the log is {address}. EPOCHFENCE_LOG names another one")
+    fields = {"what_to_do": hint} if (hint := explain_unread_files()) else {}
+    log.warning(f"no cluster is named and {reason}: the log is {address}. EPOCHFENCE_LOG names another one", **fields)
 
 
 def require_sasl_user(settings: Settings, broker: RunningBroker) -> None:

@@ -93,7 +93,7 @@ def _format_unknown_key(table: str, key: str, keys_by_table: Mapping[str, Collec
     else:
         fix = f"use one of {', '.join(valid_keys)}"
         if not table and is_table:
-            fix += f". For a tool, write [tools.{key}]"
+            fix += f". For a tool, write [tools.{format_toml_key(key)}]"
         if table.startswith("tools.") and is_table:
             fix = f'if the tool has a dot in its name, write [tools."{table.removeprefix("tools.")}.{key}"]. Or {fix}'
     return f"{f'[{table}]' if table else 'the file'} has an unknown key `{key}`: {fix}"

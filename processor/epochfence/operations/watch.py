@@ -244,7 +244,7 @@ def _load_state(path: Path) -> _AlertState:
     except FileNotFoundError:
         return _AlertState(set(), set())
     except OSError as error:
-        raise UsageError(f"cannot read {path}: {error.strerror}") from None
+        raise UsageError(f"cannot read {path}: {error.strerror}. Specify another file with --state") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise UsageError(
             f"{path} is not a state file of `epochfence watch`: specify another file with --state"

@@ -23,6 +23,10 @@ from epochfence.text.printable import printable
 
 RECEIVER_TIMEOUT_S = 30.0
 _MAX_ENV_VALUE_LENGTH = 10_000
+_HINT_BY_EXIT_CODE = {
+    126: ". If a script is not executable, run `chmod +x` on it",
+    127: ". If a script was not found, write its path, as in ./alert.sh",
+}
 _STDERR_FD = 2
 
 AlertSubject = Story | RejectionAlert
@@ -86,7 +90,8 @@ class CommandReceiver:
             process.communicate()
             raise NotTakenError(f"the command timed out after {RECEIVER_TIMEOUT_S:.0f} s") from None
         if process.returncode:
-            raise NotTakenError(f"the command exited with code {process.returncode}")
+            hint = _HINT_BY_EXIT_CODE.get(process.returncode, "")
+            raise NotTakenError(f"the command exited with code {process.returncode}{hint}")
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):

@@ -53,8 +53,9 @@ def expand_home(path: Path) -> Path:
         raise UsageError(f"{path}: the home directory is not known: set HOME, or write the whole path") from None
 
 
-def read_file(path: Path) -> str:
-    """Read a text file, normalizing line endings to LF. Raise UsageError, naming the file, on failure."""
+def read_file(path: Path, advice: str = "") -> str:
+    """Read a text file, normalizing line endings to LF. On failure, raise UsageError with the path and `advice`."""
+    suffix = f". {advice}" if advice else ""
     try:
         with path.open("rb") as file:
             data = file.read(FILE_MAX_BYTES + 1)
@@ -62,9 +63,9 @@ def read_file(path: Path) -> str:
             raise TextError(f"it is longer than {FILE_MAX_BYTES >> 20} MiB")
         return decode_text(data).replace("\r\n", "\n").replace("\r", "\n")
     except OSError as error:
-        raise UsageError(f"cannot read {path}: {error.strerror}") from None
+        raise UsageError(f"cannot read {path}: {error.strerror}{suffix}") from None
     except TextError as error:
-        raise UsageError(f"cannot read {path}: {error}") from None
+        raise UsageError(f"cannot read {path}: {error}{suffix}") from None
 
 
 def iter_lines(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:

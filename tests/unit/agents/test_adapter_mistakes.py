@@ -4,8 +4,10 @@ import pytest
 from structlog.testing import capture_logs
 
 from epochfence.agents import Fence, fenced
+from epochfence.agents.adapter_hints import suggest_adapter
 from epochfence.agents.loop import ToolLoop
 from epochfence.clients.misuse import warn_of_argument
+from epochfence.errors import UsageError
 from epochfence.testing import MemoryFence, plugin, run
 
 
@@ -63,3 +65,15 @@ def test_a_fixture_that_is_called_is_explained():
     call = pytest.CallInfo.from_call(misuse, "call")
     plugin.pytest_runtest_makereport(call)
     assert "just call the tool" in call.excinfo.value.__notes__[0]
+
+
+def test_several_key_names_in_one_string_get_the_tuple():
+    def ship(order: int, item: str) -> None: ...
+
+    with pytest.raises(UsageError, match=r"key=\('order', 'item'\)"):
+        fenced(undo=None, key="order,item")(ship)
+
+
+def test_the_advice_for_langgraph_covers_a_tool_node():
+    pytest.importorskip("langgraph")
+    assert "wrap_tool_call and its awrap_tool_call to ToolNode" in suggest_adapter()

@@ -1,19 +1,28 @@
 """Errors say which setting was in effect, where it came from, and what to type instead."""
 
 import os
+import subprocess
+import sys
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
+from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
 from epochfence.cli._line_printer import fix_plurals
 from epochfence.cli._location_hints import explain_location
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
+from epochfence.log.discovery import _warn_about_default_log
 from epochfence.log.kafka.admin_requests import no_response_error
 from epochfence.log.kafka.config_hints import add_config_hint
+from epochfence.log.topics import topic_name
+from epochfence.operations import watch_receivers
 from epochfence.settings import load_settings
 from epochfence.stories.states import State, parse_state
+
+MCP_CONFIG = '[server]\nname = "notes"\ncommand = ["A=1", "server"]\n[tools.add]\nin_doubt = "finish"'
 
 
 @pytest.fixture(autouse=True)
@@ -75,3 +84,51 @@ def test_escalated_is_an_outcome() -> None:
 def test_one_call_is_singular_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     assert fix_plurals("21 inputs, 1 calls") == "21 inputs, 1 call"
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "line", "hint"),
+    [
+        ("a", "", "resolve --ids step/a/0 --done --log file:b", "--ids takes a file"),
+        ("a", "", "table --config .", "EPOCHFENCE_CONFIG must name a settings file"),
+        ("epochfence.toml", 'slot = "${HOST}"', "table", "export the value as EPOCHFENCE_SLOT"),
+        ("pyproject.toml", "[tool.epochfence]", "table --log file:b", "pyproject.toml are not read"),
+        ("epochfence.yaml", "", "table --log file:b", "epochfence.yaml are not read"),
+        ("m.toml", MCP_CONFIG, "mcp probe m.toml notes/add {}", "write 'add'"),
+        ("m.toml", MCP_CONFIG, "mcp probe m.toml a.b {}", 'Add [tools."a.b"]'),
+    ],
+)
+def test_a_mistake_with_a_file_gets_its_fix(file: str, text: str, line: str, hint: str) -> None:
+    Path(file).write_text(text)
+    result = CliRunner().invoke(app, line.split())
+    assert hint in f"{result.output}{result.exception}"
+
+
+def test_a_variable_in_the_topic_prefix_is_pointed_out() -> None:
+    with pytest.raises(UsageError, match=r"unexpanded variable.*EPOCHFENCE_TOPIC_PREFIX"):
+        topic_name("${STAGE}.", "decisions")
+
+
+def test_the_warning_about_the_default_log_names_unread_settings() -> None:
+    with capture_logs() as lines:
+        for table in ("[tool.ruff]", "[tool.epochfence]"):
+            Path("pyproject.toml").write_text(table)
+            _warn_about_default_log.__wrapped__("no local broker runs", "file:a")
+    assert ["what_to_do" in line for line in lines] == [False, True]
+
+
+def test_a_variable_before_the_server_command_belongs_in_env() -> None:
+    Path("m.toml").write_text(MCP_CONFIG)
+    command = [sys.executable, "-m", "epochfence", "mcp", "check", "m.toml"]
+    assert b"Set variables with env" in subprocess.run(command, capture_output=True, check=False, timeout=60).stderr
+
+
+@pytest.mark.parametrize(("command", "hint"), [("alert.sh", "write its path"), ("./alert.sh", "chmod")])
+def test_an_alert_script_that_cannot_start(command: str, hint: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    Path("alert.sh").touch()
+    monkeypatch.setenv("PATH", os.defpath)
+    for name in ("get_alert_type", "format_alert_text", "printable"):
+        monkeypatch.setattr(watch_receivers, name, str)
+    monkeypatch.setattr(watch_receivers, "encode_alert_json", lambda _: b"")
+    with pytest.raises(watch_receivers.NotTakenError, match=hint):
+        watch_receivers.CommandReceiver(command)(MagicMock())

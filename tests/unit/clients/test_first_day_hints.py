@@ -10,7 +10,9 @@ from epochfence import clients
 from epochfence.clients import confluent, misuse
 from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.errors import UsageError
+from epochfence.settings import load_settings
 from epochfence.testing import MemoryCluster, run
+from epochfence.testing.real_cluster import RealCluster
 
 
 def assert_warns(action, fix):
@@ -56,3 +58,16 @@ def test_a_tool_hears_that_its_arguments_are_bytes(tool):
     with pytest.raises((TypeError, AttributeError)) as raised:
         tool(type("ToolRun", (), {"arguments": b"{}"})())
     assert "json.loads(run.arguments)" in suggest_fix(raised.value)
+
+
+def test_a_config_as_the_group_id_warns():
+    settings = load_settings(bootstrap_servers="unused:1")
+    assert_warns(lambda: confluent.consumer_config("view", settings), "")
+    assert_warns(lambda: confluent.consumer_config({"group.id": "view"}, settings), 'consumer_config("GROUP_ID")')
+
+
+def test_a_cluster_in_place_of_settings_is_explained():
+    with pytest.raises(UsageError, match=r"its \.settings"):
+        misuse.require_settings(RealCluster("unused:1", "a.", load_settings(), Mock()))
+    with pytest.raises(UsageError, match=r"cluster\.connect\(\)"):
+        misuse.require_settings(MemoryCluster())

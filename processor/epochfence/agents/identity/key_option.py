@@ -3,6 +3,7 @@
 The option is a parameter name, a tuple of names, or a function that takes the dict of all arguments.
 """
 
+import re
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -45,6 +46,9 @@ def validate_key_option(tool: FencedTool) -> None:
         for name in tool.key.names:
             if not tool.parameters.accepts(name):
                 hint = suggest_name(name, tool.signature.parameters)
+                parts = tuple(re.findall(r"\w+", " ".join(tool.key.names)))
+                if len(parts) > len(tool.key.names) and all(map(tool.parameters.accepts, parts)):
+                    hint = f"For several parameters, write a tuple: key={parts}"
                 raise UsageError(f"key names {name!r}, but {tool.name} has no such parameter. {hint}")
     for option, function in (("key", tool.key), ("resource", tool.resource)):
         name = _get_first_parameter(function)

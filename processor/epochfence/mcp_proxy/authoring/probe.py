@@ -22,6 +22,7 @@ from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring.check import fetch_tools, open_session
 from epochfence.mcp_proxy.authoring.config_mistakes import suggest_name
+from epochfence.mcp_proxy.authoring.drafts import format_header
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.proofs import save_proof
 from epochfence.mcp_proxy.authoring.server_state import call_tool, describe_difference, read_stable_state, read_state
@@ -135,7 +136,10 @@ class McpProbe:
         tool_config = self._config.tools.get(tool)
         if tool_config is None:
             hint = suggest_name(tool, self._config.tools)
-            raise UsageError(f"{path} does not fence {tool!r}. Add [tools.{tool}], or name a fenced tool. {hint}")
+            fix = f"Add {format_header(tool)}, or name a fenced tool. {hint}"
+            if (short_name := tool.removeprefix(f"{self._config.server.name}/")) in self._config.tools:
+                fix = f"Leave out the server's name: write {short_name!r}"
+            raise UsageError(f"{path} does not fence {tool!r}. {fix}")
         self._path = path
         self._tool = tool
         self._arguments = arguments
@@ -186,7 +190,7 @@ class McpProbe:
                     raise UsageError(f"the server has no tool {name!r}. `epochfence mcp check FILE` lists its tools")
             guess = guess_undo(tools[self._tool], tools) if not self.undo_tool else None
             if not self.undo_tool and (guess is None or guess.arguments is None or self._tool_config.before):
-                raise UsageError(f"nothing undoes {self._tool!r}. Set `undo` in [tools.{self._tool}] first")
+                raise UsageError(f"nothing undoes {self._tool!r}. Set `undo` in {format_header(self._tool)} first")
             self._trial = UndoTrial(
                 session,
                 self._tool,

@@ -130,7 +130,10 @@ class ServerProcess:
             )
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else str(error)
-            reason = f"{reason}. Use the full path of an executable, and pass each argument separately"
+            if re.match(r"\w+=", self._command[0]):
+                reason = f'{reason}. Set variables with env = {{ NAME = "value" }} under [server], not in the command'
+            else:
+                reason = f"{reason}. Use the full path of an executable, and pass each argument separately"
             raise ServerNotStartedError(f"the server {self._command[0]!r} cannot be started: {reason}") from None
         self.pid = self._process.pid
 
