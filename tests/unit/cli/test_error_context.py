@@ -132,3 +132,12 @@ def test_an_alert_script_that_cannot_start(command: str, hint: str, monkeypatch:
     monkeypatch.setattr(watch_receivers, "encode_alert_json", lambda _: b"")
     with pytest.raises(watch_receivers.NotTakenError, match=hint):
         watch_receivers.CommandReceiver(command)(MagicMock())
+
+
+@pytest.mark.parametrize("program", ["TOKEN=s3cr3t", "no-server --token s3cr3t", "no-server postgres://a:s3cr3t@db"])
+def test_a_command_line_in_place_of_the_program_is_not_printed(program: str) -> None:
+    Path("m.toml").write_text(f'[server]\nname = "notes"\ncommand = ["{program}", "x"]\n')
+    command = [sys.executable, "-m", "epochfence", "mcp", "check", "m.toml"]
+    stderr = subprocess.run(command, capture_output=True, check=False, timeout=60).stderr
+    assert b"cannot be started" in stderr
+    assert b"s3cr3t" not in stderr

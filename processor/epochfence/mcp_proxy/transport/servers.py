@@ -134,7 +134,9 @@ class ServerProcess:
                 reason = f'{reason}. Set variables with env = {{ NAME = "value" }} under [server], not in the command'
             else:
                 reason = f"{reason}. Use the full path of an executable, and pass each argument separately"
-            raise ServerNotStartedError(f"the server {self._command[0]!r} cannot be started: {reason}") from None
+            # It may be a whole command line or a variable's assignment, with a secret in it.
+            program = re.sub(r"(?s)([\s=]).+", r"\1...", self._command[0])
+            raise ServerNotStartedError(f"the server {program!r} cannot be started: {reason}") from None
         self.pid = self._process.pid
 
     async def send(self, line: bytes) -> None:
