@@ -113,10 +113,10 @@ $(DOCS)/.installed: pyproject.toml $(LOCK)
 	@touch $@
 
 # The quick suites need no machine code. A suite that SUITES names may need it.
-test: lint $(if $(SUITES),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: under five minutes
+test: lint $(if $(SUITES),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: four to seven minutes
 	@$(BIN)/python -m tests.support.runner.suites --types $(or $(SUITES),quick)
 
-test-all: compiled google-adk ## Run the slow test suites, which `make test` leaves out: under half an hour
+test-all: compiled google-adk ## Run the slow test suites, which `make test` leaves out: 25 to 40 minutes
 	@$(BIN)/python -m tests.support.runner.suites $(or $(SUITES),rest)
 
 test-release: lint compiled google-adk ## Run all suites with every seed and case, of which the two above take a share: an hour
