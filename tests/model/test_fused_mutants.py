@@ -7,9 +7,11 @@ import ast
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
+from epochfence.stories.repeated_undos import RepeatedUndoDetector
 from tests.property import test_fused_path as proof
 from tests.support.logs.both_paths import live_at_random
 from tests.support.mutants.swap import Mutant, in_place
@@ -46,6 +48,9 @@ def compare_with_the_fold(module: str) -> None:
         proof.test_no_event_of_a_usual_call_falls_back(name)
     proof.test_ids_that_admission_refuses_are_not_opened()
     proof.test_an_unknown_id_is_undecodable_until_it_is_registered()
+    # The detector diverts this event for a reason of its own, which would hide the fused path's check.
+    with mock.patch.object(RepeatedUndoDetector, "may_be_relevant", return_value=False):
+        proof.test_a_compensation_that_keeps_the_effect_is_left_to_the_fold()
     proof.test_late_successes_that_look_usual_and_are_not()
     proof.test_each_end_of_a_doubt_is_counted_on_both_paths()
     for seed in range(4):

@@ -22,6 +22,7 @@ from epochfence.log.interface import TopicFacts
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.finishing import DoubtResolution, classify_doubt_resolution
+from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.events import Event
 from epochfence.protocol.records import CallRecord, RememberedOrphan
 from epochfence.protocol.vocabulary import RULES_VERSION, Orphans, Outcome, Status
@@ -122,6 +123,10 @@ def test_ids_that_admission_refuses_are_not_opened() -> None:
     """Here each id is in the right partition, because there is only one."""
     nameless = replace(request(ledgers.CLOSE), call_id=ledgers.LEDGER_PREFIX)
     assert told([call(call_id=""), call(call_id="\0"), call(call_id="x" * 257), nameless]).fell_back == 4
+
+
+def test_a_compensation_that_keeps_the_effect_is_left_to_the_fold() -> None:
+    assert told([call(), timeout(1), compensation(2, execution_id=KEPT_EXECUTION_ID)]).fell_back == 1
 
 
 def test_late_successes_that_look_usual_and_are_not() -> None:
