@@ -55,6 +55,6 @@ def checked_action(options, doubt):
 def test_the_first_ending_is_final_unless_a_dropped_call_is_taken_back():
     for first, second in product(AttemptOutcome, repeat=2):
         tries = rules.set_outcome(rules.set_outcome(Attempts(), first), second)
-        is_overruled = first is AttemptOutcome.DROPPED and second is AttemptOutcome.ROLLED_BACK
+        is_overruled = first is AttemptOutcome.UNKNOWN and second is AttemptOutcome.ROLLED_BACK
         assert tries.outcome is (second if is_overruled else first)
         assert rules.start_attempt(tries, 50_000, 5_000) == rules.renew_lease(tries, 50_000) == tries

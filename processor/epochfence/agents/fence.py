@@ -54,10 +54,11 @@ from epochfence.agents.scope.transactions import TransactionBlock
 from epochfence.agents.sync_wrappers import call_wrapper
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import OPEN_FENCES, UNSET, FencedTool, find_fenced_tool
-from epochfence.calls import Calls, TakenBack
+from epochfence.calls import Calls
 from epochfence.calls.bounded_close import UNWIND_TIMEOUT_S, close_within
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.monitoring.monitor import Health, Monitor
+from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.runtime import WAIT_TIMEOUT_MS
 from epochfence.calls.turn_order import TurnId
 from epochfence.clients.attention import AttentionFunction
@@ -318,7 +319,7 @@ class Fence(LegacyRunMixin):
         return TransactionBlock(self, self._bridge, name, timeout_ms, covers_reader)
 
     @explain_arguments("await fence.undo(CALL_ID)")
-    async def undo(self, call_id: str) -> TakenBack:
+    async def undo(self, call_id: str) -> RollbackReport:
         """Undo a call and its nested calls once, whatever their state, and report what was and was not undone.
 
         Keeps waiting while a failing undo is retried. Cancelling this coroutine does not stop the undo.
@@ -326,15 +327,15 @@ class Fence(LegacyRunMixin):
         return await self._bridge.run(self._prepare_undo(call_id), "fence.undo")
 
     @explain_arguments("fence.undo_blocking(CALL_ID)")
-    def undo_blocking(self, call_id: str) -> TakenBack:
+    def undo_blocking(self, call_id: str) -> RollbackReport:
         """Blocking version of `undo`."""
         return self._bridge.run_blocking(self._prepare_undo(call_id), "fence.undo_blocking")
 
-    def _prepare_undo(self, call_id: str) -> Callable[[], Coroutine[Any, Any, TakenBack]]:
+    def _prepare_undo(self, call_id: str) -> Callable[[], Coroutine[Any, Any, RollbackReport]]:
         """Capture the enclosing calls in the caller's context, before switching to the fence's loop."""
         return partial(self._undo_call, call_id, call_sites.list_enclosing_call_ids(self))
 
-    async def _undo_call(self, call_id: str, requester_ids: Iterable[str]) -> TakenBack:
+    async def _undo_call(self, call_id: str, requester_ids: Iterable[str]) -> RollbackReport:
         fence_hints.require_call_id(call_id)
         report = await self._bridge.runtime.undo(call_id, asking=requester_ids)
         fence_hints.warn_if_not_call_id(call_id, report)
@@ -348,7 +349,7 @@ class Fence(LegacyRunMixin):
         after: str | None = None,
         bookmark: str | None = None,
         after_turn: TurnId | EllipsisType | None = ...,
-    ) -> TakenBack:
+    ) -> RollbackReport:
         """Undo a conversation's calls, newest first: all of them, or those after a call_id (`after`) or `bookmark`.
 
         A bookmark is a position in the conversation, as returned by `missed`. `after_turn` supports a chat UI's Edit
@@ -371,14 +372,14 @@ class Fence(LegacyRunMixin):
         after: str | None = None,
         bookmark: str | None = None,
         after_turn: TurnId | EllipsisType | None = ...,
-    ) -> TakenBack:
+    ) -> RollbackReport:
         """Blocking version of `rollback`."""
         rollback = self._prepare_rollback(conversation, after, bookmark, after_turn)
         return self._bridge.run_blocking(rollback, "fence.rollback_blocking")
 
     def _prepare_rollback(
         self, conversation: str, after: str | None, bookmark: str | None, after_turn: TurnId | EllipsisType | None
-    ) -> Callable[[], Coroutine[Any, Any, TakenBack]]:
+    ) -> Callable[[], Coroutine[Any, Any, RollbackReport]]:
         requester_ids = call_sites.list_enclosing_call_ids(self)
         runtime = self._bridge.runtime
         if isinstance(after_turn, EllipsisType):
@@ -401,7 +402,7 @@ class Fence(LegacyRunMixin):
     async def _fetch_calls(self, conversation: str) -> list[ListedCall]:
         tools = self._index_tools_by_log_name()
         calls = await self._bridge.runtime.calls_of(conversation)
-        return [call_descriptions.to_listed_call(call, tools, stands=call.may_stand) for call in calls]
+        return [call_descriptions.to_listed_call(call, tools, stands=call.may_have_effect) for call in calls]
 
     def _index_tools_by_log_name(self) -> dict[str, FencedTool]:
         """Include each tool's former names (`was`), under which older calls were logged."""

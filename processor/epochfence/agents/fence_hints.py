@@ -4,7 +4,7 @@ import re
 from contextlib import suppress
 
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.calls.rollback.reports import NotUndoneReason, TakenBack
+from epochfence.calls.rollback.reports import NotUndoneReason, RollbackReport
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
 from epochfence.system.annotations import get_signature
@@ -19,7 +19,7 @@ def require_call_id(call_id: object) -> None:
         raise UsageError(f"call_id is {call_id!r:.60}: it must be a str. {_CALL_ID_HINT}")
 
 
-def warn_if_not_call_id(call_id: str, report: TakenBack) -> None:
+def warn_if_not_call_id(call_id: str, report: RollbackReport) -> None:
     """Tell a wrong kind of id from an expired one: the ids that a fence derives contain a slash."""
     if "/" not in call_id and any(call.reason == NotUndoneReason.EXPIRED.value for call in report.not_undone):
         warn_of_argument(

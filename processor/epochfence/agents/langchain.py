@@ -68,7 +68,7 @@ from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.langchain_retries import track_retries
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import exclusive_runs
-from epochfence.calls.rollback import TakenBack
+from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.errors import UsageError, extra
 from epochfence.system.usage_hints import explain_arguments
 
@@ -375,13 +375,13 @@ def _needs_approval(when: Callable[[ToolCallRequest], bool] | None, request: Too
 
 
 @explain_arguments("await rollback_to(fence, checkpoint), with one item of agent.aget_state_history(config)")
-async def rollback_to(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:
+async def rollback_to(fence: Fence, checkpoint: StateSnapshot) -> RollbackReport:
     """Roll back the thread's calls made after a checkpoint from `get_state_history`, and return a report."""
     return await restoring.rollback_to(fence, build_history(checkpoint.values, checkpoint.config))
 
 
 @explain_arguments("rollback_to_blocking(fence, checkpoint), with one item of agent.get_state_history(config)")
-def rollback_to_blocking(fence: Fence, checkpoint: StateSnapshot) -> TakenBack:
+def rollback_to_blocking(fence: Fence, checkpoint: StateSnapshot) -> RollbackReport:
     """Blocking version of `rollback_to`."""
     return restoring.rollback_to_blocking(fence, build_history(checkpoint.values, checkpoint.config))
 

@@ -38,7 +38,7 @@ from epochfence.agents.tool_collection import list_tools
 from epochfence.agents.values.answers import NOT_STORED, serialize_result
 from epochfence.agents.values.model_arguments import InvalidArgumentsError, validate_arguments
 from epochfence.agents.values.serialization import ValueCodec
-from epochfence.calls import TakenBack
+from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.turn_order import TurnId, hash_turn_id
 from epochfence.clients.function_runner import run_in_owner_thread
 from epochfence.clients.misuse import require_attribute, warn_of_argument
@@ -363,7 +363,7 @@ class ToolLoop:
         return self._exclusive_run is not None and MessageKind.MODEL not in kinds
 
     @explain_arguments("await loop.rewind()")
-    async def rewind(self) -> TakenBack:
+    async def rewind(self) -> RollbackReport:
         """Roll back the calls made after the turn `after` or, without it, after the end of `messages`.
 
         Raises UsageError, without undoing anything, if that point cannot be located in the log.
@@ -373,7 +373,7 @@ class ToolLoop:
         return await restoring.rollback_to(self._fence, self._build_history(for_rewind=True))
 
     @explain_arguments("loop.rewind_blocking()")
-    def rewind_blocking(self) -> TakenBack:
+    def rewind_blocking(self) -> RollbackReport:
         """Blocking version of `rewind`."""
         if self._turn_ids is not None and self._can_rewind_by_id(self._turn_ids):
             return self._fence.rollback_blocking(self._conversation, after_turn=self._turn_ids.after)

@@ -57,7 +57,7 @@ from epochfence.agents.tool_copies import find_invoker
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.calls import exclusive_runs
 from epochfence.calls.exclusive_runs import ExclusiveRun
-from epochfence.calls.rollback import TakenBack
+from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.turn_order import TurnId
 from epochfence.errors import UsageError, extra, require_type
 from epochfence.logger import Logger
@@ -307,7 +307,7 @@ def fenced_run(
 
 
 @explain_arguments('await rollback_to(fence, "CONVERSATION", items), with to_input_list() of an earlier result')
-async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> TakenBack:
+async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> RollbackReport:
     """Roll back the calls made after `items`, an earlier state of the history, and return a report.
 
     Raises UsageError, without undoing anything, if the end of `items` cannot be located in the log.

@@ -75,7 +75,7 @@ from epochfence.agents.identity.pydantic_ai_identity import build_identity, lega
 from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.calls.exclusive_runs import ExclusiveRun
-from epochfence.calls.rollback import TakenBack
+from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.clients.misuse import require_attribute
 from epochfence.errors import extra
 from epochfence.system.usage_hints import explain_arguments
@@ -323,7 +323,7 @@ class FencedToolset(WrapperToolset[Any]):
 @explain_arguments("await rollback_to(fence, messages), with all_messages() of an earlier result")
 async def rollback_to(
     fence: Fence, messages: Sequence[ModelMessage], *, conversation_id: str | None = None
-) -> TakenBack:
+) -> RollbackReport:
     """Roll back the calls made after `messages`, an earlier state of the history, and return a report.
 
     Raises UsageError, without undoing anything, if the end of `messages` cannot be located in the log.

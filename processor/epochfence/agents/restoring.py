@@ -39,7 +39,8 @@ from epochfence.agents.recall import RECALL_TOOL_NAME
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 from epochfence.calls.conversations import fetch_call_ids_before
-from epochfence.calls.rollback import NotUndone, TakenBack, UnknownConversationError
+from epochfence.calls.rollback import NotUndone, UnknownConversationError
+from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
 
@@ -254,7 +255,7 @@ def _create_turn_log(fence: Fence, history: History, bookmark: str | None) -> Tu
     return TurnLog(fence._bridge.runtime.log, agent_prefix, history.conversation, history.turn, bookmark)
 
 
-async def rollback_to(fence: Fence, history: History) -> TakenBack:
+async def rollback_to(fence: Fence, history: History) -> RollbackReport:
     """Roll back the calls made after the end of an earlier history. See `Fence.rollback`.
 
     An unknown conversation is reported rather than raised: it may have made no fenced calls, or they may have expired.
@@ -270,7 +271,7 @@ async def rollback_to(fence: Fence, history: History) -> TakenBack:
         return _build_unknown_conversation_report(conversation)
 
 
-def rollback_to_blocking(fence: Fence, history: History) -> TakenBack:
+def rollback_to_blocking(fence: Fence, history: History) -> RollbackReport:
     """Blocking version of `rollback_to`."""
     conversation = _require_conversation(history)
     query = partial(_fetch_later_calls, fence._create_missed_reader(), history)
@@ -309,9 +310,9 @@ async def _fetch_later_calls(reader: MissedCallsReader, history: History) -> Mis
     return replace(missed, calls=[call for call in missed.calls if call.call_id not in retained_ids])
 
 
-def _build_unknown_conversation_report(conversation: str) -> TakenBack:
+def _build_unknown_conversation_report(conversation: str) -> RollbackReport:
     reason = "the log knows no call of it. Either it has made none, or the log has forgotten them"
-    return TakenBack(not_undone=[NotUndone(f"conversation {conversation}", "", reason)])
+    return RollbackReport(not_undone=[NotUndone(f"conversation {conversation}", "", reason)])
 
 
 def _require_conversation(history: History) -> str:

@@ -16,14 +16,14 @@ from epochfence.clients.outcomes import Committed, Compensating, Failed, Permit
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.attempts import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts
-from epochfence.protocol.conventions.finishing import is_finishing
+from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 
 
 async def abort_call(call_log: CallLog, state: OpenedState, call: ToolCall) -> CallState:
     """Block further attempts and trigger the undo. Return the new state, which is a success if the result won."""
-    if is_finishing(call.labels) and not isinstance(state, Committed | Failed) and not is_settled(state):
+    if uses_forward_recovery(call.labels) and not isinstance(state, Committed | Failed) and not is_settled(state):
         ledger = AttemptLedger(call_log, to_call_ref(state), Attempts(lease_until_ms=IMPLICIT_FIRST_LEASE))
         was_in_doubt = (await ledger.read()).attempts.outcome is None
         attempts = await ledger.set_outcome(AttemptOutcome.ROLLED_BACK)

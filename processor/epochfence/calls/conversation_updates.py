@@ -9,9 +9,6 @@ book again. But the log keeps its own list of the conversation's requests, the *
 3. `_follow_up_interim_results` reports the outcome of each call that the model last saw as, say, "in progress".
 4. `_collect_rolled_back` reports each success that is being undone: when the undo starts, and when it completes.
 
-Steps 2 to 4 fill the lists `lost`, `ends` and `taken_back` of the returned `Unseen`, with one `Seen` per call. A lost
-success that is already undone goes to `lost_and_undone`. `made_again` marks the `ends` that a retry has replaced.
-
 A call's state is a `Permit` while it is open, `Committed` after a success, and `Cancelled` if it never opened.
 """
 
@@ -31,7 +28,13 @@ from epochfence.calls.call_log import (
     is_settled,
     to_call_ref,
 )
-from epochfence.calls.conversations import Seen, Unseen, find_unsettled_parent, load_call, wait_while_open
+from epochfence.calls.conversations import (
+    ConversationUpdates,
+    LoggedCall,
+    find_unsettled_parent,
+    load_call,
+    wait_while_open,
+)
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, ExclusiveRun, read_valid_records
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.repetition_rules import is_final
@@ -50,14 +53,14 @@ from epochfence.clients.outcomes import (
 )
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import AttemptOutcome
-from epochfence.protocol.conventions.finishing import is_finishing
+from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.json_mapping import Fields
 from epochfence.protocol.conventions.ledgers import (
-    CallReported,
     CallRequested,
     CallRolledBack,
-    CallUnreported,
     ConversationEntry,
+    InterimReported,
+    OutcomeReported,
 )
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, KEY_LABEL
@@ -69,8 +72,8 @@ IsMissing = Callable[[dict[str, Any]], bool | None]
 _IsRequestMissing = Callable[[CallRequested], bool | None]
 _Record = LedgerRecord[ConversationEntry]
 _RequestRecord = LedgerRecord[CallRequested]
-_InterimRecord = LedgerRecord[CallUnreported]  # written when a caller gets only an interim result
-_RollbackRecord = LedgerRecord[CallRolledBack | CallUnreported]
+_InterimRecord = LedgerRecord[InterimReported]  # written when a caller gets only an interim result
+_RollbackRecord = LedgerRecord[CallRolledBack | InterimReported]
 
 _OPEN_TIMEOUT_MS = 60_000
 """How long an entry whose call has not opened is revisited. The shorter CALL_OPEN_TIMEOUT_S limits blocking on one."""
@@ -89,7 +92,7 @@ async def fetch_updates(
     wait_timeout_ms: int,
     head: LedgerHead | None = None,
     exclusive_run: ExclusiveRun | None = None,
-) -> Unseen:
+) -> ConversationUpdates:
     """Return the changes since `bookmark`, waiting for lost calls and their parents if still in progress.
 
     `parent_ids` are the calls that enclose the caller, and are not waited for. Pass the ledger's `head` if it was just
@@ -97,7 +100,7 @@ async def fetch_updates(
     """
     head = head or await call_log.ledger(ledgers.conversation(conversation)).fetch_head()
     if head is None or head.incarnation is None:  # the conversation has no ledger
-        return Unseen(bookmark)
+        return ConversationUpdates(bookmark)
     old_bookmark = Bookmark.parse(bookmark, head)
     records = await read_pending_records(call_log, agent, conversation, head, bookmark, exclusive_run)
     deadline_s = asyncio.get_running_loop().time() + wait_timeout_ms / 1000
@@ -146,7 +149,7 @@ class _UpdateCollector:
         self._deadline_s = deadline_s
         self._exclusive_run = exclusive_run
         self._new_bookmark = Bookmark(head.count)
-        self._updates = Unseen(bookmark=None)
+        self._updates = ConversationUpdates(bookmark=None)
         self._handled_ids: set[str] = set()
         """The lost calls that step 2 has dealt with or deferred, which steps 3 and 4 must not report again.
 
@@ -154,10 +157,10 @@ class _UpdateCollector:
         """
         self._undo_by_handled_id: dict[str, OpenedState | None] = {}
 
-    async def collect(self, records: list[_Record], agent: str, is_missing: IsMissing) -> Unseen:
+    async def collect(self, records: list[_Record], agent: str, is_missing: IsMissing) -> ConversationUpdates:
         delivered_ids = _find_delivered_ids([record.entry for record in records], is_missing)
         requests = find_first_requests(records, agent)
-        interim_ids = {record.entry.call_id for record in records if isinstance(record.entry, CallUnreported)}
+        interim_ids = {record.entry.call_id for record in records if isinstance(record.entry, InterimReported)}
 
         def is_request_missing(request: CallRequested) -> bool | None:
             return is_missing(request.to_request_dict(is_awaited=request.call_id in interim_ids))
@@ -246,7 +249,7 @@ class _UpdateCollector:
         return {
             record.entry.call_id
             for record in records
-            if isinstance(record.entry, CallUnreported)
+            if isinstance(record.entry, InterimReported)
             and (record.entry.expects_escalation or self._was_reported_unfinished(record))
         }
 
@@ -310,7 +313,7 @@ class _UpdateCollector:
         """
         call_log = self._call_log
         tool_call = await call_log.fetch_tool_call(aborted.call_id, aborted.incarnation)
-        if not is_finishing(tool_call.labels):
+        if not uses_forward_recovery(tool_call.labels):
             return await call_log.fetch_state(aborted.call_id, with_reason=True)
         state = None
         async with aclosing(call_log.watch_states(aborted.call_id, self._deadline_s, with_reason=True)) as states:
@@ -344,7 +347,9 @@ class _UpdateCollector:
         is_new_escalation = isinstance(state, Escalated) and not is_escalation_reported
         if has_ended or is_new_escalation:
             call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
-            self._updates.ends.append(Seen(interim.entry.to_fields(), call, state, undo=None, number=interim.number))
+            self._updates.new_outcomes.append(
+                LoggedCall(interim.entry.to_fields(), call, state, undo=None, number=interim.number)
+            )
         if has_ended:
             return
         if is_escalation_reported or is_new_escalation:
@@ -353,18 +358,18 @@ class _UpdateCollector:
             self._revisit_next_time(interim)
 
     async def _mark_retried_calls(self, requests: list[_RequestRecord]) -> None:
-        for ended in self._updates.ends:
-            has_left_no_effect = not ended.may_stand
+        for ended in self._updates.new_outcomes:
+            has_left_no_effect = not ended.may_have_effect
             if has_left_no_effect and await self._was_retried(ended, requests):
-                self._updates.made_again.add(ended.call.call_id)
+                self._updates.retried_ids.add(ended.call.call_id)
 
-    async def _was_retried(self, original: Seen, requests: list[_RequestRecord]) -> bool:
+    async def _was_retried(self, original: LoggedCall, requests: list[_RequestRecord]) -> bool:
         """Return whether a later, equal request may have an effect. If so, the model must not be told to retry."""
         for request in requests:
-            if request.number > original.number and request.entry.tool == original.call.tool:
+            if request.number > original.position and request.entry.tool == original.call.tool:
                 state = await self._call_log.fetch_state(request.entry.call_id)
                 retry = await load_call(self._call_log, request, self._conversation, state)
-                if retry is not None and retry.may_stand and retry.call.arguments == original.call.arguments:
+                if retry is not None and retry.may_have_effect and retry.call.arguments == original.call.arguments:
                     return True
         return False
 
@@ -382,7 +387,7 @@ class _UpdateCollector:
                 return
             if is_settled(undo) or not self._was_reported_unfinished(record):
                 call = await self._call_log.fetch_tool_call(call_id, state.incarnation)
-                self._updates.taken_back.append(Seen(record.entry.to_fields(), call, state, undo))
+                self._updates.rolled_back.append(LoggedCall(record.entry.to_fields(), call, state, undo))
         if undo is not None and not is_settled(undo):
             self._report_again_when_final(record)
 
@@ -402,7 +407,7 @@ def _index_interim_results(records: list[_Record]) -> dict[str, _InterimRecord]:
     """Return each call's first interim result, preferring one whose caller needs the final outcome."""
     interim_by_id: dict[str, _InterimRecord] = {}
     for record in records:
-        if isinstance(entry := record.entry, CallUnreported):
+        if isinstance(entry := record.entry, InterimReported):
             first = interim_by_id.get(entry.call_id)
             # `expects_undo`: the caller was told "not done", so a successful undo is no news to it.
             if first is None or (first.entry.expects_undo and not entry.expects_undo):
@@ -418,13 +423,13 @@ def _find_delivered_ids(entries: list[ConversationEntry], is_missing: IsMissing)
     """
     min_depth_by_id: dict[str, float] = {}
     for interim in entries:
-        if isinstance(interim, CallUnreported):
+        if isinstance(interim, InterimReported):
             depth = _get_nesting_depth(interim.metadata)
             min_depth_by_id[interim.call_id] = min(depth, min_depth_by_id.get(interim.call_id, math.inf))
     delivered_ids = set()
     for entry in entries:
         # Without metadata, a later turn reported the outcome. With it, a repeated request received it.
-        if not isinstance(entry, CallReported) or entry.metadata is None or is_missing(entry.to_request_dict()):
+        if not isinstance(entry, OutcomeReported) or entry.metadata is None or is_missing(entry.to_request_dict()):
             continue
         if _get_nesting_depth(entry.metadata) <= min_depth_by_id.get(entry.call_id, math.inf):
             delivered_ids.add(entry.call_id)

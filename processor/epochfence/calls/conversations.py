@@ -21,11 +21,12 @@ from epochfence.calls.rollback.reused_ids import read_opening_records
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Kept, Permit
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.finishing import is_finishing
-from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, CallUnreported
+from epochfence.protocol.conventions.finishing import uses_forward_recovery
+from epochfence.protocol.conventions.ledgers import CallRequested, InterimReported, OutcomeReported
 from epochfence.protocol.conventions.relations import PARENT_LABEL
 from epochfence.protocol.conventions.request_metadata import RequestView
 from epochfence.protocol.events import ToolCall
+from epochfence.system.attribute_alias import Alias
 
 
 class Seen(NamedTuple):
@@ -47,9 +48,27 @@ class Seen(NamedTuple):
         return RequestView(self.entry)
 
     @property
-    def may_stand(self) -> bool:
+    def may_have_effect(self) -> bool:
         """Whether the call's effect exists or may exist."""
         return not has_no_effect(self.state) and not has_no_effect(self.undo)
+
+    @property
+    def position(self) -> int:
+        return self.number
+
+    @property
+    def advice_inputs(self) -> AdviceInputs:
+        return self.facts
+
+    def with_advice_inputs(self, advice_inputs: AdviceInputs) -> "LoggedCall":
+        return self._replace(facts=advice_inputs)
+
+    @property
+    def may_stand(self) -> bool:  # a released name
+        return self.may_have_effect
+
+
+LoggedCall = Seen
 
 
 @dataclass
@@ -57,31 +76,39 @@ class Unseen:
     """The changes since a bookmark, oldest first, and the new bookmark."""
 
     bookmark: str | None
-    lost: list[Seen] = field(default_factory=list)
+    lost: list[LoggedCall] = field(default_factory=list)
     """Calls missing from the history whose effect may exist."""
-    lost_and_undone: list[Seen] = field(default_factory=list)
+    lost_and_undone: list[LoggedCall] = field(default_factory=list)
     """Calls missing from the history that succeeded and were rolled back. An earlier notice may mention them."""
-    taken_back: list[Seen] = field(default_factory=list)
+    taken_back: list[LoggedCall] = field(default_factory=list)
     """Successful calls whose rollback has started or completed."""
-    ends: list[Seen] = field(default_factory=list)
+    rolled_back = Alias[list[LoggedCall]]("taken_back")
+    ends: list[LoggedCall] = field(default_factory=list)
     """Calls that the history shows in an interim state, and that have since completed or been escalated."""
+    new_outcomes = Alias[list[LoggedCall]]("ends")
     made_again: set[str] = field(default_factory=set)
-    """The ids in `ends` that left no effect, but have a later duplicate whose effect may exist."""
+    """The ids in `new_outcomes` that left no effect, but have a later duplicate whose effect may exist."""
+    retried_ids = Alias[set[str]]("made_again")
 
-    def add_lost(self, lost: Seen, outer: OpenedState | None) -> None:
+    def add_lost(self, lost: LoggedCall, outer: OpenedState | None) -> None:
         """Add a call that is missing from the history. `outer` is the state of a parent being undone, if any."""
         has_succeeded = isinstance(lost.state, Committed)
-        if lost.may_stand:
+        if lost.may_have_effect:
             self.lost.append(lost._replace(undo=lost.undo or outer) if has_succeeded else lost)
         elif has_succeeded:
             self.lost_and_undone.append(lost)
+
+
+ConversationUpdates = Unseen
 
 
 def count_seen_entries(bookmark: str | None, head: LedgerHead) -> int:
     return Bookmark.parse(bookmark, head).seen_count
 
 
-async def record_reported(call_log: CallLog, agent: str, conversation: str, reported_calls: Iterable[Seen]) -> None:
+async def record_reported(
+    call_log: CallLog, agent: str, conversation: str, reported_calls: Iterable[LoggedCall]
+) -> None:
     """Record what the model was told: an interim state to follow up on, or a success.
 
     A success matters only with `in_doubt="finish"`: until it is recorded, an equal request repeats the same call.
@@ -89,20 +116,20 @@ async def record_reported(call_log: CallLog, agent: str, conversation: str, repo
     ledger = call_log.ledger(ledgers.conversation(conversation))
     for reported in reported_calls:
         state = reported.state
-        if isinstance(state, Committed | Kept) and is_finishing(reported.call.labels):
-            await ledger.append(CallReported(reported.call.call_id, agent, metadata=None))
+        if isinstance(state, Committed | Kept) and uses_forward_recovery(reported.call.labels):
+            await ledger.append(OutcomeReported(reported.call.call_id, agent, metadata=None))
         elif not isinstance(state, Permit) and not is_final(state):
             request = ledgers.conversation(conversation).parse(reported.entry)
             assert isinstance(request, CallRequested), "only a missing call is reported in an interim state"
-            interim = CallUnreported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
-            effect = classify_effect(state, reported.facts) if isinstance(state, AbortedState) else None
+            interim = InterimReported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
+            effect = classify_effect(state, reported.advice_inputs) if isinstance(state, AbortedState) else None
             is_escalated = effect is ReportedEffect.ESCALATED
             await ledger.append(replace(interim, expects_escalation=is_escalated, expects_undo=effect in NOT_DONE))
 
 
 async def fetch_calls(
     call_log: CallLog, agent: str, conversation: str, predicate: Callable[[CallRequested], bool] = lambda request: True
-) -> list[Seen]:
+) -> list[LoggedCall]:
     """Return the conversation's unexpired calls, oldest first."""
     ledger = call_log.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head("the list of a conversation's calls")
@@ -123,7 +150,7 @@ async def fetch_call_ids_before(call_log: CallLog, agent: str, conversation: str
     return {request.entry.call_id for request in openings.current if request.number <= seen_count}
 
 
-async def attach_parent_undo(call_log: CallLog, logged_call: Seen) -> Seen:
+async def attach_parent_undo(call_log: CallLog, logged_call: LoggedCall) -> LoggedCall:
     """If a parent's undo will roll back this successful call, return a copy with the parent's state as `undo`."""
     if not isinstance(logged_call.state, Committed) or logged_call.undo is not None:
         return logged_call
@@ -160,7 +187,7 @@ async def find_unsettled_parent(
 
 async def load_call(
     log: CallLog, request: LedgerRecord[CallRequested], conversation: str, state: CallState | None
-) -> Seen | None:
+) -> LoggedCall | None:
     """Load the requested call, or return None unless this conversation opened it."""
     state, undo = await log.fetch_with_undo(state)
     if state is None or isinstance(state, Cancelled):
@@ -168,4 +195,4 @@ async def load_call(
     call = await log.fetch_tool_call(state.call_id, state.incarnation)
     if not to_listed_call(request, conversation).is_owned(call):
         return None
-    return Seen(request.entry.to_fields(), call, state, undo, request.number)
+    return LoggedCall(request.entry.to_fields(), call, state, undo, request.number)

@@ -58,7 +58,7 @@ from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compe
 from epochfence.clients.planner_call import CallDriver
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.finishing import is_finishing
+from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.relations import TRANSACTION, to_undo_id
 from epochfence.protocol.events import ToolCall
@@ -356,9 +356,9 @@ class Call:
         if isinstance(state, Cancelled | Committed | Failed) or is_settled(state):
             return None
         event = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
-        if not isinstance(state, Permit) and not is_finishing(event.labels):
+        if not isinstance(state, Permit) and not uses_forward_recovery(event.labels):
             return None
-        self._watch(state.call_id, supervise=is_finishing(event.labels))
+        self._watch(state.call_id, supervise=uses_forward_recovery(event.labels))
         return self._create_runner(state, event)
 
     def _create_runner(self, state: OpenedState, event: ToolCall) -> SingleAttempt | RetryLoop:
@@ -368,7 +368,7 @@ class Call:
         run.mark_opened(state.incarnation, self._inherits_from)
         run.resources = frozenset(request.resources)
         run.is_rerun = run.lineage.call_id != self._identity.first_id
-        if is_finishing(event.labels):
+        if uses_forward_recovery(event.labels):
             self._retry_loop = RetryLoop(self._services, request, self._prerequisites, event, run, self._subscription)
             return self._retry_loop
         assert isinstance(state, Permit), "only a finishing call is joined after it was fenced"

@@ -72,7 +72,7 @@ def _build_labels(request: Request, identity: Identity, run_number: int, lineage
     if request.resources:
         labels[relations.CLAIMS_LABEL] = str(len(request.resources))
     if lineage is not None:
-        labels[relations.LINEAGE_LABEL] = to_label(str(lineage))
+        labels[relations.RESUMED_FROM_LABEL] = to_label(str(lineage))
     if identity.is_key:
         labels[relations.KEY_LABEL] = identity.first_id
         labels[relations.KEY_RUN_LABEL] = str(run_number)

@@ -1,7 +1,7 @@
 """Record in a conversation which outcome a caller received, so that the model gets each final outcome exactly once.
 
-A booking times out, and the model is told that it is being undone. That outcome is only *interim*, so `CallUnreported`
-records that the final one is still owed. If a repeated request delivers it, `CallReported` cancels the debt.
+A booking times out, and the model is told that it is being undone. That outcome is only *interim*, so `InterimReported`
+records that the final one is still owed. If a repeated request delivers it, `OutcomeReported` cancels the debt.
 """
 
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ from epochfence.calls.repetition_rules import RunOutcome
 from epochfence.calls.request import Ended, Request, Services
 from epochfence.clients.outcomes import Committed, Failed, Kept, KeptAnswer
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallReported, CallUnreported
+from epochfence.protocol.conventions.ledgers import InterimReported, OutcomeReported
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class OutcomeRecorder:
         if not repetition_rules.is_final(outcome):
             await self.append(self.build_unreported_entry(outcome.call_id, outcome))
         elif not self.is_caller_cancelled and self._may_follow_interim_outcome(call_result):
-            await self.append(CallReported(outcome.call_id, self.services.agent, self.request.note))
+            await self.append(OutcomeReported(outcome.call_id, self.services.agent, self.request.note))
 
     def _may_follow_interim_outcome(self, call_result: Ended) -> bool:
         """Whether an earlier request may have left with one. Only aborted and `in_doubt="finish"` calls have them."""
@@ -39,12 +39,12 @@ class OutcomeRecorder:
         was_accepted_after_abort = isinstance(call_result.outcome, KeptAnswer | Kept)
         return (was_run_by_other_request or was_accepted_after_abort) and (is_aborted or self.request.tool.finishes)
 
-    def build_unreported_entry(self, call_id: str, outcome: RunOutcome | None = None) -> CallUnreported:
+    def build_unreported_entry(self, call_id: str, outcome: RunOutcome | None = None) -> InterimReported:
         """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""
         request = self.request
         parent_id = None if request.outer is None else request.outer.lineage.call_id
         effect = classify_effect(outcome, self.advice_inputs) if isinstance(outcome, AbortedState) else None
-        return CallUnreported(
+        return InterimReported(
             call_id,
             request.tool.name,
             self.services.agent,
@@ -54,7 +54,7 @@ class OutcomeRecorder:
             expects_undo=effect in NOT_DONE and not self.is_caller_cancelled,
         )
 
-    async def append(self, entry: CallUnreported | CallReported) -> None:
+    async def append(self, entry: InterimReported | OutcomeReported) -> None:
         if self.request.conversation is not None:
             conversation = self.services.call_log.ledger(ledgers.conversation(self.request.conversation))
             await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)

@@ -207,7 +207,7 @@ class Prerequisites:
             self._services.agent,
             parent_id=None if request.outer is None else request.outer.lineage.call_id,
             step=identity.step or None,
-            first_run=identity.first_id if self._run_number else None,
+            rerun_of=identity.first_id if self._run_number else None,
             metadata=request.note,
             request_digest=digest,
         )

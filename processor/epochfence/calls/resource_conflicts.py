@@ -21,7 +21,7 @@ from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Kept
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL, LINEAGE_LABEL, PARENT_LABEL, to_undo_id
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL, PARENT_LABEL, RESUMED_FROM_LABEL, to_undo_id
 
 RESOURCE_CHANGED_REASON = "a later call has changed the resource"
 PARENT_EFFECT_REASON = "its outer call has the same resource, and the effect of that call stays"
@@ -115,7 +115,7 @@ class ResourceConflicts:
 
     async def _has_undo_started(self, call: CallRef) -> bool:
         """Whether the log's list of the call's nested calls is closed. An undo closes it before undoing anything."""
-        ledger_id = (await self._call_log.fetch_tool_call(*call)).labels.get(LINEAGE_LABEL, str(call))
+        ledger_id = (await self._call_log.fetch_tool_call(*call)).labels.get(RESUMED_FROM_LABEL, str(call))
         return await self._call_log.ledger(ledgers.nested_calls(ledger_id)).is_closed()
 
     async def _has_parent_effect(self, position: ClaimPosition, rollback_ids: Collection[str]) -> bool:

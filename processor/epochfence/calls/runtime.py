@@ -46,7 +46,8 @@ from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.calls.request import Ended, Request, Services
 from epochfence.calls.resources import Resources
-from epochfence.calls.rollback import RollbackExecutor, Rollbacks, TakenBack
+from epochfence.calls.rollback import RollbackExecutor, Rollbacks
+from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.run_state import Run, RunEvent
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.transactions import Transaction
@@ -462,7 +463,7 @@ class Calls:
         """Create a transaction. Call its `begin` method to open it."""
         return Transaction(self._services, self.run, self._builtin_tools[TRANSACTION], name, timeout_ms)
 
-    async def undo(self, call_id: str, *, wait: bool = True, asking: Iterable[str] = ()) -> TakenBack:
+    async def undo(self, call_id: str, *, wait: bool = True, asking: Iterable[str] = ()) -> RollbackReport:
         """Undo a call in any state, idempotently. With `wait=False`, return once the undo is durably requested.
 
         `asking` lists the calls whose tools request this undo. A tool that undoes its own nested call keeps its result.
@@ -472,7 +473,7 @@ class Calls:
 
     async def rollback(
         self, conversation: str, *, after: str | None = None, bookmark: str | None = None, asking: Iterable[str] = ()
-    ) -> TakenBack:
+    ) -> RollbackReport:
         """Undo a conversation's calls, newest first: all of them, or those after a call or a bookmark from `unseen`.
 
         `asking` lists the calls whose tools are waiting for this rollback. They are not rolled back.
@@ -484,11 +485,13 @@ class Calls:
             entries_seen = conversations.count_seen_entries(bookmark, head)
         return await self._rollbacks.run(await self._rollbacks.select(conversation, after, entries_seen, asking))
 
-    async def rollback_after_turn(self, conversation: str, turn: TurnId | None, asking: Iterable[str]) -> TakenBack:
+    async def rollback_after_turn(
+        self, conversation: str, turn: TurnId | None, asking: Iterable[str]
+    ) -> RollbackReport:
         """Roll back the calls made after a chat turn. See `rollback`."""
         return await self._rollbacks.run_after_turn(conversation, turn, asking)
 
-    async def calls_of(self, conversation: str) -> list[conversations.Seen]:
+    async def calls_of(self, conversation: str) -> list[conversations.LoggedCall]:
         """Return this agent's calls in a conversation, oldest first."""
         require_type(str, conversation=conversation)
         return await conversations.fetch_calls(self.log, self._services.agent, conversation)
@@ -501,7 +504,7 @@ class Calls:
         within: Run | None = None,
         head: LedgerHead | None = None,
         reader: ExclusiveRun | None = None,
-    ) -> conversations.Unseen:
+    ) -> conversations.ConversationUpdates:
         """Return what the model has not been told: calls missing from its history, new outcomes and rollbacks.
 
         Afterwards, pass the calls that were reported to the model to `record_told`.
@@ -518,14 +521,14 @@ class Calls:
             self.log, self._services.agent, conversation, bookmark, is_lost, parent_ids, timeout_ms, head, reader
         )
 
-    async def add_facts(self, seen: conversations.Seen) -> conversations.Seen:
+    async def add_facts(self, seen: conversations.LoggedCall) -> conversations.LoggedCall:
         """If the call was aborted, return a copy with the details needed to explain that to the model."""
         tool = self._services.open_calls.tools.get(seen.call.tool)
         if tool is None or not isinstance(seen.state, AbortedState):
             return seen
-        return seen._replace(facts=await load_call_inputs(self._services, tool, seen.state))
+        return seen.with_advice_inputs(await load_call_inputs(self._services, tool, seen.state))
 
-    async def record_told(self, conversation: str, told: Iterable[conversations.Seen]) -> None:
+    async def record_told(self, conversation: str, told: Iterable[conversations.LoggedCall]) -> None:
         """Record that these missing calls and new outcomes from `unseen` were reported to the model.
 
         With `in_doubt="finish"`, an identical request counts as a new call once the result is reported. A call without

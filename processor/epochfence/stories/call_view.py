@@ -89,7 +89,7 @@ class CallView(CallData):
         self.labels = call.labels
         self.holds_up_others = order is not None and bool(order.group)  # its undo is part of a sequence
         self.has_undo = not (failed_undos.is_opened_by_fence(call) and failed_undos.has_no_undo(call))
-        self.is_finishing |= finishing.is_finishing(call.labels)
+        self.is_finishing |= finishing.uses_forward_recovery(call.labels)
 
     def _copy_protocol_state(self, decision: Decision) -> None:
         if decision.live_epoch != self.live_epoch:
@@ -105,7 +105,7 @@ class CallView(CallData):
 
     def _apply_opening(self, decision: Decision, event: Event | None) -> None:
         self.opened_at_ms = decision.input.timestamp_ms
-        self.is_finishing |= finishing.opens_finishing_call(decision)
+        self.is_finishing |= finishing.opens_with_forward_recovery(decision)
         if isinstance(event, ToolCall):
             self.take_tool_call(event)
 

@@ -8,7 +8,7 @@ Times are those of the decisions, because deadlines and backoffs start when an e
 
 from dataclasses import dataclass
 
-from epochfence.protocol.conventions.finishing import opens_finishing_call, parse_finished_by
+from epochfence.protocol.conventions.finishing import opens_with_forward_recovery, parse_finished_by
 from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Status, Verdict
@@ -55,7 +55,7 @@ class CallProgress:
         self.attempt_seq = decision.seq
         if action is Action.CALL:
             self.opened_at_ms = at_ms
-            self.is_finishing = opens_finishing_call(decision)
+            self.is_finishing = opens_with_forward_recovery(decision)
             return
         self.aborted_at_ms = self.aborted_at_ms or at_ms
         if is_new_undo_request(decision):

@@ -12,13 +12,13 @@ from epochfence.calls.conversations import attach_parent_undo, fetch_call_ids_be
 from epochfence.clients.operator import Operator
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallReported, CallUnreported
+from epochfence.protocol.conventions.ledgers import InterimReported, OutcomeReported
 from epochfence.protocol.conventions.request_metadata import IS_AWAITED
 from epochfence.protocol.events import ToolCall
 from tests.support.logs.scripted_calls import FAILS, REFUSES, Reply, of_type, scenario
 
 NEEDS_A_PERSON = Reply(error=lambda: PersonNeeded("it has shipped"))
-AWAITED = CallUnreported("a", "book", "")
+AWAITED = InterimReported("a", "book", "")
 NOT_DONE = replace(AWAITED, expects_undo=True)
 
 
@@ -88,7 +88,7 @@ def awaited(**note):
 
 
 def told(**note):
-    return CallReported("a", "", note)
+    return OutcomeReported("a", "", note)
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def told(**note):
         ([NOT_DONE, AWAITED], True),
         ([AWAITED, NOT_DONE], True),
         ([replace(AWAITED, agent="other/")], False),
-        ([AWAITED, CallReported("a", "", None)], True),
+        ([AWAITED, OutcomeReported("a", "", None)], True),
         ([awaited(path=[]), told(path=[])], False),
         ([awaited(path=[]), told(lost=True)], True),
         ([awaited(path=[]), told(inside=1)], True),

@@ -9,7 +9,7 @@ from epochfence.calls.finishing.duplicate_calls import DuplicateDetector, target
 from epochfence.calls.finishing.duplicate_index import DuplicateIndex
 from epochfence.clients.function_runner import NoEffect
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, CallUnreported
+from epochfence.protocol.conventions.ledgers import CallRequested, InterimReported, OutcomeReported
 from tests.support.logs.scripted_calls import FAILS, REFUSES, Reply, about, now, scenario
 
 
@@ -18,7 +18,7 @@ def request(call_id, seat=b"seat", tool="book", **fields):
 
 
 def left(call_id):
-    return CallUnreported(call_id, "book", "")
+    return InterimReported(call_id, "book", "")
 
 
 def index_of(entries):
@@ -33,7 +33,7 @@ def ids(requests):
 
 
 A, B, OWN = request("a"), request("b"), request("own")
-RERUN = request("rerun", first_run="own")
+RERUN = request("rerun", rerun_of="own")
 
 
 @pytest.mark.parametrize(
@@ -44,8 +44,8 @@ RERUN = request("rerun", first_run="own")
         ([A, OWN, left("a"), B, RERUN], "a", "", False),
         ([A, left("a"), OWN, left("a")], "a", "a", True),
         ([A, B, left("a"), left("b"), OWN], "ba", "ba", False),
-        ([A, B, left("a"), left("b"), CallReported("b", "", None), OWN], "ba", "a", False),
-        ([request("x", first_run="a"), left("x"), OWN], "x", "x", True),
+        ([A, B, left("a"), left("b"), OutcomeReported("b", "", None), OWN], "ba", "a", False),
+        ([request("x", rerun_of="a"), left("x"), OWN], "x", "x", True),
         ([request("a", parent_id="o"), request("b", tool="mail"), request("c", b"other"), OWN], "", "", False),
     ],
 )

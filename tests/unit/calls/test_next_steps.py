@@ -111,7 +111,7 @@ def test_only_the_future_of_a_dropped_call_depends_on_its_tool(options, stays, r
             rule(options, ending) for rule in (rules.effect_may_remain, rules.can_rerun, rules.closes_automatically)
         ]
 
-    assert future(AttemptOutcome.DROPPED) == [stays, runs_anew, is_closed]
+    assert future(AttemptOutcome.UNKNOWN) == [stays, runs_anew, is_closed]
     assert future(None) == future(AttemptOutcome.KEPT) == [True, False, False]
     assert future(AttemptOutcome.NO_EFFECT) == [False, True, True]
     assert future(AttemptOutcome.ROLLED_BACK) == [False, False, False]
@@ -125,7 +125,7 @@ def test_only_a_rollback_of_a_dropped_call_changes_an_ending():
         for later in AttemptOutcome
         if rules.set_outcome(tries, later) != tries
     ]
-    assert changes == [(AttemptOutcome.DROPPED, AttemptOutcome.ROLLED_BACK)]
+    assert changes == [(AttemptOutcome.UNKNOWN, AttemptOutcome.ROLLED_BACK)]
 
 
 def test_the_request_that_can_land_last_decides_when_a_call_is_quiet():

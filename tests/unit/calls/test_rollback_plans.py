@@ -20,7 +20,7 @@ from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_l
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Kept
 from epochfence.protocol.conventions.holds import OPENER, Holder, HoldRelease, HoldState
 from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL, KEY_LABEL, LINEAGE_LABEL, PARENT_LABEL
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL, KEY_LABEL, PARENT_LABEL, RESUMED_FROM_LABEL
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 
@@ -33,8 +33,8 @@ PART_OF_K = Blocker(NotUndoneReason.PART_OF_KEYED_CALL, "k")
 
 
 def call(call_id, state=DONE, *, has_undo=True, at_ms=0, **labels):
-    """A call with the lineage `call_id@1`."""
-    names = {"key": KEY_LABEL, "outer": PARENT_LABEL, "lineage": LINEAGE_LABEL, "claims": CLAIMS_LABEL}
+    """A call with the nested_ledger_id `call_id@1`."""
+    names = {"key": KEY_LABEL, "outer": PARENT_LABEL, "lineage": RESUMED_FROM_LABEL, "claims": CLAIMS_LABEL}
     terms = 1, Policy.COMPENSATE, Orphans.COMPENSATE, 8 if has_undo else 2
     labels = {names[name]: value for name, value in labels.items()}
     opening = ToolCall("", call_id, "book", b"", "", *terms, "", "", at_ms, labels)
@@ -45,8 +45,8 @@ def facts_of(*calls, **facts):
     """Unless `facts` say otherwise, the calls have no inner calls, and no undo has begun."""
     usual = {
         "calls": {found.call.call_id: found for found in calls},
-        "nested_calls": {found.lineage: [] for found in calls},
-        "has_undo_started": {found.lineage: False for found in calls},
+        "nested_calls": {found.nested_ledger_id: [] for found in calls},
+        "has_undo_started": {found.nested_ledger_id: False for found in calls},
     }
     return PlanInputs(**facts | {name: values | facts.get(name, {}) for name, values in usual.items()})
 
@@ -108,7 +108,7 @@ def test_an_inner_call_is_placed_by_its_time_but_always_goes_before_its_outer_ca
 )
 def test_an_inner_call_knows_its_outer_call_and_its_entry(scope, order):
     step = steps_of(scope, facts_of(call("o"), call("i", outer="o"), nested_calls={"o@1": entries(i=2)}))["i"]
-    assert (step.parent_lineage, step.order) == ("o@1", order)
+    assert (step.parent_ledger_id, step.order) == ("o@1", order)
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_an_inner_call_knows_its_outer_call_and_its_entry(scope, order):
 def test_an_inner_call_that_stays_and_is_listed_twice_keeps_its_outer_call(inner, obstacle):
     facts = facts_of(call("o"), calls={"i": inner}, nested_calls={"o@1": entries(i=2)})
     step = steps_of(rollback(o=1, i=2), facts)["i"]
-    assert (step.parent_lineage, step.blocker) == ("o@1", obstacle)
+    assert (step.parent_ledger_id, step.blocker) == ("o@1", obstacle)
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,7 @@ def test_no_order_is_promised_for_a_shared_call_and_its_inner_calls(was_shared, 
         (call("o", ASKED), {}, {"i": None}),
         (call("o", ASKED), {"resumed_by": {"o@1": call("next")}}, {}),
         (call("o", replace(ASKED, unsettled=True)), {}, {"i": None, "o": None}),
-        (call("o", lineage="first@1"), {}, {"o": None}),
+        (call("o", nested_ledger_id="first@1"), {}, {"o": None}),
     ],
 )
 def test_the_state_of_an_outer_call_decides_about_its_inner_calls(outer, facts, expected):
@@ -152,7 +152,10 @@ def test_the_state_of_an_outer_call_decides_about_its_inner_calls(outer, facts, 
     ("scope", "facts", "expected"),
     [
         (rollback(i=1), {}, {"i": PART_OF_K}),
-        *((rollback(i=1), {"has_undo_started": {lineage: True}}, {"i": None}) for lineage in ("i@1", "o@1", "k@1")),
+        *(
+            (rollback(i=1), {"has_undo_started": {nested_ledger_id: True}}, {"i": None})
+            for nested_ledger_id in ("i@1", "o@1", "k@1")
+        ),
         *((rollback(i=1)._replace(requester_ids=[asking]), {}, {"i": None}) for asking in "ok"),
         (rollback(i=1), {"calls": {"k": MissingCall.EXPIRED}}, {"i": FORGOTTEN}),
         (one_call("i"), {"calls": {"k": MissingCall.EXPIRED}}, {"i": None}),
@@ -286,7 +289,11 @@ def step_of(found, within=None, obstacle=None):
     [
         (False, [step_of(call("a", claims="1"), "b@1"), step_of(call("b"), "o@1")], ""),
         (True, [step_of(call("a", claims="1"), "b@1"), step_of(call("b"), "o@1")], "a"),
-        (False, [step_of(call("a", claims="1"), "q@1"), step_of(call("b", claims="1", lineage="q@1"), "o@1")], "a"),
+        (
+            False,
+            [step_of(call("a", claims="1"), "q@1"), step_of(call("b", claims="1", nested_ledger_id="q@1"), "o@1")],
+            "a",
+        ),
         (False, [step_of(call("a"), "b@1"), step_of(call("b"))], "ab"),
         (False, [step_of(call("a"), "b@1"), step_of(call("b"), "a@1")], "ab"),
         (False, [step_of(call("a"), obstacle=PART_OF_K)], ""),

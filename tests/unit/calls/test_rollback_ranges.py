@@ -63,7 +63,7 @@ def test_a_repeated_call_is_placed_by_the_entry_of_its_opening():
 @scenario
 async def test_a_kept_call_keeps_its_reruns_and_all_their_inner_calls(fleet):
     replica = await fleet.replica()
-    kept = request("a"), request("rerun", first_run="a"), request("i", parent_id="rerun"), request("j", parent_id="i")
+    kept = request("a"), request("rerun", rerun_of="a"), request("i", parent_id="rerun"), request("j", parent_id="i")
     rollbacks = await enter(replica, *kept, request("b"), request("foreign", "other/"), request("c"))
     chosen = await rollbacks.select("trip", "a")
     await enter(replica, request("later"), CallRolledBack("c", "book", ""))

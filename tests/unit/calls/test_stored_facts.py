@@ -22,7 +22,7 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
     CallRef,
     CallRequested,
-    CallUnreported,
+    InterimReported,
     TurnMark,
     UndoLeaseEntry,
 )
@@ -163,9 +163,9 @@ async def test_the_inner_call_of_a_continued_run_names_the_run_that_has_asked(fl
     await replica.book("a", execute=execute)
     ledger = replica.calls.log.ledger(ledgers.conversation("trip"))
     assert [one.entry for one in await ledger.read_records(await ledger.fetch_head(), 2)] == [
-        CallRequested(build_run_id("a", 1), "book", "", first_run="a"),
+        CallRequested(build_run_id("a", 1), "book", "", rerun_of="a"),
         CallRequested("inner", "book", "", "a", metadata={"inside": 1}),
-        CallUnreported("inner", "book", "", "a", {"inside": 1}, expects_undo=True),
+        InterimReported("inner", "book", "", "a", {"inside": 1}, expects_undo=True),
     ]
     assert (await replica.calls.calls_of("trip"))[-1].call.labels[PARENT_LABEL] == "a"
 

@@ -21,7 +21,7 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import TAKEN_BACK
 from epochfence.calls.advice.texts import describe_rollback
 from epochfence.calls.call_log import has_no_effect, parse_json_object
-from epochfence.calls.conversations import Seen
+from epochfence.calls.conversations import LoggedCall
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
 from epochfence.text.formatting import ellipsize
 
@@ -30,7 +30,7 @@ _STEP_ADVICE = " That was earlier in this conversation. Do not repeat it for the
 """Calls made in `fence.step` have no turn, so the advice must suit both a retry and a new request."""
 
 
-def to_listed_call(logged: Seen, tools: Mapping[str, FencedTool], *, stands: bool) -> ListedCall:
+def to_listed_call(logged: LoggedCall, tools: Mapping[str, FencedTool], *, stands: bool) -> ListedCall:
     """Describe the call for the application. `stands` says whether its effect may exist."""
     model_calls = logged.request.path
     tool = tools.get(logged.call.tool)
@@ -45,11 +45,11 @@ def to_listed_call(logged: Seen, tools: Mapping[str, FencedTool], *, stands: boo
     )
 
 
-def find_by_tag(calls: Sequence[Seen], tag: str) -> Seen | None:
+def find_by_tag(calls: Sequence[LoggedCall], tag: str) -> LoggedCall | None:
     return next((logged for logged in calls if _short_id(logged) in tag), None)
 
 
-def format_recalled_call(logged: Seen, tools: Mapping[str, FencedTool]) -> str:
+def format_recalled_call(logged: LoggedCall, tools: Mapping[str, FencedTool]) -> str:
     tool = tools.get(logged.call.tool)
     call = format_unredacted(logged, tool)
     if has_no_effect(logged.state):
@@ -65,7 +65,7 @@ def format_result(success: Committed) -> str:
     return f"Its answer was: {json.dumps(parse_json_object(success.payload).get('returned'), ensure_ascii=False)}"
 
 
-def to_missed_call(logged: Seen, depth: int, tool: FencedTool | None) -> MissedCall:
+def to_missed_call(logged: LoggedCall, depth: int, tool: FencedTool | None) -> MissedCall:
     """Describe the call for the agent at `depth`: 0 for the main agent, 1 for its sub-agent, and so on."""
     result = error = None
     is_rolled_back = logged.undo is not None  # the call's own state remains `Committed` (succeeded)
@@ -101,13 +101,13 @@ def _decode_result(state: Committed, tool: FencedTool | None) -> Any:
     return deserialize_result_for_model(tool, payload, for_framework=True)
 
 
-def _build_error(logged: Seen, tool: FencedTool | None) -> NotDone:
+def _build_error(logged: LoggedCall, tool: FencedTool | None) -> NotDone:
     outcome = _to_aborted_outcome(logged)
     # No `show_errors`: the exception's message would bypass the framework's output hooks here.
-    return build_aborted_error(_get_tool_name(logged, tool), outcome, replace(logged.facts, is_restored=True))
+    return build_aborted_error(_get_tool_name(logged, tool), outcome, replace(logged.advice_inputs, is_restored=True))
 
 
-def _to_aborted_outcome(logged: Seen) -> Escalated | Compensated | Compensating:
+def _to_aborted_outcome(logged: LoggedCall) -> Escalated | Compensated | Compensating:
     """Classify an aborted or rolled-back call: left to an operator, undone, or being undone."""
     state, undo = logged.state, logged.undo
     if isinstance(undo, Escalated):  # its subclass tells whether the operator has kept the effect
@@ -119,30 +119,30 @@ def _to_aborted_outcome(logged: Seen) -> Escalated | Compensated | Compensating:
     return Compensating(state.call_id, state.incarnation, state.epoch, reason="unknown")
 
 
-def _short_id(logged: Seen) -> str:
+def _short_id(logged: LoggedCall) -> str:
     return short_hash(f"{logged.state.call_id}@{logged.state.incarnation}")[:8]
 
 
-def format_tag(logged: Seen) -> str:
+def format_tag(logged: LoggedCall) -> str:
     return f"(call {_short_id(logged)})"
 
 
-def _get_tool_name(logged: Seen, tool: FencedTool | None) -> str:
+def _get_tool_name(logged: LoggedCall, tool: FencedTool | None) -> str:
     return logged.call.tool if tool is None else tool.name
 
 
-def _decode_arguments(logged: Seen, tool: FencedTool | None) -> dict[str, Any]:
+def _decode_arguments(logged: LoggedCall, tool: FencedTool | None) -> dict[str, Any]:
     arguments = parse_json_object(logged.call.arguments)
     if tool is not None:
         return tool.by_name(arguments)
     return {name: value for name, value in arguments.items() if not name.startswith("@")}  # "@" keys are metadata
 
 
-def format_redacted(logged: Seen, tool: FencedTool | None) -> str:
+def format_redacted(logged: LoggedCall, tool: FencedTool | None) -> str:
     return format_redacted_call(_get_tool_name(logged, tool), _decode_arguments(logged, tool))
 
 
-def format_unredacted(logged: Seen, tool: FencedTool | None) -> str:
+def format_unredacted(logged: LoggedCall, tool: FencedTool | None) -> str:
     arguments = json.dumps(_decode_arguments(logged, tool), ensure_ascii=False)
     arguments = ellipsize(arguments, _MAX_ARGUMENT_CHARS)
     return f"{_get_tool_name(logged, tool)}({arguments})"

@@ -18,7 +18,7 @@ ToolCallKey = tuple[str, str]
 """(tool_call_id, tool name). Not unique, because models reuse ids."""
 
 
-class LoggedCall(NamedTuple):
+class LoggedModelCall(NamedTuple):
     """A call in the conversation's list. One tool call of the model (`model_call_id`) can make several.
 
     `turn_key` identifies the call's turn. It is the digest of all user messages up to and including that turn's.
@@ -45,7 +45,7 @@ class LoggedConversation:
     | `base`, `base_reply` | "Book seat 12", and the reply to it: the history that the turn started from |
     """
 
-    calls: Sequence[LoggedCall]
+    calls: Sequence[LoggedModelCall]
     receipts: Sequence[tuple[int, TurnReceipt]]
     """(position at which the turn ended, its receipt)."""
     effect_positions: Sequence[int]
@@ -61,19 +61,19 @@ class LoggedTurn:
     start: int
     end: int
     key: str | None = None
-    calls: Sequence[LoggedCall] = ()
+    calls: Sequence[LoggedModelCall] = ()
     receipt: TurnReceipt | None = None
     next_turn: "LoggedTurn | None" = field(default=None, repr=False)
 
     @property
     def reply(self) -> str:
-        return self.receipt.reply if self.receipt else ""
+        return self.receipt.reply_digest if self.receipt else ""
 
     def has_other_attachments(self, exchange: Exchange) -> bool:
-        return self.receipt is not None and digests_conflict(self.receipt.attachments, exchange.attachments)
+        return self.receipt is not None and digests_conflict(self.receipt.attachments_digest, exchange.attachments)
 
     def has_same_user_text(self, exchange: Exchange) -> bool:
-        return self.receipt is not None and self.receipt.text == exchange.text
+        return self.receipt is not None and self.receipt.text_digest == exchange.text
 
 
 def reconstruct_turns(log: LoggedConversation) -> list[LoggedTurn]:
@@ -81,23 +81,23 @@ def reconstruct_turns(log: LoggedConversation) -> list[LoggedTurn]:
     receipts = sorted(log.receipts, key=lambda pair: pair[0])
     ends = [end for end, _ in receipts]
     # The extra list takes the calls after the last receipt.
-    calls_per_receipt: list[list[LoggedCall]] = [[] for _ in range(len(ends) + 1)]
+    calls_per_receipt: list[list[LoggedModelCall]] = [[] for _ in range(len(ends) + 1)]
     for call in log.calls:
         calls_per_receipt[bisect_left(ends, call.position)].append(call)
 
     turns = [LoggedTurn(start=0, end=0)]
 
-    def add_turns(calls: list[LoggedCall]) -> None:
+    def add_turns(calls: list[LoggedModelCall]) -> None:
         for key, group in groupby(calls, key=lambda call: call.turn_key or call.model_call_id):
             turn_calls = list(group)
             turns.append(LoggedTurn(turns[-1].end, turn_calls[-1].position, key, turn_calls))
 
     for calls, (end, receipt) in zip(calls_per_receipt[:-1], receipts, strict=True):
         add_turns(calls)
-        if calls and turns[-1].key == receipt.turn:
+        if calls and turns[-1].key == receipt.turn_digest:
             turns[-1].end, turns[-1].receipt = end, receipt
         else:  # a turn without calls
-            turns.append(LoggedTurn(turns[-1].end, end, receipt.turn, receipt=receipt))
+            turns.append(LoggedTurn(turns[-1].end, end, receipt.turn_digest, receipt=receipt))
     add_turns(calls_per_receipt[-1])
     for earlier, later in pairwise(turns):
         earlier.next_turn = later
@@ -141,12 +141,18 @@ def _started_from(logged: LoggedTurn | None, digests: TextTurn) -> bool:
         return True
     base = digests.base if digests.is_unanswered else digests.request
     receipt = logged.receipt
-    return bool(base.key) and receipt is not None and (receipt.base, receipt.base_reply) == (base.key, base.reply)
+    return (
+        bool(base.key)
+        and receipt is not None
+        and (receipt.previous_turn_digest, receipt.previous_reply_digest) == (base.key, base.reply)
+    )
 
 
 def _is_unbroken_chain(turns: Sequence[LoggedTurn]) -> bool:
     """Return whether each turn started from the previous turn's full history, which rules out a sliding window."""
-    return all(later.receipt and later.receipt.base == earlier.key for earlier, later in pairwise(turns))
+    return all(
+        later.receipt and later.receipt.previous_turn_digest == earlier.key for earlier, later in pairwise(turns)
+    )
 
 
 def _have_same_base(first: LoggedTurn, second: LoggedTurn) -> bool:
@@ -154,4 +160,8 @@ def _have_same_base(first: LoggedTurn, second: LoggedTurn) -> bool:
 
     Their texts can still differ, because an application may add retrieved context to the user's message.
     """
-    return first.receipt is not None and second.receipt is not None and first.receipt.base == second.receipt.base
+    return (
+        first.receipt is not None
+        and second.receipt is not None
+        and first.receipt.previous_turn_digest == second.receipt.previous_turn_digest
+    )

@@ -41,7 +41,7 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import Calls
 from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.conversation_updates import read_pending_records
-from epochfence.calls.conversations import Unseen, attach_parent_undo, count_seen_entries, fetch_calls
+from epochfence.calls.conversations import ConversationUpdates, attach_parent_undo, count_seen_entries, fetch_calls
 from epochfence.calls.exclusive_runs import ExclusiveRun, drop_superseded_requests
 from epochfence.calls.rollback import find_first_requests
 from epochfence.clients.ledgers import LedgerHead
@@ -213,10 +213,10 @@ class MissedCallsReader:
         is_missing: Callable[[RequestView], bool | None],
         head: LedgerHead | None = None,
         run: ExclusiveRun | None = None,
-    ) -> Unseen:
+    ) -> ConversationUpdates:
         """Load what changed after the bookmark. If `is_missing` returns None, that entry is checked again next time.
 
-        The result has four lists of `Seen`, which is a logged call with its current state:
+        The result has four lists of `LoggedCall`, which is a logged call with its current state:
 
             list             in the history   now
             lost             missing          may have an effect
@@ -244,16 +244,16 @@ class MissedCallsReader:
             if request.number <= seen_count:
                 matcher.check_missing(request.entry)
 
-    async def _report(self, conversation: str, unseen: Unseen, parent_path: CallPath = ()) -> Missed:
+    async def _report(self, conversation: str, unseen: ConversationUpdates, parent_path: CallPath = ()) -> Missed:
         """Format the unseen calls, and record in the ledger that they were reported."""
         unseen.lost = [await self.runtime.add_facts(logged) for logged in unseen.lost]  # details of an abort
-        unseen.ends = [await self.runtime.add_facts(logged) for logged in unseen.ends]
+        unseen.new_outcomes = [await self.runtime.add_facts(logged) for logged in unseen.new_outcomes]
         calls = [to_missed_call(logged, len(parent_path), self.tools.get(logged.call.tool)) for logged in unseen.lost]
         drafts = draft_updates(unseen, len(parent_path))
         paths = await self._fetch_paths(conversation, {draft.logged.call.call_id for draft in drafts})
         updates = build_updates(drafts, self.tools, paths, parent_path)
         updated_ids = {update.call_id for update in updates}
-        completed = [logged for logged in unseen.ends if logged.call.call_id in updated_ids]
+        completed = [logged for logged in unseen.new_outcomes if logged.call.call_id in updated_ids]
         in_effect = [logged for logged in completed if isinstance(logged.state, Committed | Kept)]
         await self.runtime.record_told(conversation, [*unseen.lost, *in_effect])
         # A notice is always shown. A correction is shown only if the history has its mark, such as "(call 1a2b3c4d)".
@@ -284,7 +284,7 @@ def _may_be_fresh_retry(turn: Turn) -> bool:
 
 
 def _get_root_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
-    if not isinstance(entry, ledgers.CallRequested | ledgers.CallReported) or not entry.metadata:
+    if not isinstance(entry, ledgers.CallRequested | ledgers.OutcomeReported) or not entry.metadata:
         return None
     path = RequestView(entry.metadata).path
     return str(path[0].tool_call_id) if path else None

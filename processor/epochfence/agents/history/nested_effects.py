@@ -10,9 +10,9 @@ from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.model_messages import NotDone, append_nested_effects
 from epochfence.agents.scope.call_sites import CallSite
 from epochfence.agents.tool_options import FencedTool
-from epochfence.calls.conversations import Seen, attach_parent_undo, fetch_calls
+from epochfence.calls.conversations import LoggedCall, attach_parent_undo, fetch_calls
 from epochfence.clients.outcomes import Committed, Escalated
-from epochfence.protocol.conventions.finishing import is_finishing
+from epochfence.protocol.conventions.finishing import uses_forward_recovery
 
 
 def may_have_nested_effects(site: CallSite) -> bool:
@@ -43,7 +43,7 @@ async def _fetch_nested_effects(
     for logged in nested:
         tool = reader.tools.get(logged.call.tool)
         is_failed_tool = logged.request.is_direct and logged.request.path == path  # direct: called by the model
-        if is_failed_tool or tool is None or not logged.may_stand:  # may_stand: its effect may exist
+        if is_failed_tool or tool is None or not logged.may_have_effect:
             continue
         call = f"{format_redacted(logged, tool)} {format_tag(logged)}"
         if isinstance(logged.state, Committed):  # a success stays, unless it has an undo that a rollback will run
@@ -54,8 +54,8 @@ async def _fetch_nested_effects(
     return done, in_doubt
 
 
-def _may_keep_effect(logged: Seen, tool: FencedTool) -> bool:
+def _may_keep_effect(logged: LoggedCall, tool: FencedTool) -> bool:
     """Return whether the effect of a call without a result may never be undone."""
     # A finishing call is retried to completion instead of undone, unless its parent call is undone.
-    may_be_kept = is_finishing(logged.call.labels) and logged.request.parent_id is None
+    may_be_kept = uses_forward_recovery(logged.call.labels) and logged.request.parent_id is None
     return tool.undo is None or may_be_kept or isinstance(logged.state, Escalated)

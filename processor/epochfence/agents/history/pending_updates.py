@@ -1,7 +1,7 @@
 """Build one-line updates that tell a model what has become of its calls.
 
 The model was told that `book(seat=12)` is still running, and it has since succeeded. Or it saw a success that has since
-been undone. `missed_reader` finds such calls in the log (each is a `Seen`), and then:
+been undone. `missed_reader` finds such calls in the log (each is a `LoggedCall`), and then:
 
 1. `draft_updates` chooses which to report, and the wording.
 2. The reader fetches each call's *path*: the model's tool calls that led to it. If the main agent calls the sub-agent
@@ -26,26 +26,26 @@ from epochfence.agents.history.model_messages import describe_completion, descri
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.advice.texts import describe_rollback
 from epochfence.calls.call_log import TRANSACTION, parse_call_kind
-from epochfence.calls.conversations import Seen, Unseen
+from epochfence.calls.conversations import ConversationUpdates, LoggedCall
 from epochfence.clients.outcomes import Committed
 
 
 class _UpdateDraft(NamedTuple):
     """`render` turns a formatted call, such as `book(seat=12)`, into the update's text."""
 
-    logged: Seen
+    logged: LoggedCall
     render: Callable[[str], str]
     audience: Audience
 
 
-def draft_updates(unseen: Unseen, depth: int) -> list[_UpdateDraft]:
+def draft_updates(unseen: ConversationUpdates, depth: int) -> list[_UpdateDraft]:
     drafts = []
-    for completed in unseen.ends:
+    for completed in unseen.new_outcomes:
         has_succeeded = isinstance(completed.state, Committed)
         # The failure of a nested call concerns only the tool that made it.
         if has_succeeded or not _is_nested_in_fenced_tool(completed, depth):
             drafts.append(_UpdateDraft(completed, _make_completion_formatter(completed, unseen), Audience.EVERY))
-    drafts += [_draft_rollback(undone, Audience.EVERY) for undone in unseen.taken_back]
+    drafts += [_draft_rollback(undone, Audience.EVERY) for undone in unseen.rolled_back]
     # The history lacks these calls, so their undo matters only if an earlier notice has mentioned them.
     drafts += [_draft_rollback(undone, Audience.HAS_NOTE) for undone in unseen.lost_and_undone]
     return drafts
@@ -84,7 +84,7 @@ def _render_update(draft: _UpdateDraft, tool: FencedTool | None, path: CallPath,
     return PendingUpdate(logged.call.call_id, tool_call_id, tag, notice, f"{tool_text} {tag}", audience, success)
 
 
-def _is_nested_in_fenced_tool(logged: Seen, agent_depth: int) -> bool:
+def _is_nested_in_fenced_tool(logged: LoggedCall, agent_depth: int) -> bool:
     """Whether another fenced tool lies between the agent and this call."""
     request = logged.request
     if request.has_tool_depth:  # the length of the path to the innermost fenced tool that encloses the call
@@ -93,13 +93,13 @@ def _is_nested_in_fenced_tool(logged: Seen, agent_depth: int) -> bool:
     return request.parent_id is not None and parse_call_kind(request.parent_id) != TRANSACTION
 
 
-def _make_completion_formatter(logged: Seen, unseen: Unseen) -> Callable[[str], str]:
-    if logged.call.call_id in unseen.made_again:
+def _make_completion_formatter(logged: LoggedCall, unseen: ConversationUpdates) -> Callable[[str], str]:
+    if logged.call.call_id in unseen.retried_ids:
         return describe_retried_call
-    return lambda call: describe_completion(call, logged.state, logged.facts)
+    return lambda call: describe_completion(call, logged.state, logged.advice_inputs)
 
 
-def _draft_rollback(logged: Seen, audience: Audience) -> _UpdateDraft:
+def _draft_rollback(logged: LoggedCall, audience: Audience) -> _UpdateDraft:
     return _UpdateDraft(logged, lambda call: describe_rollback(call, logged.undo), audience)
 
 

@@ -24,8 +24,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from epochfence.agents.history.logged_turns import (
-    LoggedCall,
     LoggedConversation,
+    LoggedModelCall,
     LoggedTurn,
     ToolCallKey,
     filter_by_reply,
@@ -141,7 +141,7 @@ def _find_ends_without_dialogue(log: LoggedConversation, turns: list[LoggedTurn]
     It looks like the start of the chat, but the instructions may summarize earlier turns. So it could end before any
     turn that is not known to have started from earlier messages.
     """
-    starts = [turn.start for turn in turns if not (turn.receipt and turn.receipt.base)]
+    starts = [turn.start for turn in turns if not (turn.receipt and turn.receipt.previous_turn_digest)]
     return starts if log.receipts else [0]
 
 
@@ -197,7 +197,9 @@ def _receipts_rule_out_calls(
 # ---- matching by tool call -------------------------------------------------------------------------------------------
 
 
-def _find_last_matched_position(calls: Iterable[LoggedCall], call_counts: Counter[ToolCallKey], default: int) -> int:
+def _find_last_matched_position(
+    calls: Iterable[LoggedModelCall], call_counts: Counter[ToolCallKey], default: int
+) -> int:
     """Return the position of the last matching call. A reused id matches its oldest call, so this is a lower bound."""
     remaining = call_counts.copy()
     matched_ids = set()

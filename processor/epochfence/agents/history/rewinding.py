@@ -7,7 +7,7 @@ and its receipts (digests of finished turns); `rewind_position` does the matchin
 from collections.abc import Iterable
 from dataclasses import replace
 
-from epochfence.agents.history.logged_turns import LoggedCall, LoggedConversation
+from epochfence.agents.history.logged_turns import LoggedConversation, LoggedModelCall
 from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.rewind_position import RetainedHistory, find_history_end
 from epochfence.calls.bookmarks import Bookmark
@@ -15,7 +15,7 @@ from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.conversations import count_seen_entries
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, ConversationEntry, TurnMark
+from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, OutcomeReported, TurnMark
 from epochfence.protocol.conventions.request_metadata import RequestView
 
 _UNKNOWN_END_MESSAGE = (
@@ -46,7 +46,7 @@ async def fetch_end_bookmark(
         calls=_collect_model_calls(entries, reader.agent),
         receipts=[(count_seen_entries(receipt.end_bookmark, head), receipt) for receipt in receipts],
         # Calls whose effect may exist, and which a model requested.
-        effect_positions=[call.number for call in calls if call.may_stand and call.request.path],
+        effect_positions=[call.position for call in calls if call.may_have_effect and call.request.path],
         has_declared_turns=any(isinstance(record.entry, TurnMark) and record.entry.is_declared for record in entries),
     )
     if bookmark is not None:
@@ -57,17 +57,17 @@ async def fetch_end_bookmark(
     return Bookmark(end).format(head)
 
 
-def _collect_model_calls(entries: Iterable[LedgerRecord[ConversationEntry]], agent: str) -> list[LoggedCall]:
+def _collect_model_calls(entries: Iterable[LedgerRecord[ConversationEntry]], agent: str) -> list[LoggedModelCall]:
     """Return the calls made on behalf of a model. Replays add duplicate entries, so keep only the first."""
-    calls: dict[tuple[str, str], LoggedCall] = {}
+    calls: dict[tuple[str, str], LoggedModelCall] = {}
     for record in entries:
         entry = record.entry
-        if not isinstance(entry, CallRequested | CallReported) or entry.agent != agent or not entry.metadata:
+        if not isinstance(entry, CallRequested | OutcomeReported) or entry.agent != agent or not entry.metadata:
             continue
         request = RequestView(entry.metadata)
         if request.path:  # the model's tool calls around this call, outermost first
             site_id, tool_call_id, name = request.path[0]  # models reuse tool_call_ids, so `site_id` identifies it
-            call = LoggedCall(
+            call = LoggedModelCall(
                 position=record.number,
                 call_id=entry.call_id,
                 model_call_id=site_id or entry.call_id,

@@ -22,7 +22,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.runtime import Started
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallReported
+from epochfence.protocol.conventions.ledgers import OutcomeReported
 from epochfence.protocol.conventions.request_metadata import RequestView
 from epochfence.system.bounded_dict import BoundedDict
 
@@ -107,4 +107,4 @@ class StepOutcomes:
     async def record_deliveries(self, call_log: CallLog, agent: str) -> None:
         while self._uses_bookmarks and self._returned:
             (conversation, call_id), metadata = self._returned.popitem()
-            await call_log.ledger(ledgers.conversation(conversation)).append(CallReported(call_id, agent, metadata))
+            await call_log.ledger(ledgers.conversation(conversation)).append(OutcomeReported(call_id, agent, metadata))

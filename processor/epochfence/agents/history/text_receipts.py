@@ -20,7 +20,7 @@ from epochfence.agents.history import text_turns
 from epochfence.agents.history.turn_digests import TextTurn
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import CallLog, LedgerRecord
-from epochfence.calls.conversations import Seen, count_seen_entries
+from epochfence.calls.conversations import LoggedCall, count_seen_entries
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, TurnReceipt
@@ -99,7 +99,7 @@ class TextReceipts:
         receipt = text_turns.find_last_finished(self._salted_turn, await self._read_newest_first())
         return 0 if receipt is None else count_seen_entries(receipt.end_bookmark, calls_head)
 
-    def is_from_earlier_turn(self, call: Seen, finished_count: int, *, has_older_bookmark: bool) -> bool:
+    def is_from_earlier_turn(self, call: LoggedCall, finished_count: int, *, has_older_bookmark: bool) -> bool:
         """Return whether the call precedes the current turn. `finished_count` is from `count_finished_entries`.
 
         `has_older_bookmark` means that the history was saved before the call, so it may be replaying that call's turn.
@@ -107,7 +107,7 @@ class TextReceipts:
         return self._salted_turn is None or text_turns.is_from_earlier_turn(
             call.request,
             self._salted_turn,
-            has_turn_ended=call.number <= finished_count,
+            has_turn_ended=call.position <= finished_count,
             has_older_bookmark=has_older_bookmark,
         )
 
@@ -121,7 +121,7 @@ class TextReceipts:
             return count_seen_entries(receipt.end_bookmark, calls_head)
 
         # A turn's newest receipt wins. One without a bookmark covers no calls.
-        end_by_turn = {receipt.turn: parse_end(receipt) for receipt in reversed(recent) if receipt.bookmark}
+        end_by_turn = {receipt.turn_digest: parse_end(receipt) for receipt in reversed(recent) if receipt.bookmark}
         # A turn without a recent receipt may have one beyond the limit. Assume that it ended with the oldest one read.
         assumed_end = parse_end(recent[-1]) if len(recent) == _READ_LIMIT else 0
         return [call for call in requests if call.number > end_by_turn.get(call.entry.turn_digest or "", assumed_end)]

@@ -34,14 +34,14 @@ def find_matching_receipt(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -
 
     A wrong match would hide lost calls behind its bookmark, so reject a receipt that may be from another turn.
     """
-    replies = {receipt.reply for receipt in newest_first if receipt.reply}
+    replies = {receipt.reply_digest for receipt in newest_first if receipt.reply_digest}
     # Some applications edit replies before saving them. A different reply is evidence only if this one does not.
     saves_exact_replies = any(exchange.reply in replies for exchange in turn.answered)
     for exchange in reversed(turn.answered):
         for receipt in _list_candidates(exchange, newest_first):
-            if digests_conflict(receipt.attachments, exchange.attachments):
+            if digests_conflict(receipt.attachments_digest, exchange.attachments):
                 continue
-            has_other_reply = saves_exact_replies and receipt.reply not in ("", exchange.reply)
+            has_other_reply = saves_exact_replies and receipt.reply_digest not in ("", exchange.reply)
             if not has_other_reply and not _may_be_later_turn(receipt, exchange, turn):
                 return receipt
     return None
@@ -50,13 +50,17 @@ def find_matching_receipt(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -
 def _list_candidates(exchange: Exchange, receipts: Sequence[TurnReceipt]) -> list[TurnReceipt]:
     """Match by key first. An application that drops old messages changes the keys, so also try the id and the text."""
     by_key = [receipt for receipt in receipts if _has_same_key(receipt, exchange)]
-    by_id = [receipt for receipt in receipts if receipt.message and receipt.message == exchange.message_id]
-    by_text = [receipt for receipt in receipts if receipt.text == exchange.text]
+    by_id = [
+        receipt
+        for receipt in receipts
+        if receipt.message_id_digest and receipt.message_id_digest == exchange.message_id
+    ]
+    by_text = [receipt for receipt in receipts if receipt.text_digest == exchange.text]
     return by_key + by_id + by_text
 
 
 def _has_same_key(receipt: TurnReceipt, exchange: Exchange) -> bool:
-    return receipt.turn == exchange.key
+    return receipt.turn_digest == exchange.key
 
 
 def _may_be_later_turn(receipt: TurnReceipt, exchange: Exchange, turn: TextTurn) -> bool:
@@ -65,12 +69,16 @@ def _may_be_later_turn(receipt: TurnReceipt, exchange: Exchange, turn: TextTurn)
     Suppose the user says "Book another" twice, and the second turn is lost. Its receipt has the same text as the first
     exchange, but names that exchange as its base.
     """
-    return receipt.base in (turn.base.key, exchange.key)
+    return receipt.previous_turn_digest in (turn.base.key, exchange.key)
 
 
 def directly_follows(turn: TextTurn, newest: TurnReceipt) -> bool:
     """Return whether the turn's base matches the newest receipt, so that older receipts need not be read."""
-    return bool(newest.reply) and newest.reply == turn.base.reply and find_matching_receipt(turn, [newest]) is newest
+    return (
+        bool(newest.reply_digest)
+        and newest.reply_digest == turn.base.reply
+        and find_matching_receipt(turn, [newest]) is newest
+    )
 
 
 def build_revocation(turn: TextTurn, newest_first: Sequence[TurnReceipt], bookmark: str | None) -> TurnReceipt | None:
@@ -113,22 +121,25 @@ def _count_lost_turns(last_exchange: Exchange, newest_first: Sequence[TurnReceip
         maybe_lost = newest_first[:index]
         if maybe_lost and all(_matches_only_earlier(last_exchange, receipt, later) for later in maybe_lost):
             return len(maybe_lost)
-        started_from_this_history = (receipt.base, receipt.base_reply) == (last_exchange.key, last_exchange.reply)
+        started_from_this_history = (receipt.previous_turn_digest, receipt.previous_reply_digest) == (
+            last_exchange.key,
+            last_exchange.reply,
+        )
         # The application may have deliberately omitted a turn that has no reply text.
-        if not started_from_this_history or not receipt.reply:
+        if not started_from_this_history or not receipt.reply_digest:
             break
     return 0
 
 
 def _matches_only_earlier(last_exchange: Exchange, earlier: TurnReceipt, later: TurnReceipt) -> bool:
     digests = [
-        (last_exchange.text, earlier.text, later.text),
-        (last_exchange.reply, earlier.reply, later.reply),
-        (last_exchange.tool_call, earlier.tool_call, later.tool_call),
-        (last_exchange.attachments, earlier.attachments, later.attachments),
+        (last_exchange.text, earlier.text_digest, later.text_digest),
+        (last_exchange.reply, earlier.reply_digest, later.reply_digest),
+        (last_exchange.tool_call, earlier.tool_call_digest, later.tool_call_digest),
+        (last_exchange.attachments, earlier.attachments_digest, later.attachments_digest),
     ]
     rules_out_later = any(actual == old and digests_conflict(actual, new) for actual, old, new in digests)
-    return last_exchange.text == earlier.text and rules_out_later
+    return last_exchange.text == earlier.text_digest and rules_out_later
 
 
 def is_from_earlier_turn(

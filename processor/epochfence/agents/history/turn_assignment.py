@@ -6,31 +6,31 @@ it, but not as the response to the new request. So `missed_reader` calls `assign
 If the application supplies turn ids, those decide. Otherwise the message texts are compared with *receipts*: each
 finished turn leaves one in the log, with digests of its messages and a *bookmark*, its position in the list of calls.
 
-`Unseen` holds lists of logged calls (`Seen`). The history lacks those in `lost` and `lost_and_undone`, and shows those
-in `ends` as still pending. The model will be told of the undos in `taken_back`.
+The history lacks the calls in `lost` and `lost_and_undone`, and shows those
+in `new_outcomes` as still pending. The model will be told of the undos in `rolled_back`.
 """
 
 from collections.abc import Callable, Container
 
 from epochfence.agents.history.turn_log import TurnLog
-from epochfence.calls.conversations import Seen, Unseen
+from epochfence.calls.conversations import ConversationUpdates, LoggedCall
 from epochfence.clients.ledgers import LedgerHead
 
 
 async def assign_turns(
-    unseen: Unseen,
+    unseen: ConversationUpdates,
     turn_log: TurnLog,
     head: LedgerHead,
     read_from: str | None,
     current_turn_call_ids: Container[str],
     *,
     has_bookmark: bool,
-) -> list[Seen]:
+) -> list[LoggedCall]:
     """Return the calls of earlier turns. `unseen` was read between the bookmark `read_from` and `head`.
 
     `has_bookmark` says that the history itself carried that bookmark. `current_turn_call_ids` skip the text comparison.
     """
-    to_report = [*unseen.lost, *unseen.ends]
+    to_report = [*unseen.lost, *unseen.new_outcomes]
     with_turn_id = filter(turn_log.can_compare_ids, to_report)
     earlier = [logged for logged in with_turn_id if not turn_log.is_in_current_turn(logged)]
     if all(map(turn_log.can_compare_ids, [*to_report, *unseen.lost_and_undone])):
@@ -41,9 +41,9 @@ async def assign_turns(
     await receipts.revoke_lost_turn(read_from)
     last_turn_end = await receipts.count_finished_entries(head)
     if not has_bookmark:  # a summary or an edited reply may still mention calls from finished turns
-        reveal_undos(unseen, lambda logged: logged.number <= last_turn_end)
+        reveal_undos(unseen, lambda logged: logged.position <= last_turn_end)
 
-    def is_earlier_by_text(logged: Seen) -> bool:
+    def is_earlier_by_text(logged: LoggedCall) -> bool:
         if turn_log.can_compare_ids(logged) or logged.call.call_id in current_turn_call_ids:
             return False
         has_older_bookmark = has_bookmark and logged in unseen.lost
@@ -55,7 +55,7 @@ async def assign_turns(
     return earlier
 
 
-def reveal_undos(unseen: Unseen, may_know: Callable[[Seen], bool]) -> None:
+def reveal_undos(unseen: ConversationUpdates, may_know: Callable[[LoggedCall], bool]) -> None:
     """Report a lost call's undo only if the model `may_know` of its success, for example from a saved reply."""
-    unseen.taken_back += filter(may_know, unseen.lost_and_undone)
+    unseen.rolled_back += filter(may_know, unseen.lost_and_undone)
     unseen.lost_and_undone = [logged for logged in unseen.lost_and_undone if not may_know(logged)]

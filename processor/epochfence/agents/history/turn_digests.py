@@ -76,15 +76,15 @@ class TextTurn:
     def to_receipt(self, bookmark: str | None) -> TurnReceipt:
         """Build the turn's receipt. `bookmark` is the log position that its last model request reflected."""
         return TurnReceipt(
-            turn=self.request.key,
-            text=self.request.text,
-            base=self.base.key,
+            turn_digest=self.request.key,
+            text_digest=self.request.text,
+            previous_turn_digest=self.base.key,
             bookmark=bookmark,
-            reply=self.request.reply,
-            tool_call=self.request.tool_call,
-            base_reply=self.base.reply,
-            attachments=self.request.attachments,
-            message=self.request.message_id,
+            reply_digest=self.request.reply,
+            tool_call_digest=self.request.tool_call,
+            previous_reply_digest=self.base.reply,
+            attachments_digest=self.request.attachments,
+            message_id_digest=self.request.message_id,
         )
 
     @property

@@ -27,7 +27,7 @@ from typing import Any
 from epochfence.agents.history.text_receipts import TextReceipts
 from epochfence.agents.history.turns import Turn
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.conversations import Seen
+from epochfence.calls.conversations import LoggedCall
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
@@ -132,18 +132,18 @@ class TurnLog:
                     call_ids.add(entry.call_id)
         return call_ids
 
-    def is_undone_since_stored(self, logged: Seen) -> bool:
+    def is_undone_since_stored(self, logged: LoggedCall) -> bool:
         """Return whether the call was rolled back after its turn, whose stored text may still claim success.
 
         Call `begin_reading` first: it collects these rollbacks when it searches for a declared turn's bookmark.
         """
         return logged.call.call_id in self._rolled_back_after_turn.get(logged.request.turn_id or "", ())
 
-    def can_compare_ids(self, logged: Seen) -> bool:
+    def can_compare_ids(self, logged: LoggedCall) -> bool:
         """Return whether turn ids alone can decide if the call belongs to the current turn."""
         return self._turn.is_declared and bool(logged.request.is_turn_declared or self.is_in_current_turn(logged))
 
-    def is_in_current_turn(self, logged: Seen) -> bool:
+    def is_in_current_turn(self, logged: LoggedCall) -> bool:
         return self._start_mark is not None and logged.request.turn_id == self._start_mark.turn
 
     async def adopt(self, call_ids: Sequence[str]) -> None:

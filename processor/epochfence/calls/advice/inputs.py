@@ -22,7 +22,7 @@ from epochfence.clients.tool_errors.declaration import strip_advice
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers, reason_codes
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts, attempts_ledger
-from epochfence.protocol.conventions.relations import KEY_LABEL, LINEAGE_LABEL, TRANSACTION
+from epochfence.protocol.conventions.relations import KEY_LABEL, RESUMED_FROM_LABEL, TRANSACTION
 
 
 async def load_request_inputs(
@@ -107,7 +107,7 @@ async def _log_allows_undo(services: Services, state: AbortedState) -> bool:
 async def _read_nested_calls(call_log: CallLog, parent: OpenedState) -> list[ledgers.NestedCallEntry]:
     labels = (await call_log.fetch_tool_call(*to_call_ref(parent))).labels
     # A tool that stopped to ask for input resumes as a new call, which inherits the first one's list of nested calls.
-    list_owner = labels.get(LINEAGE_LABEL, str(to_call_ref(parent)))
+    list_owner = labels.get(RESUMED_FROM_LABEL, str(to_call_ref(parent)))
     ledger = call_log.ledger(ledgers.nested_calls(list_owner))
     return [record.entry for record in await ledger.read_records(await ledger.fetch_head())]
 

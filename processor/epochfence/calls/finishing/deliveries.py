@@ -5,9 +5,9 @@ result, not a second charge. But had it received that result, the repeat would b
 the replicas share a *ledger* (an append-only list in the log). The proxy calls:
 
 1. `record_request` on A, before the tool starts. It appends `CallRequested`, so B can find the call even if A dies.
-2. `mark_pending` on A, when the client leaves. It appends `CallUnreported`. A *pending* call's outcome is still owed.
+2. `mark_pending` on A, when the client leaves. It appends `InterimReported`. A *pending* call's outcome is still owed.
 3. `refresh` on B, which reads the call into `pending`. If step 2 is missing, `find_running_duplicate` finds the call.
-4. `mark_received` on B, once the client has the outcome. It appends `CallReported`.
+4. `mark_received` on B, once the client has the outcome. It appends `OutcomeReported`.
 
 The ledger holds no outcomes. `read_outcome` and `watch` get them from the call's own state in the log.
 """
@@ -36,7 +36,7 @@ from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, CallUnreported, ConversationEntry
+from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, InterimReported, OutcomeReported
 from epochfence.protocol.conventions.proxy_entries import DeliveryView, build_delivery_metadata, build_received_metadata
 from epochfence.system.tasks import RunningTasks
 
@@ -166,14 +166,14 @@ class DeliveryTracker:
         delivery.entry_number = self._read_position
         self._peer_requests.pop(delivery.call_id, None)
         self.pending[delivery.call_id] = delivery
-        entry = CallUnreported(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
+        entry = InterimReported(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
         return self._append_in_background(entry)
 
     def mark_received(self, delivery: Delivery) -> None:
         """Record that a client has the call's current outcome. A result that was delivered on time needs no entry."""
         delivery.was_reported_here = True
         if self.pending.pop(delivery.call_id, None) is not None or delivery.status is EffectStatus.UNKNOWN:
-            entry = CallReported(delivery.call_id, self._agent, build_received_metadata(self._replica_id))
+            entry = OutcomeReported(delivery.call_id, self._agent, build_received_metadata(self._replica_id))
             self._append_in_background(entry)
 
     def record_account_call(self, environment: str, digest: str) -> None:
@@ -240,20 +240,20 @@ class DeliveryTracker:
     def _apply_record(self, record: LedgerRecord[ConversationEntry]) -> None:
         """Apply another replica's entry, unless the call's client is connected to this replica."""
         entry = record.entry
-        if not isinstance(entry, CallRequested | CallUnreported | CallReported) or entry.metadata is None:
+        if not isinstance(entry, CallRequested | InterimReported | OutcomeReported) or entry.metadata is None:
             return
         existing = self.pending.get(entry.call_id) or self._peer_requests.get(entry.call_id)
         stored = DeliveryView(entry.metadata)
         if stored.replica_id == self._replica_id or (existing is not None and existing.has_client):
             return
         self._peer_requests.pop(entry.call_id, None)
-        if isinstance(entry, CallReported):
+        if isinstance(entry, OutcomeReported):
             self.pending.pop(entry.call_id, None)
             return
         at_s = asyncio.get_running_loop().time() - (self._call_log.now_ms() - stored.requested_at_ms) / 1000
         delivery = existing or _parse_delivery(entry.call_id, entry.tool, at_s, stored)
         delivery.entry_number = record.number
-        if isinstance(entry, CallUnreported):
+        if isinstance(entry, InterimReported):
             delivery.has_write_after = stored.has_write_after
             delivery.refused_for = stored.refused_for
             self.pending[entry.call_id] = delivery

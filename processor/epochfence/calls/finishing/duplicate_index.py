@@ -3,8 +3,8 @@
 It is built from the conversation's *ledger*, a numbered list in the log. Three kinds of entries matter:
 
 - `CallRequested`: requests with the same tool, digest and parent call are *duplicates* of each other.
-- `CallUnreported`: the call is *abandoned*, which means that its caller left without the outcome.
-- `CallReported`: the model has since been given that outcome.
+- `InterimReported`: the call is *abandoned*, which means that its caller left without the outcome.
+- `OutcomeReported`: the model has since been given that outcome.
 
 A call that is retried or rerun has several requests. They share one `first_id`, and the first one fixes its position.
 """
@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from epochfence.calls.call_log import LedgerRecord
-from epochfence.protocol.conventions.ledgers import CallReported, CallRequested, CallUnreported, ConversationEntry
+from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, InterimReported, OutcomeReported
 
 _MatchKey = tuple[str, str | None, str | None]
 RequestRecord = LedgerRecord[CallRequested]
@@ -47,9 +47,9 @@ class DuplicateIndex:
         entry = record.entry
         if isinstance(entry, CallRequested):
             self._add_request(LedgerRecord(record.number, record.at_ms, entry))
-        elif isinstance(entry, CallUnreported):
+        elif isinstance(entry, InterimReported):
             self.abandoned.setdefault(entry.call_id, record.number)
-        elif isinstance(entry, CallReported):
+        elif isinstance(entry, OutcomeReported):
             self.reported.add(entry.call_id)
 
     def _add_request(self, record: RequestRecord) -> None:

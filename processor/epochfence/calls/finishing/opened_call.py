@@ -97,7 +97,7 @@ class OpenedCall:
 
     async def drop(self, reason: str) -> None:
         """Stop trying to complete the call, unless a late result has been accepted first (KEPT)."""
-        attempts = await retry(partial(self.ledger.set_outcome, AttemptOutcome.DROPPED))
+        attempts = await retry(partial(self.ledger.set_outcome, AttemptOutcome.UNKNOWN))
         if attempts.outcome is not AttemptOutcome.KEPT:
             await self.send_unknown(reason)
 

@@ -39,22 +39,27 @@ from epochfence.protocol.vocabulary import Outcome, Status
 _OUTCOME_BY_ACTION = {
     FinishingAction.KEEP: AttemptOutcome.KEPT,  # there is a result
     FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT,  # the tool never started, or the final lookup found nothing
-    FinishingAction.UNDO: AttemptOutcome.DROPPED,  # there is no way left to learn what happened
+    FinishingAction.UNDO: AttemptOutcome.UNKNOWN,  # there is no way left to learn what happened
 }
 
 
 class Reconciler:
-    """Serves one compensation, `run`. `lineage` names the list of calls that the tool itself made (nested calls)."""
+    """Serves one compensation, `run`. `nested_ledger_id` names the list of calls that the tool itself made."""
 
     def __init__(
-        self, recovery: CallRecovery, open_calls: OpenCalls, call: OpenedCall, run: CompensationRun, lineage: str
+        self,
+        recovery: CallRecovery,
+        open_calls: OpenCalls,
+        call: OpenedCall,
+        run: CompensationRun,
+        nested_ledger_id: str,
     ) -> None:
         self._recovery = recovery
         self._open_calls = open_calls
         self._call = call
         self._call_log = call.call_log
         self._compensation = run
-        self._nested_calls = call.call_log.ledger(ledgers.nested_calls(lineage))
+        self._nested_calls = call.call_log.ledger(ledgers.nested_calls(nested_ledger_id))
         self._lookups = LookupRunner(call.call_log, call.tool)
 
     async def reconcile(self, effect: Effect) -> Attempts:

@@ -50,7 +50,7 @@ from epochfence.protocol.vocabulary import Cause
 from epochfence.stories.progress import is_cancellation
 from epochfence.system.bulkhead import ThreadSlot
 
-_GIVE_UP_OUTCOMES = {FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT, FinishingAction.UNDO: AttemptOutcome.DROPPED}
+_GIVE_UP_OUTCOMES = {FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT, FinishingAction.UNDO: AttemptOutcome.UNKNOWN}
 _RECONCILER_ACTIONS = (*_GIVE_UP_OUTCOMES, FinishingAction.ESCALATE)
 _FIRST_EPOCH = 1  # shared by all attempts, and ended by fencing
 _NEVER_MS = 2**62

@@ -86,7 +86,7 @@ class FinishingStep(NamedTuple):
 _ACTION_BY_OUTCOME = {
     AttemptOutcome.KEPT: FinishingAction.KEEP,
     AttemptOutcome.NO_EFFECT: FinishingAction.CLOSE,
-    AttemptOutcome.DROPPED: FinishingAction.UNDO,  # nobody could find out whether it had an effect
+    AttemptOutcome.UNKNOWN: FinishingAction.UNDO,  # nobody could find out whether it had an effect
     AttemptOutcome.ROLLED_BACK: FinishingAction.UNDO,
 }
 
@@ -193,7 +193,7 @@ def reserved_until_ms(options: FinishOptions, retry_at_ms: int) -> int:
 
 def effect_may_remain(options: FinishOptions, outcome: AttemptOutcome | None) -> bool:
     """Whether an aborted call may leave an effect that running the tool again would duplicate."""
-    return outcome in (None, AttemptOutcome.KEPT) or (outcome is AttemptOutcome.DROPPED and not options.has_undo)
+    return outcome in (None, AttemptOutcome.KEPT) or (outcome is AttemptOutcome.UNKNOWN and not options.has_undo)
 
 
 def closes_automatically(options: FinishOptions, outcome: AttemptOutcome | None) -> bool:
@@ -203,7 +203,7 @@ def closes_automatically(options: FinishOptions, outcome: AttemptOutcome | None)
 
 def can_rerun(options: FinishOptions, outcome: AttemptOutcome | None) -> bool:
     """Whether the work is still wanted, so that a new request runs it once the call is closed without an effect."""
-    return outcome is AttemptOutcome.NO_EFFECT or (outcome is AttemptOutcome.DROPPED and options.is_idempotent)
+    return outcome is AttemptOutcome.NO_EFFECT or (outcome is AttemptOutcome.UNKNOWN and options.is_idempotent)
 
 
 # ---- updates to `Attempts`; each returns its input unchanged if it does not apply ------------------------------------
@@ -246,12 +246,12 @@ def mark_refused(attempts: Attempts, attempt_number: int) -> Attempts:
 
 def mark_dropped(attempts: Attempts, attempt_number: int) -> Attempts:
     """Stop trying to find out the outcome, unless a newer attempt has started and may still succeed."""
-    return set_outcome(attempts, AttemptOutcome.DROPPED) if attempt_number == attempts.started_count else attempts
+    return set_outcome(attempts, AttemptOutcome.UNKNOWN) if attempt_number == attempts.started_count else attempts
 
 
 def set_outcome(attempts: Attempts, outcome: AttemptOutcome, result_seq: int | None = None) -> Attempts:
-    """Set the outcome. The first one is final, except that a rollback overrides DROPPED."""
-    overrides = outcome is AttemptOutcome.ROLLED_BACK and attempts.outcome is AttemptOutcome.DROPPED
+    """Set the outcome. The first one is final, except that a rollback overrides UNKNOWN."""
+    overrides = outcome is AttemptOutcome.ROLLED_BACK and attempts.outcome is AttemptOutcome.UNKNOWN
     if attempts.outcome is not None and not overrides:
         return attempts
     return replace(attempts, outcome=outcome, result_seq=result_seq)

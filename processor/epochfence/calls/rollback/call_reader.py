@@ -20,7 +20,7 @@ from epochfence.errors import LogError
 from epochfence.protocol.conventions import holds
 from epochfence.protocol.conventions.ledgers import OPEN_CALL_KEEP_MS
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
-from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL, LINEAGE_LABEL
+from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL, RESUMED_FROM_LABEL
 
 
 class CallReader:
@@ -93,7 +93,7 @@ class CallReader:
             run = await self._read_next_run(run)
         if not isinstance(run, LoadedCall) or run.is_suspended:
             return None
-        resumes_another = LINEAGE_LABEL in run.call.labels
+        resumes_another = RESUMED_FROM_LABEL in run.call.labels
         return run if resumes_another else None
 
     async def _read_next_run(self, suspended: LoadedCall) -> LoadedCall | MissingCall:

@@ -51,7 +51,7 @@ from epochfence.calls.rollback.plan_types import (
     ScopeKind,
     UndoStep,
 )
-from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, TakenBack, UndoResult, build_report
+from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, RollbackReport, UndoResult, build_report
 from epochfence.calls.rollback.retention import mark_undo_opened, record_nested_outcome, run_in_batches
 from epochfence.calls.rollback.undo_progress import fetch_undo_lease, wait_for_pickup, wait_for_undo
 from epochfence.calls.rollback.undo_targets import SuccessfulCall, build_undo_call, is_id_reused, read_undo_target
@@ -67,7 +67,7 @@ from epochfence.clients.round_trip import CallConflictError, cancel_and_wait, ne
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
-from epochfence.protocol.conventions.finishing import is_finishing
+from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.ledgers import CallRef, CallRolledBack, to_label
 from epochfence.protocol.conventions.relations import CLAIMS_LABEL, CONVERSATION_LABEL, PARENT_LABEL, to_undo_id
 from epochfence.protocol.events import Timeout, ToolCall
@@ -99,7 +99,7 @@ class _PlanExecution:
     notified_until_s: dict[str, float] = field(default_factory=dict)
     """By call_id: when the notification to its conversations expires."""
     blocked_parents: set[str | None] = field(default_factory=set)
-    """Parents with a nested call that was not undone. A plan names a parent by `lineage`, the id of its call list."""
+    """Parents with a nested call that was not undone. A plan names a parent by `nested_ledger_id`."""
     unavailable_tools: set[str] = field(default_factory=set)
 
 
@@ -130,11 +130,15 @@ class RollbackExecutor:
         They are read from the parent's *ledger*, an append-only list in the log. During an upgrade, the processor may
         not support ledgers yet. Then `local_call_ids`, the calls seen by this process, are used.
         """
-        lineage = to_label(parent.lineage)
-        scope = RollbackScope(ScopeKind.NESTED_CALLS, lineage)
+        nested_ledger_id = to_label(parent.nested_ledger_id)
+        scope = RollbackScope(ScopeKind.NESTED_CALLS, nested_ledger_id)
         loader = PlanLoader(self._call_log, scope, is_preview=False, local_call_ids=local_call_ids)
-        step_results = await self.execute_plan(loader, parent._replace(lineage=lineage), retry_refused=retry_refused)
-        return NestedRollbackResult(not loader.inputs.nested_calls[lineage], build_parent_error(lineage, step_results))
+        step_results = await self.execute_plan(
+            loader, parent._replace(nested_ledger_id=nested_ledger_id), retry_refused=retry_refused
+        )
+        return NestedRollbackResult(
+            not loader.inputs.nested_calls[nested_ledger_id], build_parent_error(nested_ledger_id, step_results)
+        )
 
     async def execute_plan(
         self, loader: PlanLoader, parent: RollbackParent | None = None, *, retry_refused: bool = True
@@ -169,7 +173,7 @@ class RollbackExecutor:
                 continue
             step_results.append((step, result))
             if is_failure(result):
-                execution.blocked_parents.add(step.parent_lineage)
+                execution.blocked_parents.add(step.parent_ledger_id)
         return step_results
 
     async def _wait_for_running_parents(self, steps: Sequence[UndoStep], requester_ids: Collection[str]) -> None:
@@ -202,7 +206,7 @@ class RollbackExecutor:
 
     async def _abort_retrying_calls(self, steps: Sequence[UndoStep]) -> None:
         """Abort all `in_doubt="finish"` calls up front, so that none is retried while it waits to be undone."""
-        finishing = [loaded for loaded in _select_calls_to_undo(steps) if is_finishing(loaded.call.labels)]
+        finishing = [loaded for loaded in _select_calls_to_undo(steps) if uses_forward_recovery(loaded.call.labels)]
         await run_in_batches(finishing, lambda loaded: abort_call(self._call_log, loaded.state, loaded.call))
 
     # ---- executing a step --------------------------------------------------------------------------------------------
@@ -244,7 +248,7 @@ class RollbackExecutor:
         # The abort races the tool's result, so the call can still turn out to have succeeded or failed.
         state = await abort_call(self._call_log, current.state, current.call)
         if isinstance(state, Compensating | Escalated):
-            await execution.loader.retention.record_aborted(call_id, step.parent_lineage)
+            await execution.loader.retention.record_aborted(call_id, step.parent_ledger_id)
         if isinstance(state, Failed | Cancelled) and has_no_effect(state):
             return None
         assert not isinstance(state, Cancelled)
@@ -272,7 +276,7 @@ class RollbackExecutor:
         could_deadlock = limit_s < math.inf
         if could_deadlock:
             # The next undo may start before this one ends, which an audit must not report as a wrong order.
-            step = step._replace(group=UNORDERED)
+            step = step._replace(order_group=UNORDERED)
         with CallHistory(self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False) as history:
             try:
                 undo_state = await self._ensure_compensation(step, execution, history)
@@ -328,7 +332,7 @@ class RollbackExecutor:
     def _is_proven_leaf(self, loaded: LoadedCall, loader: PlanLoader) -> bool:
         """Whether planning found no nested calls and barred new ones. A ONE_CALL plan only reads, so it bars none."""
         is_list_final = self._call_log.has_ledgers and loader.scope.kind is not ScopeKind.ONE_CALL
-        return is_list_final and loader.inputs.nested_calls.get(loaded.lineage) == []
+        return is_list_final and loader.inputs.nested_calls.get(loaded.nested_ledger_id) == []
 
     async def open_without_runner(self, call: ToolCall, history: CallHistory) -> CallState:
         """Open a call that no process runs. It exists only for its compensation, which `cancel` triggers."""
@@ -384,7 +388,7 @@ class RollbackExecutor:
             run_number += 1
         return call_id
 
-    async def undo(self, call_id: str, *, wait: bool = True, requester_ids: Collection[str] = ()) -> TakenBack:
+    async def undo(self, call_id: str, *, wait: bool = True, requester_ids: Collection[str] = ()) -> RollbackReport:
         """Roll back one call, overriding any holds. Without `wait`, report it as undone once that is stored."""
         listed = CallListing(await self.find_latest_run_id(call_id))
         scope = RollbackScope(ScopeKind.ONE_CALL, listed=[listed], requester_ids=requester_ids)
@@ -394,7 +398,7 @@ class RollbackExecutor:
         await self._wait_for_running_parents(steps, requester_ids)
         step = next((step for step in steps if step.listed.call_id == listed.call_id), None)
         if step is None:
-            return TakenBack()
+            return RollbackReport()
         loaded = step.loaded
         if loaded is None or step.blocker is not None:
             return build_report([_to_blocked_result(step)])
@@ -406,16 +410,16 @@ class RollbackExecutor:
             loader.inputs.holds[listed.call_id] = await ledger.update(holding.override_holds)
         result = await self._execute_step(step, _PlanExecution(loader, wait=wait))
         if result is None:
-            return TakenBack()
+            return RollbackReport()
         released = await self._finish_released_calls(self._preview_nested_calls(loaded)) if wait else []
         return build_report([result, *released])
 
-    async def wait_until_undone(self, aborted: Compensating | Escalated) -> TakenBack:
+    async def wait_until_undone(self, aborted: Compensating | Escalated) -> RollbackReport:
         """Wait for an aborted transaction's undo. Report like `undo`, plus the keyed calls that it only reused."""
         call = await self._call_log.fetch_tool_call(aborted.call_id, aborted.incarnation)
         blocker = await wait_for_undo(self._call_log, self._call_log.watch_states(call.call_id), call)
         nested = self._preview_nested_calls(LoadedCall(aborted, call))
-        transaction = RollbackParent(to_call_ref(aborted), nested.scope.group, is_resumed=False)
+        transaction = RollbackParent(to_call_ref(aborted), nested.scope.plan_id, is_resumed=False)
         # These undos may need a resource that the enclosing tool has locked, so waiting for them could deadlock.
         may_be_blocked = await self._read_wait_limits_s(transaction, await nested.load_steps())
         released = await self._finish_released_calls(nested, excluded_ids=may_be_blocked)
@@ -423,7 +427,9 @@ class RollbackExecutor:
         return build_report([UndoResult(call.call_id, call.tool, blocker), *released, *retained])
 
     def _preview_nested_calls(self, parent: LoadedCall) -> PlanLoader:
-        return PlanLoader(self._call_log, RollbackScope(ScopeKind.NESTED_CALLS, parent.lineage), is_preview=True)
+        return PlanLoader(
+            self._call_log, RollbackScope(ScopeKind.NESTED_CALLS, parent.nested_ledger_id), is_preview=True
+        )
 
     async def _finish_released_calls(self, nested: PlanLoader, excluded_ids: Collection[str] = ()) -> list[UndoResult]:
         """After a trip is undone, report what became of the keyed calls that it held, such as the visa.
@@ -443,7 +449,7 @@ class RollbackExecutor:
 
     async def _is_undone_separately(self, step: UndoStep) -> bool:
         undo = await self._call_log.fetch_state(to_undo_id(step.listed.call_id))
-        is_part_of_parent_undo = step.parent_lineage is not None
+        is_part_of_parent_undo = step.parent_ledger_id is not None
         is_still_running = isinstance(undo, Compensating)
         return undo is not None and (is_still_running or not is_part_of_parent_undo)
 
@@ -503,7 +509,7 @@ class RollbackExecutor:
         lease = await fetch_undo_lease(self._call_log, undo)
         if lease is None:
             return not has_no_undo(loaded.call)
-        if lease.refusal_reason is None or loaded.lineage in execution.blocked_parents:
+        if lease.refusal_reason is None or loaded.nested_ledger_id in execution.blocked_parents:
             return False
         if not _locks_resources(loaded.call):
             return True

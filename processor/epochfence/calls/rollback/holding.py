@@ -134,7 +134,7 @@ class HoldsLedger:
         assert expected_count is not None, "the ledger has been read"
         self._entry_count = None  # if a write below raises, the next update must read what was stored
         if isinstance(entry, HoldRelease) and entry.is_last and entry.holder != OPENER:
-            await self._record_last_release(entry.group)
+            await self._record_last_release(entry.plan_id)
         if isinstance(entry, ForcedUndo) or entry.is_last:
             # Set the flag before the entry, because `record_reuse` reads the entries only if the flag is set.
             await self._withheld_flag.close(keep_ms=UNDO_KEEP_MS)

@@ -1,7 +1,7 @@
 """Decide whether a parent call needs an operator after its nested calls were rolled back. No I/O.
 
 If `book_trip` called `book_hotel` and the hotel cannot be cancelled, the trip is not undone either. The steps of a
-rollback form a tree: a step's `parent_lineage` equals the `lineage` of its parent, the id of that parent's call list.
+rollback form a tree: a step's `parent_ledger_id` equals the `nested_ledger_id` of its parent.
 """
 
 from collections.abc import Sequence
@@ -17,16 +17,18 @@ def is_failure(result: UndoResult) -> bool:
     return result.blocker is not None and result.blocker.reason is not NotUndoneReason.HELD
 
 
-def build_parent_error(lineage: str, results: Sequence[tuple[UndoStep, UndoResult]]) -> PersonNeeded | None:
-    """Return the error that escalates the parent `lineage` if one of its direct nested calls was not undone."""
-    failures = [(step, result) for step, result in results if is_failure(result) and step.parent_lineage is not None]
-    direct_failures = [result for step, result in failures if step.parent_lineage == lineage]
+def build_parent_error(nested_ledger_id: str, results: Sequence[tuple[UndoStep, UndoResult]]) -> PersonNeeded | None:
+    """Return the error that escalates the parent if one of its direct nested calls was not undone."""
+    failures = [(step, result) for step, result in results if is_failure(result) and step.parent_ledger_id is not None]
+    direct_failures = [result for step, result in failures if step.parent_ledger_id == nested_ledger_id]
     if not direct_failures:
         return None
     suffix = f", and {len(direct_failures) - 1} more" if len(direct_failures) > 1 else ""
     error = PersonNeeded(f"its inner call {direct_failures[0].to_report_entry()}{suffix}")
-    parents = {step.parent_lineage for step, _ in failures}
-    root_causes = [result for step, result in failures if step.loaded is None or step.loaded.lineage not in parents]
+    parents = {step.parent_ledger_id for step, _ in failures}
+    root_causes = [
+        result for step, result in failures if step.loaded is None or step.loaded.nested_ledger_id not in parents
+    ]
     if all(result.blocker == Blocker(NotUndoneReason.NO_UNDO) for result in root_causes):
         error.remark = ReasonCode.NESTED_NO_UNDO
     return error

@@ -169,7 +169,7 @@ class OperatorRollback:
             return []
         lines = [_build_single_call_line(selected, rows, inputs)]
         for row in rows:
-            was_made_by_other_parent = row.step.parent_lineage is None
+            was_made_by_other_parent = row.step.parent_ledger_id is None
             if row is not selected and (row.is_held or was_made_by_other_parent):
                 lines.append(_describe_forecast(row))
         return lines
@@ -279,7 +279,7 @@ class OperatorRollback:
         assert row.step.loaded is not None
         if rollback_id is not None:
             return undo is not None and row.undo_at_forecast is None
-        return await self._call_log.ledger(ledgers.nested_calls(row.step.loaded.lineage)).is_closed()
+        return await self._call_log.ledger(ledgers.nested_calls(row.step.loaded.nested_ledger_id)).is_closed()
 
 
 def _was_undone_since_preview(previewed: PreviewRow, planned_ids: Collection[str], inputs: PlanInputs) -> bool:

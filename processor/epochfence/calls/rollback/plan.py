@@ -13,7 +13,7 @@ call (A, its *opener*) has one, and so has each parent call that reused it (B, a
    calls are undone only with it, or at the request of its own running tool.
 4. Calls are undone newest first.
 
-The log lists each parent's nested calls in a *ledger*. The ledger's id, the parent's *lineage*, also identifies its
+The log lists each parent's nested calls in a *ledger*. The ledger's id also identifies the parent's
 holds. Undoing a parent starts by closing that ledger.
 
 `PlanLoader` drives the planning in a loop:
@@ -52,7 +52,7 @@ from epochfence.protocol.conventions.holds import OPENER, Holder, HoldState
 from epochfence.protocol.conventions.relations import PARENT_LABEL
 
 _NO_REUSER = ""
-"""A lineage that matches no holder. None would match the holders whose lineage is unknown."""
+"""A nested_ledger_id that matches no holder. None would match the holders whose nested_ledger_id is unknown."""
 
 
 def build_plan(scope: RollbackScope, inputs: PlanInputs) -> UndoPlan:
@@ -101,24 +101,24 @@ class _Candidate(NamedTuple):
 
     listed: CallListing
     position: _EntryOrder
-    group: str
+    order_group: str
     """The rollback or parent within which rule 4 is promised, or UNORDERED."""
-    parent_lineage: str | None = None
+    parent_ledger_id: str | None = None
 
     @property
     def is_ordered(self) -> bool:
-        return self.group != UNORDERED
+        return self.order_group != UNORDERED
 
 
 def _to_candidates(
-    calls: Sequence[CallListing], parent_position: _EntryOrder, group: str, parent_lineage: str | None
+    calls: Sequence[CallListing], parent_position: _EntryOrder, order_group: str, parent_ledger_id: str | None
 ) -> Iterator[_Candidate]:
     at_ms = parent_position.at_ms
     for listed in calls:
         # Broker clocks differ, so force the timestamps to follow ledger order.
         at_ms = max(at_ms, listed.at_ms or 0)
         position = _EntryOrder(at_ms, (*parent_position.numbers, listed.entry_number))
-        yield _Candidate(listed, position, group, parent_lineage)
+        yield _Candidate(listed, position, order_group, parent_ledger_id)
 
 
 class _PlanBuilder:
@@ -126,15 +126,15 @@ class _PlanBuilder:
 
     def __init__(self, scope: RollbackScope, inputs: PlanInputs) -> None:
         self._scope = scope
-        self._plan_id = scope.group
+        self._plan_id = scope.plan_id
         self._inputs = inputs
         self._pending = PendingIO()
         self._steps: dict[str, UndoStep] = {}
         self._positions: dict[str, _EntryOrder] = {}
         self._ids_to_undo: set[str] = set()
         self._reused_calls: deque[tuple[LoadedCall, str]] = deque()
-        """Queue of (keyed call, lineage of a parent that reused it and is being undone)."""
-        selected = _to_candidates(scope.listed, _EntryOrder(), group=self._plan_id, parent_lineage=None)
+        """Queue of (keyed call, nested_ledger_id of a parent that reused it and is being undone)."""
+        selected = _to_candidates(scope.listed, _EntryOrder(), order_group=self._plan_id, parent_ledger_id=None)
         self._selected = {candidate.listed.call_id: candidate for candidate in selected}
 
     def build(self) -> UndoPlan:
@@ -142,8 +142,8 @@ class _PlanBuilder:
             # Loading a requester adds it to `resumed_by` if it resumed a suspended call. Rule 3 needs to know that.
             self._get_or_request_call(CallListing(call_id))
         if self._scope.kind is ScopeKind.NESTED_CALLS:
-            parent_lineage = self._plan_id
-            self._roll_back_nested_calls(parent_lineage, _EntryOrder(), is_ordered=True)
+            parent_ledger_id = self._plan_id
+            self._roll_back_nested_calls(parent_ledger_id, _EntryOrder(), is_ordered=True)
         for candidate in self._selected.values():
             self._roll_back_selected(candidate)
         self._queue_last_released()
@@ -169,8 +169,10 @@ class _PlanBuilder:
         if loaded.is_suspended:
             # The tool stopped to ask for user input, so only its nested calls can have effects. Once a later call
             # resumes it, they belong to that call.
-            if loaded.lineage not in self._inputs.resumed_by:
-                self._roll_back_nested_calls(loaded.lineage, candidate.position, is_ordered=candidate.is_ordered)
+            if loaded.nested_ledger_id not in self._inputs.resumed_by:
+                self._roll_back_nested_calls(
+                    loaded.nested_ledger_id, candidate.position, is_ordered=candidate.is_ordered
+                )
         elif (blocker := _find_permanent_blocker(loaded)) is not None:
             self._set_step(candidate, loaded, blocker)
         elif not loaded.is_keyed:
@@ -187,8 +189,8 @@ class _PlanBuilder:
             return
         if holds.was_shared:
             # Another holder's rollback may undo the call at any time, so this plan cannot promise an order.
-            candidate = candidate._replace(group=UNORDERED)
-        if holds.should_undo or self._get_or_request_undo_started(loaded.lineage):
+            candidate = candidate._replace(order_group=UNORDERED)
+        if holds.should_undo or self._get_or_request_undo_started(loaded.nested_ledger_id):
             self._schedule_undo(candidate, loaded)
         else:
             self._set_step(candidate, loaded, _find_hold_blocker(holds))
@@ -214,8 +216,8 @@ class _PlanBuilder:
             if loaded is not None:
                 self._reused_calls.append((loaded, _NO_REUSER))  # no hold is left to release
 
-    def _release_reuser_hold(self, loaded: LoadedCall, lineage: str) -> None:
-        """Release the hold of the parent `lineage` on a call that it reused.
+    def _release_reuser_hold(self, loaded: LoadedCall, nested_ledger_id: str) -> None:
+        """Release the hold of the parent `nested_ledger_id` on a call that it reused.
 
         Whether this plan then undoes the call depends on who released the last hold:
 
@@ -228,12 +230,14 @@ class _PlanBuilder:
         call = loaded.call
         if call.call_id in self._ids_to_undo or loaded.is_suspended or _find_permanent_blocker(loaded) is not None:
             return
-        holds = self._request_release(loaded, reuser=lineage)
+        holds = self._request_release(loaded, reuser=nested_ledger_id)
         if holds is None or holds.last_release is None:
             return
         release = holds.last_release
-        is_released_by_this_plan = release.group == self._plan_id
-        is_repeated_request = self._scope.kind is not ScopeKind.NESTED_CALLS and release.holder.lineage == lineage
+        is_released_by_this_plan = release.plan_id == self._plan_id
+        is_repeated_request = (
+            self._scope.kind is not ScopeKind.NESTED_CALLS and release.holder.nested_ledger_id == nested_ledger_id
+        )
         if is_released_by_this_plan or is_repeated_request:
             listed = CallListing(call.call_id, call.tool, call.occurred_at_ms)
             # Sort it by when it was opened, not by when it was reused. Its entry number at the opener is unknown.
@@ -243,7 +247,7 @@ class _PlanBuilder:
     def _request_release(
         self, loaded: LoadedCall, *, opener: Holder | None = None, reuser: str = _NO_REUSER
     ) -> HoldState | None:
-        """Release the hold of either the `opener` or a `reuser` (its lineage), and return the holds that remain.
+        """Release the hold of either the `opener` or a `reuser` (its ledger id), and return the holds that remain.
 
         This takes several passes: one reads the holds, the next releases this hold, and later ones release stale holds,
         which would otherwise keep the call forever.
@@ -256,7 +260,7 @@ class _PlanBuilder:
         if holds.should_undo:
             return holds
         holders = sorted(holds.holders, key=str)
-        to_release = [holder for holder in holders if holder == opener or holder.lineage == reuser]
+        to_release = [holder for holder in holders if holder == opener or holder.nested_ledger_id == reuser]
         to_release = to_release or self._find_stale_holders(holders)
         if not to_release:
             return holds
@@ -278,10 +282,10 @@ class _PlanBuilder:
         loaded = self._get_or_request_call(CallListing(holder.call_id))
         if loaded is MissingCall.NO_EFFECT:
             return True
-        lineage = holder.lineage
-        if lineage is None and isinstance(loaded, LoadedCall):
-            lineage = loaded.lineage
-        return lineage is not None and self._get_or_request_undo_started(lineage) is True
+        nested_ledger_id = holder.nested_ledger_id
+        if nested_ledger_id is None and isinstance(loaded, LoadedCall):
+            nested_ledger_id = loaded.nested_ledger_id
+        return nested_ledger_id is not None and self._get_or_request_undo_started(nested_ledger_id) is True
 
     # ---- rule 2: undoing a parent rolls back its nested calls --------------------------------------------------------
 
@@ -289,35 +293,37 @@ class _PlanBuilder:
         self._ids_to_undo.add(loaded.call.call_id)
         self._set_step(candidate, loaded, blocker=None)
         is_ordered = candidate.is_ordered or self._scope.kind is ScopeKind.ONE_CALL
-        self._roll_back_nested_calls(loaded.lineage, candidate.position, is_ordered=is_ordered)
+        self._roll_back_nested_calls(loaded.nested_ledger_id, candidate.position, is_ordered=is_ordered)
 
-    def _roll_back_nested_calls(self, lineage: str, position: _EntryOrder, *, is_ordered: bool) -> None:
-        nested_calls = self._inputs.nested_calls.get(lineage)
+    def _roll_back_nested_calls(self, nested_ledger_id: str, position: _EntryOrder, *, is_ordered: bool) -> None:
+        nested_calls = self._inputs.nested_calls.get(nested_ledger_id)
         if nested_calls is None:
-            self._pending.ledgers_to_close[lineage] = None
+            self._pending.ledgers_to_close[nested_ledger_id] = None
             return
-        for candidate in _to_candidates(nested_calls, position, group=lineage, parent_lineage=lineage):
+        for candidate in _to_candidates(
+            nested_calls, position, order_group=nested_ledger_id, parent_ledger_id=nested_ledger_id
+        ):
             loaded = self._resolve_candidate(candidate)
             if loaded is None:
                 continue
             if candidate.listed.is_owned(loaded.call):
                 self._roll_back_nested_call(candidate, loaded, is_ordered=is_ordered)
             elif loaded.is_keyed:
-                self._reused_calls.append((loaded, lineage))
+                self._reused_calls.append((loaded, nested_ledger_id))
 
     def _roll_back_nested_call(self, candidate: _Candidate, loaded: LoadedCall, *, is_ordered: bool) -> None:
         call_id = loaded.call.call_id
         # A call that resumed a suspended one is listed after the nested calls that it inherited. Those may therefore be
         # scheduled already, and lack only their parent.
         if call_id in self._ids_to_undo:
-            self._steps[call_id] = self._steps[call_id]._replace(parent_lineage=candidate.parent_lineage)
+            self._steps[call_id] = self._steps[call_id]._replace(parent_ledger_id=candidate.parent_ledger_id)
             return
         # If the scope also lists this call directly, it keeps the position and group that it has there.
         selected = self._selected.get(call_id)
         if selected is not None and selected.listed.is_owned(loaded.call):
-            candidate = selected._replace(parent_lineage=candidate.parent_lineage)
+            candidate = selected._replace(parent_ledger_id=candidate.parent_ledger_id)
         if not is_ordered:
-            candidate = candidate._replace(group=UNORDERED)
+            candidate = candidate._replace(order_group=UNORDERED)
         self._roll_back_as_opener(candidate, loaded)
 
     # ---- rule 3: keyed calls are all or nothing ----------------------------------------------------------------------
@@ -333,7 +339,7 @@ class _PlanBuilder:
                 return self._block_if_intact(path, Blocker(NotUndoneReason.EXPIRED))
             if not isinstance(parent, LoadedCall):
                 break
-            parent = self._inputs.resumed_by.get(parent.lineage, parent)
+            parent = self._inputs.resumed_by.get(parent.nested_ledger_id, parent)
             if parent.call.call_id in self._scope.requester_ids:
                 break  # a running tool may undo its own nested calls
             path.append(parent)
@@ -343,7 +349,7 @@ class _PlanBuilder:
 
     def _block_if_intact(self, path: Sequence[LoadedCall], blocker: Blocker) -> Blocker | _AncestorCheck:
         """Once the undo of any call on the path has started, blocking can no longer keep the keyed call intact."""
-        undos_started = [self._get_or_request_undo_started(link.lineage) for link in path]
+        undos_started = [self._get_or_request_undo_started(link.nested_ledger_id) for link in path]
         if any(undos_started):
             return _AncestorCheck.UNBLOCKED
         return _AncestorCheck.PENDING if None in undos_started else blocker
@@ -357,11 +363,11 @@ class _PlanBuilder:
             self._pending.calls[listed.call_id] = listed
         return loaded
 
-    def _get_or_request_undo_started(self, lineage: str) -> bool | None:
+    def _get_or_request_undo_started(self, nested_ledger_id: str) -> bool | None:
         """Return whether a call's undo has started, which shows in its ledger being closed."""
-        has_undo_started = self._inputs.has_undo_started.get(lineage)
+        has_undo_started = self._inputs.has_undo_started.get(nested_ledger_id)
         if has_undo_started is None:
-            self._pending.ledgers_to_read[lineage] = None
+            self._pending.ledgers_to_read[nested_ledger_id] = None
         return has_undo_started
 
     def _resolve_candidate(self, candidate: _Candidate) -> LoadedCall | None:
@@ -373,10 +379,10 @@ class _PlanBuilder:
 
     def _set_step(self, candidate: _Candidate, loaded: LoadedCall | None, blocker: Blocker | None) -> None:
         call_id = candidate.listed.call_id
-        parent_lineage = candidate.parent_lineage
-        if parent_lineage is None and call_id in self._steps:
-            parent_lineage = self._steps[call_id].parent_lineage
-        self._steps[call_id] = UndoStep(candidate.listed, loaded, blocker, parent_lineage, candidate.group)
+        parent_ledger_id = candidate.parent_ledger_id
+        if parent_ledger_id is None and call_id in self._steps:
+            parent_ledger_id = self._steps[call_id].parent_ledger_id
+        self._steps[call_id] = UndoStep(candidate.listed, loaded, blocker, parent_ledger_id, candidate.order_group)
         self._positions[call_id] = candidate.position
 
 

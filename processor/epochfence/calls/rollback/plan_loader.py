@@ -58,7 +58,7 @@ class PlanLoader:
     @property
     def _plan_id(self) -> str:
         """Identifies the plan across restarts: the id of the rollback, or of the parent's ledger. May be empty."""
-        return self.scope.group
+        return self.scope.plan_id
 
     async def load_steps(self) -> list[UndoStep]:
         """Return the final steps of the plan, newest call first."""
@@ -97,12 +97,12 @@ class PlanLoader:
     async def _load_resuming_run(self, loaded: LoadedCall) -> None:
         """Record which call, if any, has taken over the nested calls of a tool that paused for user input.
 
-        The tool continues as a new call, which inherits the ledger of nested calls (its id is the `lineage`). The plan
+        The tool continues as a new call, which inherits the ledger of nested calls. The plan
         would otherwise undo them along with the paused call, although the new one relies on them.
         """
         run = await self._reader.find_resuming_run(loaded)
         if run is not None:
-            self.inputs.resumed_by[run.lineage] = run
+            self.inputs.resumed_by[run.nested_ledger_id] = run
 
     def _add_pointer(self, call_id: str, pointer: int) -> None:
         """Save the pointer of a call that is unread or appeared to have expired, and make the plan read it again."""
@@ -137,7 +137,7 @@ class PlanLoader:
 
     async def _release_holds(self, released: tuple[str, list[holds.Holder]]) -> None:
         call_id, holders = released
-        updates = [partial(holds.build_release, holder=holder, group=self._plan_id) for holder in holders]
+        updates = [partial(holds.build_release, holder=holder, plan_id=self._plan_id) for holder in holders]
         await self._update_holds(call_id, *updates)
 
     def _request_last_released(self) -> None:

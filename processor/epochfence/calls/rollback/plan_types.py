@@ -17,11 +17,11 @@ from epochfence.calls.rollback.reports import Blocker
 from epochfence.clients.outcomes import Failed
 from epochfence.protocol.conventions.holds import Holder, HoldState
 from epochfence.protocol.conventions.ledgers import to_label
-from epochfence.protocol.conventions.relations import KEY_LABEL, LINEAGE_LABEL, Order
+from epochfence.protocol.conventions.relations import KEY_LABEL, RESUMED_FROM_LABEL, Order
 from epochfence.protocol.events import ToolCall
 
 UNORDERED = ""
-"""The `group` of a step whose undo may run out of order."""
+"""The `order_group` of a step whose undo may run out of order."""
 
 
 class CallListing(NamedTuple):
@@ -44,18 +44,18 @@ class LoadedCall(NamedTuple):
     call: ToolCall
 
     @property
-    def lineage(self) -> str:
+    def nested_ledger_id(self) -> str:
         """The id of the ledger that lists this call's nested calls. Parents and holders go by this id.
 
         Undoing the call begins by closing that ledger, so that no nested call can be added behind the plan's back.
         """
-        return self.call.labels.get(LINEAGE_LABEL) or to_label(str(to_call_ref(self.state)))
+        return self.call.labels.get(RESUMED_FROM_LABEL) or to_label(str(to_call_ref(self.state)))
 
     @property
     def is_suspended(self) -> bool:
         """Whether the tool stopped to ask for user input. It has no effect itself, but its nested calls may.
 
-        A later call resumes it and inherits its lineage. The log records a suspension as a failure. The loader turns
+        A later call resumes it and inherits its ledger. The log records a suspension as a failure. The loader turns
         every other failure into NO_EFFECT, unless it is `unsettled`, which means that a late effect awaits its undo.
         """
         return isinstance(self.state, Failed) and not self.state.unsettled
@@ -79,11 +79,11 @@ class PlanInputs:
 
     calls: dict[str, LoadedCall | MissingCall] = field(default_factory=dict)
     resumed_by: dict[str, LoadedCall] = field(default_factory=dict)
-    """By lineage: the call that resumed a suspended one."""
+    """By nested_ledger_id: the call that resumed a suspended one."""
     nested_calls: dict[str, Sequence[CallListing]] = field(default_factory=dict)
-    """By lineage: the calls in a closed ledger, oldest first."""
+    """By nested_ledger_id: the calls in a closed ledger, oldest first."""
     has_undo_started: dict[str, bool] = field(default_factory=dict)
-    """By lineage: whether the call's ledger is closed."""
+    """By nested_ledger_id: whether the call's ledger is closed."""
     holds: dict[str, HoldState] = field(default_factory=dict)
     """The holds of each keyed call, by call_id. `should_undo` means that all were released or overridden."""
     last_released: Sequence[CallListing] | None = ()
@@ -102,8 +102,8 @@ class ScopeKind(Enum):
 
 class RollbackScope(NamedTuple):
     kind: ScopeKind
-    group: str = ""
-    """The plan's id, stored with its releases: the rollback's call_id, the parent's lineage, or "" for ONE_CALL."""
+    plan_id: str = ""
+    """The plan's id, stored with its releases: the rollback's call_id, the parent's ledger id, or "" for ONE_CALL."""
     listed: Sequence[CallListing] = ()
     """The selected calls, oldest first."""
     requester_ids: Collection[str] = ()
@@ -120,16 +120,18 @@ class UndoStep(NamedTuple):
     listed: CallListing
     loaded: LoadedCall | None
     blocker: Blocker | None = None
-    parent_lineage: str | None = None
+    parent_ledger_id: str | None = None
     """Set if the parent call is being undone too."""
-    group: str = UNORDERED
-    """The rollback (call_id) or parent (lineage) whose calls the audit expects to be undone newest first."""
+    order_group: str = UNORDERED
+    """The rollback (call_id) or parent (nested_ledger_id) whose calls the audit expects to be undone newest first."""
 
     @property
     def order(self) -> Order:
         """The value of the undo call's ORDER label."""
         assert self.loaded is not None, "a forgotten call is not undone"
-        return Order(self.loaded.state.incarnation, self.listed.entry_number if self.group else 0, self.group)
+        return Order(
+            self.loaded.state.incarnation, self.listed.entry_number if self.order_group else 0, self.order_group
+        )
 
 
 @dataclass
@@ -139,7 +141,7 @@ class PendingIO:
     calls: dict[str, CallListing] = field(default_factory=dict)
     ledgers_to_read: dict[str, None] = field(default_factory=dict)
     ledgers_to_close: dict[str, None] = field(default_factory=dict)
-    """Both are ordered sets of lineages."""
+    """Both are ordered sets of nested_ledger_ids."""
     releases: dict[str, list[Holder]] = field(default_factory=dict)
     """By call_id: the holders to release. An empty list only reads the holds."""
     override_call_id: str | None = None

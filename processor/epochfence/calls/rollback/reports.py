@@ -1,4 +1,4 @@
-"""The report that a rollback returns (`TakenBack`), and the reasons why a call may not have been undone."""
+"""The report that a rollback returns, and the reasons why a call may not have been undone."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -76,6 +76,9 @@ class TakenBack:
         return "\n".join(lines)
 
 
+RollbackReport = TakenBack
+
+
 def format_complete_since(complete_since: datetime) -> str:
     since = f"{complete_since:%Y-%m-%d %H:%M:%S} UTC"
     return f"This is complete from {since} on. If the conversation had earlier calls, the log has forgotten them."
@@ -94,8 +97,8 @@ class UndoResult(NamedTuple):
         return NotUndone(self.call_id, self.tool, str(self.blocker))
 
 
-def build_report(results: Iterable[UndoResult]) -> TakenBack:
-    report = TakenBack()
+def build_report(results: Iterable[UndoResult]) -> RollbackReport:
+    report = RollbackReport()
     for result in results:
         report.add(result.to_report_entry())
     return report

@@ -74,7 +74,7 @@ def to_outcome_pointer(state: CallState) -> int | None:
 async def record_nested_outcome(call_log: CallLog, parent: Run, tool: str, state: CallState) -> None:
     """Save a nested call's pointer as it completes, since it may expire while its parent is still running.
 
-    The pointer goes into the parent's ledger of nested calls, which is named by `parent.lineage`. This is best effort:
+    The pointer goes into the parent's ledger of nested calls. This is best effort:
     without the pointer, undoing the call after it expires needs an operator.
     """
     if call_log.expires_by_time:
@@ -97,7 +97,7 @@ class PlanRetention:
     def __init__(self, call_log: CallLog, scope: RollbackScope) -> None:
         self._call_log = call_log
         self._scope = scope
-        plan_id = scope.group  # empty if the plan undoes a single call
+        plan_id = scope.plan_id  # empty if the plan undoes a single call
         self._pointer_ledger = call_log.ledger(ledgers.rollback_index(plan_id)) if plan_id else None
 
         self.pointers: dict[str, int] = {}
@@ -126,13 +126,13 @@ class PlanRetention:
         if self._scope.kind is ScopeKind.NESTED_CALLS:
             self._saved_in_other_ledgers[call_id] = pointer
 
-    async def record_aborted(self, call_id: str, parent_lineage: str | None) -> None:
+    async def record_aborted(self, call_id: str, parent_ledger_id: str | None) -> None:
         """Store NOTHING_TO_UNDO for a call that the plan aborted, for both this plan and the parent's undo."""
         if not self._call_log.expires_by_time or self.pointers.get(call_id) == NOTHING_TO_UNDO:
             return
         entry = RollbackIndexEntry({call_id: NOTHING_TO_UNDO})
-        for group in sorted(filter(None, {self._scope.group, parent_lineage})):
-            await self._call_log.ledger(ledgers.rollback_index(group)).append(entry, keep_ms=UNDO_KEEP_MS)
+        for plan_id in sorted(filter(None, {self._scope.plan_id, parent_ledger_id})):
+            await self._call_log.ledger(ledgers.rollback_index(plan_id)).append(entry, keep_ms=UNDO_KEEP_MS)
         self.pointers.update(entry.result_seqs)
         self._saved_in_own_ledger.update(entry.result_seqs)
 
@@ -228,12 +228,12 @@ class PlanRetention:
             return
         loaded_calls = [loaded for loaded in inputs.calls.values() if isinstance(loaded, LoadedCall)]
         await run_in_batches(loaded_calls, self._retain_call)
-        parent_lineages = [lineage for lineage, nested in inputs.nested_calls.items() if nested]
-        await run_in_batches(parent_lineages, self._retain_nested_ledger)
+        parent_ledger_ids = [nested_ledger_id for nested_ledger_id, nested in inputs.nested_calls.items() if nested]
+        await run_in_batches(parent_ledger_ids, self._retain_nested_ledger)
         # A call that several callers share is undone only when the last of them releases its *hold*, as in reference
         # counting. The plan lists the calls for which it did so in one more ledger.
         if any(call_holds.last_release is not None for call_holds in inputs.holds.values()):
-            await _extend_lifetime(self._call_log.ledger(holds.last_released_ledger(self._scope.group)))
+            await _extend_lifetime(self._call_log.ledger(holds.last_released_ledger(self._scope.plan_id)))
         await run_in_batches(self._already_undone, lambda success: mark_undo_opened(self._call_log, success))
         for call_id, loaded in inputs.calls.items():
             if loaded is MissingCall.NO_EFFECT:
@@ -258,8 +258,8 @@ class PlanRetention:
             for name in () if start is None else start.entry.claims:
                 await _extend_lifetime(self._call_log.ledger(ledgers.resource_claims(name)))
 
-    async def _retain_nested_ledger(self, lineage: str) -> None:
-        await _extend_lifetime(self._call_log.ledger(ledgers.nested_calls(lineage)))
+    async def _retain_nested_ledger(self, nested_ledger_id: str) -> None:
+        await _extend_lifetime(self._call_log.ledger(ledgers.nested_calls(nested_ledger_id)))
 
     async def _store_pointers(self) -> None:
         stored = self._saved_in_other_ledgers | self._saved_in_own_ledger

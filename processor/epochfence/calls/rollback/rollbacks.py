@@ -11,7 +11,7 @@ The call runtime drives `Rollbacks` in this order:
    `find_matching_rollback` finds.
 3. `_execute` resolves the range to calls (`load_scope`), and has `RollbackExecutor` undo them, newest first. It is
    reached both from `run` and from `compensate`, which is called in the process that picks up the compensation.
-4. `run` returns a report (`TakenBack`) of what was and was not undone.
+4. `run` returns a report of what was and was not undone.
 
 Finished calls expire from the log, usually before the ledger does. An entry may therefore name a call that no longer
 exists, or whose id a newer call has reused. An *opening* is the entry that created a call, as opposed to a retry of it.
@@ -34,7 +34,7 @@ from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.plan import build_replaced_steps
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.plan_types import CallListing, RollbackScope, ScopeKind, UndoStep
-from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, TakenBack, UndoResult, build_report
+from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, RollbackReport, UndoResult, build_report
 from epochfence.calls.rollback.reused_ids import find_rollbacks_with_reusable_outcomes, read_opening_records
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.turn_order import TurnId, TurnOrder, hash_turn_id, validate_turn_id
@@ -149,7 +149,7 @@ def _split_selected_and_kept(
     for opening in openings:
         requested = opening.entry
         is_nested_in_kept_call = requested.parent_id in kept_ids
-        is_rerun_of_kept_call = requested.first_run in kept_ids
+        is_rerun_of_kept_call = requested.rerun_of in kept_ids
         if is_nested_in_kept_call or is_rerun_of_kept_call:
             kept_ids.add(requested.call_id)
         elif selection.covers(opening.number) and requested.call_id not in selection.asking:
@@ -342,7 +342,9 @@ class Rollbacks:
 
     # ---- execution ---------------------------------------------------------------------------------------------------
 
-    async def run_after_turn(self, conversation: str, turn: TurnId | None, requester_ids: Iterable[str]) -> TakenBack:
+    async def run_after_turn(
+        self, conversation: str, turn: TurnId | None, requester_ids: Iterable[str]
+    ) -> RollbackReport:
         """Roll back the calls after a chat turn, superseding the current agent run."""
         selection = await self.select_after_turn(conversation, turn, requester_ids)
         if selection is not None:
@@ -352,9 +354,9 @@ class Rollbacks:
             what_to_do="nothing, if its first message never arrived. Otherwise check the conversation's id",
         )
         empty_range = RollbackRange(conversation, after=None, incarnation=None, after_entry=0, until_entry=0)
-        return TakenBack(complete_since=await self.complete_since(empty_range))
+        return RollbackReport(complete_since=await self.complete_since(empty_range))
 
-    async def run(self, selection: RollbackRange, *, supersedes: bool = False) -> TakenBack:
+    async def run(self, selection: RollbackRange, *, supersedes: bool = False) -> RollbackReport:
         """Roll back the selected calls. Cancelling this coroutine does not stop the rollback."""
         existing = await self.find_matching_rollback(selection, supersedes=supersedes)
         rollback_id = new_rollback_id() if existing is None else existing.call_id

@@ -65,11 +65,11 @@ class UndoForecaster:
         """Forecast the steps in the order in which they run: newest first, and nested calls before their parent."""
         rows = []
         ids_to_undo = set[str]()
-        blocked_parents = set[str | None]()  # by `lineage`, the id by which nested calls refer to their parent
+        blocked_parents = set[str | None]()  # by `nested_ledger_id`, the id by which nested calls refer to their parent
         is_newer_undo_pending = False
         for step in steps:
             row = await self.build_row(step, ids_to_undo)
-            has_blocked_nested_call = step.loaded is not None and step.loaded.lineage in blocked_parents
+            has_blocked_nested_call = step.loaded is not None and step.loaded.nested_ledger_id in blocked_parents
             if has_blocked_nested_call and not row.is_blocked and row.forecast is not Forecast.UNDONE:
                 row = row._replace(forecast=Forecast.NESTED_CALL_BLOCKED)
             elif row.forecast is Forecast.WILL_UNDO and is_newer_undo_pending:
@@ -78,7 +78,7 @@ class UndoForecaster:
             if not row.is_blocked:
                 ids_to_undo.add(step.listed.call_id)
             elif not row.is_held:
-                blocked_parents.add(step.parent_lineage)
+                blocked_parents.add(step.parent_ledger_id)
             rows.append(row)
         return rows
 

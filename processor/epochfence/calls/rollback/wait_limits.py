@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from epochfence.calls.rollback.plan_types import LoadedCall, UndoStep
 from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL, LINEAGE_LABEL
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL, RESUMED_FROM_LABEL
 
 WAIT_FOR_OLDER_S = 5.0
 """Long enough for a healthy undo, so that undos normally stay in order even across different resources."""
@@ -27,19 +27,19 @@ class RollbackParent(NamedTuple):
     """The call whose nested calls are being rolled back. Each of them is an `UndoStep`."""
 
     ref: CallRef
-    lineage: str  # the id of the list of its nested calls, whose steps have it as `parent_lineage`
+    nested_ledger_id: str  # the id of the list of its nested calls, whose steps have it as `parent_ledger_id`
     is_resumed: bool  # it inherited that list from a run that paused for user input
 
 
 def find_possibly_older_calls(parent: RollbackParent, steps: Sequence[UndoStep]) -> list[LoadedCall]:
     """Return the calls that `parent` did not open, plus those with resources that may predate a resumed run."""
-    by_lineage = _index_by_lineage(steps)
+    by_ledger_id = _index_by_ledger_id(steps)
     older = []
     for step in steps:
         if step.loaded is None or step.blocker is not None:  # the call has expired, or cannot be undone
             continue
-        path = _path_to_root(step, by_lineage)
-        is_descendant = path[-1].parent_lineage == parent.lineage
+        path = _path_to_root(step, by_ledger_id)
+        is_descendant = path[-1].parent_ledger_id == parent.nested_ledger_id
         has_resumed_ancestor = parent.is_resumed or any(map(_is_resumed, path[1:]))
         if not is_descendant or (has_resumed_ancestor and CLAIMS_LABEL in step.loaded.call.labels):  # it has resources
             older.append(step.loaded)
@@ -56,7 +56,7 @@ def compute_wait_limits_s(
 
     `held_resources` belong to `parent` and its ancestors. `claims_by_call_id` covers the possibly older calls.
     """
-    by_lineage = _index_by_lineage(steps)
+    by_ledger_id = _index_by_ledger_id(steps)
     limits_s: dict[str, float] = {}
     for step in steps:
         claims = claims_by_call_id.get(step.listed.call_id)
@@ -65,24 +65,26 @@ def compute_wait_limits_s(
             continue
         is_blocked = any(name in held_resources for name in claims)  # so its undo waits for the parent's
         limit_s = 0 if is_blocked else WAIT_FOR_OLDER_S
-        for path_step in _path_to_root(step, by_lineage):
+        for path_step in _path_to_root(step, by_ledger_id):
             call_id = path_step.listed.call_id
             limits_s[call_id] = min(limit_s, limits_s.get(call_id, limit_s))
     return limits_s
 
 
-def _index_by_lineage(steps: Sequence[UndoStep]) -> dict[str | None, UndoStep]:
-    return {step.loaded.lineage: step for step in steps if step.loaded is not None}
+def _index_by_ledger_id(steps: Sequence[UndoStep]) -> dict[str | None, UndoStep]:
+    return {step.loaded.nested_ledger_id: step for step in steps if step.loaded is not None}
 
 
 def _is_resumed(step: UndoStep) -> bool:
-    return step.loaded is not None and LINEAGE_LABEL in step.loaded.call.labels  # the label names an inherited lineage
+    return (
+        step.loaded is not None and RESUMED_FROM_LABEL in step.loaded.call.labels
+    )  # the label names an inherited nested_ledger_id
 
 
-def _path_to_root(step: UndoStep, by_lineage: Mapping[str | None, UndoStep]) -> list[UndoStep]:
+def _path_to_root(step: UndoStep, by_ledger_id: Mapping[str | None, UndoStep]) -> list[UndoStep]:
     """Return the step followed by the steps of its ancestors, whose undos wait for it."""
     path = [step]
     # Parent labels can form a cycle.
-    while (parent := by_lineage.get(path[-1].parent_lineage)) is not None and parent not in path:
+    while (parent := by_ledger_id.get(path[-1].parent_ledger_id)) is not None and parent not in path:
         path.append(parent)
     return path

@@ -50,7 +50,7 @@ from epochfence.clients.outcomes import Escalated
 from epochfence.clients.undo_slots import UndoSlots
 from epochfence.protocol.conventions import ledgers, relations
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
-from epochfence.protocol.conventions.finishing import is_finishing
+from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import CLAIMS_LABEL, KEY_LABEL, KEY_RUN_LABEL, is_undo
@@ -145,11 +145,11 @@ class CompensationAttempt:
         """How far the call's deadline was extended while its tool waited for nested undos."""
 
     async def run(self) -> None:
-        if is_finishing(self._target.labels):
+        if uses_forward_recovery(self._target.labels):
             self._tool_attempts = await self._try_to_keep_effect()
         elif self._tool.idempotent:
             ledger = AttemptLedger(self._call_log, self._target.ref, Attempts(), finishes=False)
-            self._tool_attempts = await ledger.set_outcome(AttemptOutcome.DROPPED)  # no retry can start after this
+            self._tool_attempts = await ledger.set_outcome(AttemptOutcome.UNKNOWN)  # no retry can start after this
         tool_run = self._services.open_calls.runs.get(self._dispatch.call_id)
         if tool_run is not None:
             tool_run.apply(RunEvent.ABORTED)
@@ -310,14 +310,14 @@ class CompensationAttempt:
         if self._have_all_attempts_failed(attempts):
             inputs = replace(inputs, had_no_effect=True)
         effect_possible_until_ms = attempts.lands_until_ms
-        if is_finishing(self._target.labels):
+        if uses_forward_recovery(self._target.labels):
             inputs = replace(inputs, deadline_ms=0)  # `attempts` covers the deadlines of all of them
             effect_possible_until_ms = settled_at_ms(attempts, inputs.settle_ms)
         may_be_in_flight = not inputs.has_result or (attempts.started_count > 1 and self._tool.idempotent)
         return replace(inputs, other_attempts_land_ms=effect_possible_until_ms if may_be_in_flight else 0)
 
     def _have_all_attempts_failed(self, attempts: Attempts) -> bool:
-        is_one_failure_enough = not is_finishing(self._target.labels) and attempts.started_count == 1
+        is_one_failure_enough = not uses_forward_recovery(self._target.labels) and attempts.started_count == 1
         if is_one_failure_enough and self._recovery.require_live_call(self._dispatch).has_failed_late:
             return True
         return attempts.outcome is AttemptOutcome.NO_EFFECT and not self._is_caused_by_late_result()

@@ -15,7 +15,7 @@ from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.token import FenceToken
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import LINEAGE_LABEL
+from epochfence.protocol.conventions.relations import RESUMED_FROM_LABEL
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,12 +28,12 @@ class UndoTarget:
 
     @property
     def nested_ledger_id(self) -> str:
-        return self.labels.get(LINEAGE_LABEL, str(self.ref))
+        return self.labels.get(RESUMED_FROM_LABEL, str(self.ref))
 
     @property
     def is_resumed(self) -> bool:
         """Whether it continues after user input. It then inherits nested calls, even if its tool never starts."""
-        return LINEAGE_LABEL in self.labels
+        return RESUMED_FROM_LABEL in self.labels
 
 
 async def load_successful_target(services: Services, dispatch: CompensationRun) -> UndoTarget:

@@ -28,7 +28,7 @@ class AttemptOutcome(StrEnum):
     """A result arrived after the call was fenced, and its effect is kept."""
     NO_EFFECT = "absent"
     """No attempt had an effect, and none still can."""
-    DROPPED = "dropped"
+    UNKNOWN = "dropped"
     """The outcome could not be determined. The call is undone or escalated."""
     ROLLED_BACK = "taken back"
     """The effect is no longer wanted. The call is undone or escalated."""

@@ -49,11 +49,11 @@ class DoubtResolution(StrEnum):
     KEPT_BY_PERSON = "kept_by_person"
 
 
-def is_finishing(labels: Mapping[str, str]) -> bool:
+def uses_forward_recovery(labels: Mapping[str, str]) -> bool:
     return FINISH_LABEL in labels
 
 
-def opens_finishing_call(open_decision: Decision) -> bool:
+def opens_with_forward_recovery(open_decision: Decision) -> bool:
     return open_decision.input.event_id.endswith(_FINISHING_CALL_SUFFIX)
 
 

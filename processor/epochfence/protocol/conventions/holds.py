@@ -25,10 +25,10 @@ from epochfence.protocol.conventions.ledgers import CallRef, EmptyEntry, Ledger
 
 
 class Holder(NamedTuple):
-    """A tool call or transaction. `lineage` names its ledger of nested calls, and is None in entries from 0.3.0."""
+    """A tool call or transaction. `nested_ledger_id` is None in entries from 0.3.0."""
 
     call_id: str
-    lineage: str | None = None
+    nested_ledger_id: str | None = None
 
 
 OPENER: Final = Holder("")
@@ -46,19 +46,23 @@ class RepeatRequest:
     def to_fields(self) -> dict[str, Any]:
         if self.holder is None:
             return {"conversation": self.conversation, "outer": None}
-        return {"conversation": self.conversation, "outer": self.holder.call_id, "lineage": self.holder.lineage}
+        return {
+            "conversation": self.conversation,
+            "outer": self.holder.call_id,
+            "lineage": self.holder.nested_ledger_id,
+        }
 
 
 @dataclass(frozen=True, slots=True)
 class HoldRelease:
-    """Drops a hold. `group` identifies the rollback, or the parent call being undone, that wrote the entry."""
+    """Drops a hold. `plan_id` identifies the rollback, or the parent call being undone, that wrote the entry."""
 
     holder: Holder
-    group: str
+    plan_id: str
     is_last: bool
 
     def to_fields(self) -> dict[str, Any]:
-        fields = {**_LEGACY_REQUIRED_FIELDS, "release": self.holder, "group": self.group}
+        fields = {**_LEGACY_REQUIRED_FIELDS, "release": self.holder, "group": self.plan_id}
         return {**fields, "withheld": True} if self.is_last else fields
 
 
@@ -114,9 +118,9 @@ class LastReleased(MappedEntry):
     result_seq: Annotated[int | None, JsonKey("note")]
 
 
-def last_released_ledger(group: str) -> Ledger[LastReleased]:
+def last_released_ledger(plan_id: str) -> Ledger[LastReleased]:
     """Return the ledger in which a rollback finds shared calls still to undo once their last holder is undone."""
-    return Ledger(f"last-released/{group}", LastReleased.from_fields)
+    return Ledger(f"last-released/{plan_id}", LastReleased.from_fields)
 
 
 @dataclass(slots=True)
@@ -169,8 +173,8 @@ def _apply_repeat_request(state: HoldState, request: RepeatRequest, parent_id: s
     state.was_shared = True
 
 
-def build_release(state: HoldState, holder: Holder, group: str) -> HoldRelease | None:
+def build_release(state: HoldState, holder: Holder, plan_id: str) -> HoldRelease | None:
     """Return the entry that releases the hold, or None if there is nothing to release. Releasing is idempotent."""
     if state.should_undo or holder not in state.holders:
         return None
-    return HoldRelease(holder, group, is_last=len(state.holders) == 1)
+    return HoldRelease(holder, plan_id, is_last=len(state.holders) == 1)

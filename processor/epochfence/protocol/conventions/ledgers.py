@@ -115,7 +115,7 @@ class CallRequested(RequestMetadata):
     agent: str  # the prefix of the agent's tool names
     parent_id: str | None = None
     step: str | None = None  # the name of the enclosing step (one model message, or a `fence.step` block)
-    first_run: str | None = None  # the original call_id, if that call left no effect and is made again under a new id
+    rerun_of: str | None = None  # the original call_id, if that call left no effect and is made again under a new id
     metadata: Fields = field(default_factory=dict)
     """Extra fields from a framework adapter or the MCP proxy."""
     request_digest: str | None = None
@@ -123,11 +123,11 @@ class CallRequested(RequestMetadata):
 
     @property
     def first_id(self) -> str:
-        return self.first_run or self.call_id
+        return self.rerun_of or self.call_id
 
     def to_fields(self) -> dict[str, Any]:
         call_fields = _drop_none(call=self.call_id, tool=self.tool, outer=self.parent_id, agent=self.agent)
-        identity_fields = _drop_none(step=self.step, first=self.first_run, target=self.request_digest)
+        identity_fields = _drop_none(step=self.step, first=self.rerun_of, target=self.request_digest)
         return {**call_fields, **self.metadata, **identity_fields}
 
     def to_request_dict(self, *, is_awaited: bool) -> dict[str, Any]:
@@ -163,7 +163,7 @@ class RollbackStarted(MappedEntry):
 
 
 @dataclass(frozen=True, slots=True)
-class CallUnreported:
+class InterimReported:
     """The caller stopped waiting before the call ended. The outcome must be reported in a later turn."""
 
     call_id: str
@@ -183,8 +183,8 @@ class CallUnreported:
 
 
 @dataclass(frozen=True, slots=True)
-class CallReported:
-    """The outcome of a `CallUnreported` call was delivered to the conversation."""
+class OutcomeReported:
+    """The outcome of a `InterimReported` call was delivered to the conversation."""
 
     call_id: str
     agent: str
@@ -238,7 +238,7 @@ class TurnMark:
 
 
 ConversationEntry = (
-    CallRequested | CallRolledBack | CallWaiting | RollbackStarted | CallUnreported | CallReported | TurnMark
+    CallRequested | CallRolledBack | CallWaiting | RollbackStarted | InterimReported | OutcomeReported | TurnMark
 )
 
 _RESERVED_FIELDS = frozenset(
@@ -251,14 +251,14 @@ def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
     parent_id = fields.get("outer")
     metadata = {name: value for name, value in fields.items() if name not in _RESERVED_FIELDS}
     if "call" in fields:
-        step, first_run, digest = fields.get("step"), fields.get("first"), fields.get("target")
-        return CallRequested(fields["call"], fields["tool"], agent, parent_id, step, first_run, metadata, digest)
+        step, rerun_of, digest = fields.get("step"), fields.get("first"), fields.get("target")
+        return CallRequested(fields["call"], fields["tool"], agent, parent_id, step, rerun_of, metadata, digest)
     if "awaited" in fields:
         expects_escalation, expects_undo = fields.get("person", False), fields.get("not_done", False)
         call_id, tool = fields["awaited"], fields["tool"]
-        return CallUnreported(call_id, tool, agent, parent_id, metadata, expects_escalation, expects_undo)
+        return InterimReported(call_id, tool, agent, parent_id, metadata, expects_escalation, expects_undo)
     if "told" in fields:
-        return CallReported(fields["told"], agent, fields.get("request"))
+        return OutcomeReported(fields["told"], agent, fields.get("request"))
     if "taken_back" in fields:
         return CallRolledBack.from_fields(fields)
     if "waits" in fields:
@@ -280,25 +280,25 @@ class TurnReceipt(MappedEntry):
     All fields except the bookmarks (positions in the conversation ledger) are digests.
     """
 
-    turn: str
+    turn_digest: Annotated[str, JsonKey("turn")]
     """All user messages."""
-    text: str
+    text_digest: Annotated[str, JsonKey("text")]
     """The newest user message."""
-    base: str
+    previous_turn_digest: Annotated[str, JsonKey("base")]
     """The user messages answered before this turn."""
     bookmark: str | None = None
     """The position seen by the turn's last model request."""
     end_bookmark: Annotated[str | None, JsonKey("end")] = None
     """The position at the end of the turn, which may include a call that the model never saw."""
-    reply: str = ""
+    reply_digest: Annotated[str, JsonKey("reply")] = ""
     """The model's final text."""
-    tool_call: str = ""
+    tool_call_digest: Annotated[str, JsonKey("tool_call")] = ""
     """The id of the turn's last tool call."""
-    base_reply: str = ""
+    previous_reply_digest: Annotated[str, JsonKey("base_reply")] = ""
     """The model's last reply before this turn."""
-    attachments: str = ""
+    attachments_digest: Annotated[str, JsonKey("attachments")] = ""
     """The attachments of the user message."""
-    message: str = ""
+    message_id_digest: Annotated[str, JsonKey("message")] = ""
     """The framework's id for the user message."""
 
 
@@ -334,12 +334,12 @@ class NestedCallEntry(MappedEntry):
     """The `seq` of the decision with the result, or NOTHING_TO_UNDO. Locates the call after its record expires."""
 
 
-def nested_calls(lineage: str) -> Ledger[NestedCallEntry]:
+def nested_calls(nested_ledger_id: str) -> Ledger[NestedCallEntry]:
     """Return the ledger of the calls that a tool made. Its undo closes the ledger, so that it misses none of them.
 
-    `lineage` is the parent's `CallRef` as a string. A parent that resumes after user input keeps the paused call's.
+    The id is the parent's `CallRef` as a string. A parent that resumes after user input keeps the paused call's.
     """
-    return Ledger(f"inner/{to_label(lineage)}", NestedCallEntry.from_fields, is_needed_for_undo=True)
+    return Ledger(f"inner/{to_label(nested_ledger_id)}", NestedCallEntry.from_fields, is_needed_for_undo=True)
 
 
 # ---- Resource claims -------------------------------------------------------------------------------------------------
@@ -454,9 +454,9 @@ class RollbackIndexEntry(MappedEntry):
     result_seqs: Annotated[Mapping[str, int], JsonKey("notes", parse=dict)]
 
 
-def rollback_index(group: str) -> Ledger[RollbackIndexEntry]:
-    """Return the ledger that lets `group` (a rollback, or a parent's undo) find calls that expire while it runs."""
-    return Ledger(f"reach/{group}", RollbackIndexEntry.from_fields)
+def rollback_index(plan_id: str) -> Ledger[RollbackIndexEntry]:
+    """Return the ledger that lets `plan_id` (a rollback, or a parent's undo) find calls that expire while it runs."""
+    return Ledger(f"reach/{plan_id}", RollbackIndexEntry.from_fields)
 
 
 def undo_opened(call_ref: CallRef) -> Ledger[EmptyEntry]:

@@ -26,7 +26,7 @@ CLAIMS_LABEL = "~claims"
 """The number of resources that the call locks."""
 KEY_LABEL, KEY_RUN_LABEL = "~key", "~key run"
 """For a call with a deduplication key: the id of the key's first run, and this run's number."""
-LINEAGE_LABEL = "~lineage"
+RESUMED_FROM_LABEL = "~lineage"
 """On a rerun after user input: the earlier run whose nested calls it inherits."""
 ORDER_LABEL = "~order"
 """On undo calls: a serialized `Order`, which `audit verify` checks."""
@@ -35,7 +35,15 @@ FINISH_LABEL = "~finish"
 SUCCESS_LABEL = "~success"
 """On undo calls: the sequence number of a decision showing the original success, in case that call expires."""
 TRACE_ID, SPAN_ID = "trace_id", "span_id"
-_INTERNAL_LABELS = (CLAIMS_LABEL, KEY_LABEL, KEY_RUN_LABEL, LINEAGE_LABEL, ORDER_LABEL, FINISH_LABEL, SUCCESS_LABEL)
+_INTERNAL_LABELS = (
+    CLAIMS_LABEL,
+    KEY_LABEL,
+    KEY_RUN_LABEL,
+    RESUMED_FROM_LABEL,
+    ORDER_LABEL,
+    FINISH_LABEL,
+    SUCCESS_LABEL,
+)
 RESERVED_LABELS = frozenset({CONVERSATION_LABEL, PARENT_LABEL, UNDOES_LABEL, TRACE_ID, SPAN_ID, *_INTERNAL_LABELS})
 TRANSACTION, ROLLBACK = "transaction", "rollback"
 """Names of the built-in tools, which are also the prefixes of their call_ids."""

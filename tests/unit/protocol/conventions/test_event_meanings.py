@@ -180,7 +180,11 @@ def test_neither_a_stale_success_nor_a_failure_ends_a_doubt():
 def test_a_finishing_call_is_known_by_its_label_and_by_its_opening(finishes):
     remark = start_election.format_start_window(30_000) + "\nfinish" * finishes
     opened = call(event_id=id_with(remark), labels={"~finish": "undo"} if finishes else {})
-    assert finishing.is_finishing(opened.labels) == finishing.opens_finishing_call(Log().say(opened)) == finishes
+    assert (
+        finishing.uses_forward_recovery(opened.labels)
+        == finishing.opens_with_forward_recovery(Log().say(opened))
+        == finishes
+    )
 
 
 # ---- failed undos, no effect and questions --------------------------------------------------------------------------

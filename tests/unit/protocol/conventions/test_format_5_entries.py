@@ -21,7 +21,7 @@ def test_the_names_never_change():
         (RECEIPTS, ledgers.TurnReceipt("a", "b", "c", None, "e"), {"turn": "a", "text": "b", "base": "c", "end": "e"}),
         (
             RECEIPTS,
-            ledgers.TurnReceipt("a", "b", "", None, reply="r", tool_call="t", base_reply="s"),
+            ledgers.TurnReceipt("a", "b", "", None, reply_digest="r", tool_call_digest="t", previous_reply_digest="s"),
             {"turn": "a", "text": "b", "base": "", "reply": "r", "tool_call": "t", "base_reply": "s"},
         ),
     ],

@@ -10,10 +10,8 @@ from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.holds import ForcedUndo, Holder, HoldRelease, LegacyWithheldMark, RepeatRequest
 from epochfence.protocol.conventions.ledgers import (
     CallRef,
-    CallReported,
     CallRequested,
     CallRolledBack,
-    CallUnreported,
     CallWaiting,
     Claim,
     ClaimPosition,
@@ -21,8 +19,10 @@ from epochfence.protocol.conventions.ledgers import (
     EqualCall,
     Heartbeat,
     HistoryAddition,
+    InterimReported,
     NestedCallEntry,
     NewestRun,
+    OutcomeReported,
     RollbackIndexEntry,
     RollbackStarted,
     StartEntry,
@@ -65,9 +65,7 @@ STORED = [
     (CONVERSATION, CallRequested("c", "t", ""), '{"call": "c", "tool": "t", "agent": ""}'),
     (
         CONVERSATION,
-        CallRequested(
-            "c", "t", "a/", parent_id="o", step="s", first_run="f", metadata={"id": "x"}, request_digest="ab"
-        ),
+        CallRequested("c", "t", "a/", parent_id="o", step="s", rerun_of="f", metadata={"id": "x"}, request_digest="ab"),
         '{"call":"c", "tool":"t", "agent":"a/", "outer":"o", "step":"s", "first":"f", "id":"x", "target":"ab"}',
     ),
     (CONVERSATION, CallRolledBack("c", "t", ""), '{"taken_back": "c", "tool": "t", "agent": ""}'),
@@ -75,11 +73,11 @@ STORED = [
     (CONVERSATION, RollbackStarted("r", ""), '{"rollback": "r", "agent": ""}'),
     (
         CONVERSATION,
-        CallUnreported("c", "t", "", "o", {"id": "x"}),
+        InterimReported("c", "t", "", "o", {"id": "x"}),
         '{"awaited": "c", "tool": "t", "agent": "", "outer": "o", "id": "x"}',
     ),
-    (CONVERSATION, CallReported("c", "", None), '{"told": "c", "agent": ""}'),
-    (CONVERSATION, CallReported("c", "", {}), '{"told": "c", "agent": "", "request": {}}'),
+    (CONVERSATION, OutcomeReported("c", "", None), '{"told": "c", "agent": ""}'),
+    (CONVERSATION, OutcomeReported("c", "", {}), '{"told": "c", "agent": "", "request": {}}'),
     (ADDED, HistoryAddition("ab", [{"role": "user"}]), '{"after": "ab", "items": [{"role": "user"}]}'),
     (INNER, NestedCallEntry("d", "t", "c"), '{"call": "d", "tool": "t", "outer": "c"}'),
     (
@@ -160,7 +158,7 @@ def test_an_entry_that_has_none_of_the_types_is_skipped(ledger, fields):
 
 
 def test_a_later_run_has_the_first_id_of_the_first_run():
-    assert CallRequested("c", "t", "").first_id == CallRequested("d", "t", "", first_run="c").first_id == "c"
+    assert CallRequested("c", "t", "").first_id == CallRequested("d", "t", "", rerun_of="c").first_id == "c"
 
 
 def test_a_long_name_is_cut_between_characters_and_stays_distinct():

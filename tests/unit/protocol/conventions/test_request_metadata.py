@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.protocol.conventions import proxy_entries, request_metadata
-from epochfence.protocol.conventions.ledgers import CallRef, CallReported, CallRequested
+from epochfence.protocol.conventions.ledgers import CallRef, CallRequested, OutcomeReported
 from epochfence.protocol.conventions.request_metadata import ModelCallRef, RequestView
 
 
@@ -25,7 +25,7 @@ def test_model_call_metadata_round_trips():
 
 
 def test_step_metadata_round_trips():
-    request = CallReported("c", "", request_metadata.build_step_metadata("c1", "book")).to_request_dict()
+    request = OutcomeReported("c", "", request_metadata.build_step_metadata("c1", "book")).to_request_dict()
     assert request == {"tool_call": ["c1", "book"], "call": "c"}
     assert RequestView(request).is_step_call
 
