@@ -54,6 +54,8 @@ HOT = (
     "audit/verification/snapshots.py",
     "audit/verification/call_rules.py",
     "audit/archive.py",
+    "audit/live_sources.py",
+    "audit/missing_data.py",
     "audit/unreplayable_calls.py",
 )
 WANTED = os.environ.get("EPOCHFENCE_COMPILE", "")

@@ -9,8 +9,8 @@ import pytest
 
 from epochfence.agents import Fence, fenced, this_call
 from epochfence.audit import open_cluster
-from epochfence.audit.archive import ClusterSource, FileSource
 from epochfence.audit.export import export
+from epochfence.audit.live_sources import ClusterSource, FileSource
 from epochfence.audit.verification.verifier import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.ledgers import Ledgers

@@ -12,9 +12,9 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from epochfence.audit.archive import ClusterSource
 from epochfence.audit.export import export
-from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.export_source import ExportSource
+from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.verification.verifier import prove
 from epochfence.log.kafka.options import admin_config
 from epochfence.settings import load_settings

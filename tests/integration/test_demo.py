@@ -15,7 +15,7 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from epochfence.audit.archive import ClusterSource
+from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.verification.findings import FindingKind
 from epochfence.audit.verification.verifier import prove
 from epochfence.log.kafka.options import admin_config

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.audit import escalated_calls
-from epochfence.audit.archive import ClusterSource
 from epochfence.audit.escalated_calls import EscalatedCalls
+from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.verification.verifier import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway, connect
 from epochfence.clients.connections import kafka, kafka_feed

@@ -2,8 +2,8 @@
 
 import pytest
 
-from epochfence.audit.archive import ClusterSource, FileSource
 from epochfence.audit.export import export
+from epochfence.audit.live_sources import ClusterSource, FileSource
 from epochfence.audit.verification.verifier import prove
 from epochfence.errors import UsageError
 from epochfence.operations.importing.source import ImportSource

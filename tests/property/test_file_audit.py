@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.audit.archive import FileSource
+from epochfence.audit.live_sources import FileSource
 from epochfence.audit.verification.verifier import prove
 from epochfence.engine.file.table import parse_table_row
 from epochfence.errors import LogError, UsageError

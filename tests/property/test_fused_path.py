@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.export_source import ExportSource
 from epochfence.engine.closed_calls_on_disk import has_lingering_effect
 from epochfence.engine.fused.calls import TEMPLATES
 from epochfence.engine.fused.path import SUPPORTED_RULES_VERSIONS

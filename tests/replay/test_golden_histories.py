@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from epochfence.audit.export_manifest import read_manifest
-from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.export_source import ExportSource
 from epochfence.audit.verification.findings import FindingKind
 from epochfence.audit.verification.verifier import prove
 from epochfence.log.interface import LogRecord

@@ -10,7 +10,7 @@ import pytest
 
 from epochfence.agents import Fence, fenced
 from epochfence.audit import export_files, make_report, open_export
-from epochfence.audit.archive import FileSource
+from epochfence.audit.live_sources import FileSource
 from epochfence.audit.verification.verifier import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.connections import file_reading

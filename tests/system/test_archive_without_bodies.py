@@ -13,7 +13,7 @@ import pytest
 from epochfence.audit import open_export
 from epochfence.audit.erasure import ERASED
 from epochfence.audit.export import export
-from epochfence.audit.export_reading import list_segments
+from epochfence.audit.segmented_archive import list_segments
 from epochfence.clients import Compensator, FileJournal, MemoryJournal, Planner, ToolGateway, connect
 from epochfence.clients.journal.interfaces import Done
 from epochfence.errors import ClusterError

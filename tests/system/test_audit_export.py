@@ -23,7 +23,7 @@ from epochfence.audit import export_files
 from epochfence.audit.archive import Extent
 from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
-from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.export_source import ExportSource
 from epochfence.audit.verification.verifier import create_proof, prove, verify_in_parallel
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, LogRecord

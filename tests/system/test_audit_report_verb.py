@@ -14,7 +14,7 @@ import pytest
 from rich.cells import cell_len
 
 from epochfence import Fence, fenced
-from epochfence.audit.archive import FileSource
+from epochfence.audit.live_sources import FileSource
 from epochfence.audit.render.report import MAX_CALLS_PER_LIST, render_report_page, to_timeline_file_name, write_pages
 from epochfence.audit.report import make_report
 from epochfence.protocol.vocabulary import Orphans, Outcome

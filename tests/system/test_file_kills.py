@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.audit.archive import FileSource, read_inputs
+from epochfence.audit.archive import read_inputs
+from epochfence.audit.live_sources import FileSource
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.function_runner import ToolRun
 from tests.support.logs.file_log import address, end_processors, proof_of, run

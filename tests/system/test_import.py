@@ -2,9 +2,9 @@
 
 import pytest
 
-from epochfence.audit.archive import FileSource
 from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
+from epochfence.audit.live_sources import FileSource
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import LogFile
 from epochfence.operations.importing.source import ImportSource

@@ -7,7 +7,7 @@ Suppose a booking times out, is undone, and then succeeds after all. That *orpha
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from epochfence.audit.archive import Decided
+from epochfence.audit.archive import DecodedDecision
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 from epochfence.stories.call_view import CallView
 
@@ -35,7 +35,7 @@ class CallInRange:
     compensation_offset: int | None = None
     """The input offset of the successful undo that ended the call."""
 
-    def apply(self, decided: Decided) -> None:
+    def apply(self, decided: DecodedDecision) -> None:
         decision = decided.decision
         view = self.view
         is_first_in_range = view.status is None

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import cache
 from typing import NamedTuple
 
-from epochfence.audit.archive import Archive, create_decision_reader
+from epochfence.audit.archive import LogSource, create_decision_reader
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
 from epochfence.protocol.conventions.reason_codes import parse_event_reason
@@ -84,7 +84,7 @@ class _ErasureBounds(NamedTuple):
 class ErasedLogView:
     """A view of `source` that erases the transactions before `before_ms` as they are read."""
 
-    def __init__(self, source: Archive, before_ms: int) -> None:
+    def __init__(self, source: LogSource, before_ms: int) -> None:
         self._source = source
         self.prefix = source.prefix
         self.facts = source.facts
@@ -113,7 +113,7 @@ class ErasedLogView:
 
 
 class _ErasedHistory:
-    def __init__(self, source: Archive, partition: int, end_offsets: Mapping[str, int]) -> None:
+    def __init__(self, source: LogSource, partition: int, end_offsets: Mapping[str, int]) -> None:
         self._source = source.partition(partition)
         self._end_offsets = end_offsets
         self._event_decoders = dict(zip(source.facts.input_topics, build_event_decoders(source.lookup), strict=True))

@@ -12,7 +12,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from epochfence.audit.archive import Archive, ClusterSource, read_decisions_in
+from epochfence.audit.archive import LogSource, read_decisions_in
+from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.snapshot_escalations import read_snapshot_escalations
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import fetch_offset_for_time
@@ -33,7 +34,7 @@ _MAX_SAMPLED_TOOLS = 20
 class DecisionTailer:
     """Tails the decisions topic. `positions` maps each partition to the next offset to read."""
 
-    def __init__(self, log: Archive, positions: Mapping[int, int]) -> None:
+    def __init__(self, log: LogSource, positions: Mapping[int, int]) -> None:
         self._log = log
         self.positions = dict(positions)
 
@@ -56,7 +57,7 @@ class EscalatedCalls:
     Raises ClusterError if the cluster is unreachable, and LogError if a record is corrupt.
     """
 
-    def __init__(self, log: Archive) -> None:
+    def __init__(self, log: LogSource) -> None:
         self._log = log
         self._summaries: dict[str, Story] = {}
         self._calls_to_load: dict[str, int] = {}
@@ -149,7 +150,7 @@ def _with_latest_undo_failure(summary: Story, decision: Decision) -> Story:
     return summary
 
 
-def read_unfinished_calls(log: Archive, partition: int) -> Iterator[tuple[LogRecord, CallRecord | None]]:
+def read_unfinished_calls(log: LogSource, partition: int) -> Iterator[tuple[LogRecord, CallRecord | None]]:
     """Yield a partition's epoch table as (record, decoded call). The call is None for tombstones and checkpoints.
 
     Later records supersede earlier ones with the same key. Closed calls without a late effect may be omitted. Raises
@@ -175,7 +176,7 @@ def read_unfinished_calls(log: Archive, partition: int) -> Iterator[tuple[LogRec
             ) from error
 
 
-def find_tools_without_undo(log: Archive, calls: Iterable[tuple[str | None, str, int]]) -> set[str]:
+def find_tools_without_undo(log: LogSource, calls: Iterable[tuple[str | None, str, int]]) -> set[str]:
     """Return the tools whose newest call in `calls` has no undo, or an empty set if the log is unreadable.
 
     Each call is given as (tool, call_id, any timestamp within its lifetime).

@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence import __version__
-from epochfence.audit.archive import Archive, create_decision_reader
+from epochfence.audit.archive import LogSource, create_decision_reader
 from epochfence.audit.export_files import ContainerWriter, RecordEncoder, build_record_schema
 from epochfence.audit.export_manifest import (
     ExportedFile,
@@ -51,7 +51,7 @@ _PROGRESS_INTERVAL_RECORDS = 2_000
 
 
 def export(
-    log: Archive,
+    log: LogSource,
     directory: Path,
     requested: RequestedRange | None = None,
     progress: ProgressCallback = lambda partition, topic, records: None,
@@ -173,7 +173,7 @@ class _ExportFileWriter:
 class _PartitionExport:
     """Exports one partition. `manifest_entry` and `rules_version` are valid after `run`."""
 
-    def __init__(self, log: Archive, partition: int, requested: RequestedRange, writer: _ExportFileWriter) -> None:
+    def __init__(self, log: LogSource, partition: int, requested: RequestedRange, writer: _ExportFileWriter) -> None:
         self._log = log
         self._partition = partition
         self._requested = requested

@@ -1,4 +1,4 @@
-"""Read the records and schemas in an export's Avro files, for `export_reading.ExportSource`.
+"""Read the records and schemas in an export's Avro files, for `ExportSource`.
 
 An export has one file per topic-partition, and a manifest with each file's size, SHA-256, offsets and record count. A
 file that contradicts the manifest raises LogError. Files are streamed one block at a time.

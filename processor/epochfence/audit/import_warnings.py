@@ -7,9 +7,10 @@ input events by offset, so an import must reproduce every input offset, includin
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from epochfence.audit.archive import Archive, describe_missing_data
+from epochfence.audit.archive import LogSource
 from epochfence.audit.export_manifest import ExportedFile, Manifest
-from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.export_source import ExportSource
+from epochfence.audit.missing_data import describe_missing_data
 from epochfence.wire.schemas import INPUT_TOPICS
 
 _MAX_EXAMPLES = 3
@@ -20,7 +21,7 @@ def count_skipped_offsets(manifest: Manifest) -> int:
     return sum(file.next_offset - file.records for file in _get_input_files(manifest))
 
 
-def find_kafka_import_blocker(export: Archive, manifest: Manifest) -> str | None:
+def find_kafka_import_blocker(export: LogSource, manifest: Manifest) -> str | None:
     """Return why Kafka cannot take the export, or None. Only a gap of one before the first record is a problem."""
     for file in _get_input_files(manifest):
         if file.records != file.next_offset:

@@ -10,7 +10,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import Archive, Decided, describe_missing_data, read_decisions
+from epochfence.audit.archive import DecodedDecision, LogSource, read_decisions
+from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.audit.what_if import CAVEAT, Position
 from epochfence.protocol.ledgers import is_ledger_decision
@@ -111,7 +112,7 @@ class LastWriterWins:
 
 
 def last_writer_wins(
-    archive: Archive,
+    archive: LogSource,
     partitions: Iterable[int] | None = None,
     within: TimeRange = ALL_TIME,
     *,
@@ -141,13 +142,13 @@ class _PartitionSimulation:
         self._committed: dict[str, tuple[int, NaiveState]] = {}
         """call_id -> (seq of the latest decision, real outcome), for committed calls."""
 
-    def run(self, decisions: Iterable[Decided]) -> None:
+    def run(self, decisions: Iterable[DecodedDecision]) -> None:
         for decided in decisions:
             if self._call_id in (None, decided.decision.call_id):
                 self._apply(decided)
         self._compare_final_states()
 
-    def _apply(self, decided: Decided) -> None:
+    def _apply(self, decided: DecodedDecision) -> None:
         decision = decided.decision
         call_id = decided.decision.call_id
         if decision.is_question or is_ledger_decision(decision):  # a state query, or the clients' bookkeeping
@@ -165,7 +166,7 @@ class _PartitionSimulation:
             # Not committed. Any stored outcome belongs to an earlier use of this call_id.
             self._committed.pop(call_id, None)
 
-    def _record_ghost_write(self, decided: Decided) -> None:
+    def _record_ghost_write(self, decided: DecodedDecision) -> None:
         decision = decided.decision
         if decision.verdict is Verdict.REJECT:
             self._result.rejected += 1

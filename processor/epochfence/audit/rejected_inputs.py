@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import Archive, ClusterSource, read_records_at, read_sealed
+from epochfence.audit.archive import LogSource, read_records_at, read_sealed
 from epochfence.audit.export_reading import get_live_log
+from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.errors import AccessError, ClusterError
 from epochfence.log.interface import Bounds, LiveHistory, LogRecord
@@ -45,12 +46,12 @@ class RejectedInput(NamedTuple):
     decision: Decision | None
 
 
-def fetch_strays(log: Archive) -> list[StrayRecords]:
+def fetch_strays(log: LogSource) -> list[StrayRecords]:
     live_log = get_live_log(log)
     return live_log.fetch_stray_records() if isinstance(live_log, ClusterSource) else []
 
 
-def fetch_offset_ranges(log: Archive, within: TimeRange = ALL_TIME) -> OffsetRanges:
+def fetch_offset_ranges(log: LogSource, within: TimeRange = ALL_TIME) -> OffsetRanges:
     """Map a time range to offsets, capped at the last stable offset so that open transactions do not block reads."""
     histories = {(log.facts.decisions_topic, partition): log.partition(partition) for partition in log.partitions}
     for topic, partition, _ in fetch_strays(log):
@@ -68,7 +69,7 @@ def limit_to_newest(ranges: OffsetRanges, max_offsets: int) -> OffsetRanges:
     return {key: Bounds(max(start, end - max_offsets), end) for key, (start, end) in ranges.items()}
 
 
-def read_rejected(log: Archive, ranges: OffsetRanges) -> Iterator[RejectedInput]:
+def read_rejected(log: LogSource, ranges: OffsetRanges) -> Iterator[RejectedInput]:
     """Yield the rejected inputs in `ranges`. Corrupt decisions are left to `audit verify`. Raises ClusterError."""
     for (topic, partition), bounds in ranges.items():
         if topic != log.facts.decisions_topic:
@@ -79,7 +80,7 @@ def read_rejected(log: Archive, ranges: OffsetRanges) -> Iterator[RejectedInput]
             yield from _fetch_events(log, partition, batch)
 
 
-def _read_sender_faults(log: Archive, partition: int, bounds: Bounds) -> Iterator[Decision]:
+def _read_sender_faults(log: LogSource, partition: int, bounds: Bounds) -> Iterator[Decision]:
     decoder = OutputDecoder(log.lookup)
     for record in read_sealed(log, partition, bounds):
         try:
@@ -100,7 +101,7 @@ def _may_be_rejection(record: LogRecord) -> bool:
     return read_long(value, position)[0] == _REJECT_AVRO_INDEX
 
 
-def _fetch_events(log: Archive, partition: int, decisions: list[Decision]) -> Iterator[RejectedInput]:
+def _fetch_events(log: LogSource, partition: int, decisions: list[Decision]) -> Iterator[RejectedInput]:
     events: dict[tuple[str, int], Event | None] = {}
     for topic, decode in zip(log.facts.input_topics, build_event_decoders(log.lookup), strict=True):
         offsets = [decision.input.offset for decision in decisions if decision.input.topic == topic]
@@ -113,7 +114,7 @@ def _fetch_events(log: Archive, partition: int, decisions: list[Decision]) -> It
         yield RejectedInput(kind, decision.call_id, decision.input, event, decision)
 
 
-def _read_strays(log: Archive, topic: str, partition: int, bounds: Bounds) -> Iterator[RejectedInput]:
+def _read_strays(log: LogSource, topic: str, partition: int, bounds: Bounds) -> Iterator[RejectedInput]:
     decode = build_event_decoders(log.lookup)[log.facts.input_topics.index(topic)]
     for record in log.partition(partition).read(topic, *bounds):
         event = decode(record.key, record.value)

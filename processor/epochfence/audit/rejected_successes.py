@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import Archive
+from epochfence.audit.archive import LogSource
 from epochfence.audit.rejected_inputs import (
     OffsetRanges,
     RejectedInput,
@@ -173,7 +173,7 @@ class Rejections:
         }
 
 
-def read_rejections(log: Archive, ranges: OffsetRanges, call_ids: Collection[str] | None = None) -> Rejections:
+def read_rejections(log: LogSource, ranges: OffsetRanges, call_ids: Collection[str] | None = None) -> Rejections:
     """Collect the rejections in `ranges`, optionally only for `call_ids`. Raises ClusterError or LogError."""
     rejections = Rejections()
     with suppress(Stopped):
@@ -191,7 +191,7 @@ def read_rejections(log: Archive, ranges: OffsetRanges, call_ids: Collection[str
     return rejections
 
 
-def _read_call_decisions(log: Archive, successes: Sequence[RejectedSuccess]) -> dict[str, list[Decision]]:
+def _read_call_decisions(log: LogSource, successes: Sequence[RejectedSuccess]) -> dict[str, list[Decision]]:
     """Read the decisions of each affected call, omitting calls whose partition is unavailable."""
     by_partition: dict[int, set[str]] = {}
     for success in successes:

@@ -17,10 +17,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import Archive, Decided, FileSource, describe_missing_data, read_decisions
+from epochfence.audit.archive import DecodedDecision, LogSource, read_decisions
 from epochfence.audit.call_in_range import CallInRange, WaitStart
 from epochfence.audit.escalated_calls import EscalatedCalls, find_tools_without_undo
 from epochfence.audit.export_reading import get_live_log
+from epochfence.audit.live_sources import FileSource
+from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.outcome_counts import CallIndex, Group
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.protocol.decisions import Decision
@@ -469,7 +471,7 @@ MAX_SOURCE_SCAN_OFFSETS = 10_000
 
 
 def make_report(
-    archive: Archive,
+    archive: LogSource,
     partitions: Iterable[int] | None = None,
     within: TimeRange = ALL_TIME,
     *,
@@ -509,7 +511,7 @@ def make_report(
     return report
 
 
-def add_earlier_escalations(log: Archive, report: Report) -> None:
+def add_earlier_escalations(log: LogSource, report: Report) -> None:
     """Add the calls still escalated from before an open-ended range. Raises ClusterError or LogError."""
     since_ms, until_ms = report.asked
     if since_ms is None or until_ms is not None:
@@ -528,7 +530,7 @@ def add_earlier_escalations(log: Archive, report: Report) -> None:
     report.without_undo |= without_undo.difference(report.may_stand_by_tool)
 
 
-def _summarize_non_final_undos(log: Archive, tallies: Iterable["_PartitionTally"]) -> list[NotFinal]:
+def _summarize_non_final_undos(log: LogSource, tallies: Iterable["_PartitionTally"]) -> list[NotFinal]:
     count_by_tool = Counter[str | None]()
     sources_by_tool = dict[str | None, set[str]]()
     for tally in tallies:
@@ -542,7 +544,7 @@ def _summarize_non_final_undos(log: Archive, tallies: Iterable["_PartitionTally"
     return [NotFinal(tool, count, tuple(sorted(sources_by_tool[tool]))) for tool, count in count_by_tool.most_common()]
 
 
-def _read_compensation_sources(log: Archive, partition: int, offsets: Sequence[int]) -> dict[int | None, str]:
+def _read_compensation_sources(log: LogSource, partition: int, offsets: Sequence[int]) -> dict[int | None, str]:
     """Map offsets to their Compensation's `source`, omitting deleted records and those beyond the scan limit."""
     if not offsets:
         return {}
@@ -587,7 +589,7 @@ class _PartitionTally:
         self.non_final_undos: list[tuple[str | None, int | None]] = []
         """(tool, Compensation offset) for each call that succeeded after a compensation declared final."""
 
-    def add(self, decided: Decided) -> None:
+    def add(self, decided: DecodedDecision) -> None:
         """Count the next decision, unless it only answers a state query or serves the clients' bookkeeping."""
         report = self._report
         decision = decided.decision
@@ -601,7 +603,7 @@ class _PartitionTally:
         tracked = self._update_call(decided) if decision.call_seq else None  # 0: the decision belongs to no call
         self._record_problems(decided, tracked)
 
-    def _record_problems(self, decided: Decided, tracked: CallInRange | None) -> None:
+    def _record_problems(self, decided: DecodedDecision, tracked: CallInRange | None) -> None:
         report = self._report
         decision = decided.decision
         call = CallName(self.partition, decision.call_id) if tracked is None else self._to_call_name(tracked.view)
@@ -635,7 +637,7 @@ class _PartitionTally:
     def _to_call_name(self, view: CallView) -> CallName:
         return CallName(self.partition, view.call_id, view.incarnation, view.tool or None)
 
-    def _update_call(self, decided: Decided) -> CallInRange:
+    def _update_call(self, decided: DecodedDecision) -> CallInRange:
         decision = decided.decision
         call = self._calls.get(decision.call_id)
         if call is None or not call.view.is_continued_by(decision):  # a new or reused call_id
@@ -700,7 +702,7 @@ class _PartitionTally:
         self._late_results[key] = Late(call, 1 if previous is None else previous.times + 1, decision.seq, longest_ms)
 
 
-def _record_occurrence(entries: dict[_CallKey, Noted], call: CallName, decided: Decided) -> None:
+def _record_occurrence(entries: dict[_CallKey, Noted], call: CallName, decided: DecodedDecision) -> None:
     key = call.call_id, call.incarnation
     count = entries[key].times + 1 if key in entries else 1
     entries[key] = Noted(call, count, decided.decision.seq, decided.timestamp_ms)

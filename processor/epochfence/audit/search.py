@@ -14,7 +14,7 @@ from itertools import chain
 from typing import NamedTuple
 from uuid import UUID
 
-from epochfence.audit.archive import Archive, read_decisions
+from epochfence.audit.archive import LogSource, read_decisions
 from epochfence.audit.outcome_counts import CallIndex, OutcomeFilter
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.text_matcher import TextMatcher
@@ -56,7 +56,7 @@ class _Candidates(NamedTuple):
 
 
 def find_calls(
-    log: Archive,
+    log: LogSource,
     text: str = "",
     call_filter: OutcomeFilter = _NO_FILTER,
     within: TimeRange = ALL_TIME,
@@ -91,7 +91,7 @@ def find_calls(
 
 def _pick_newest_matches(
     index: CallIndex,
-    log: Archive,
+    log: LogSource,
     matches: Iterator[tuple[str, int, bool]],
     call_filter: OutcomeFilter,
     within: TimeRange,
@@ -114,18 +114,18 @@ def _pick_newest_matches(
     return _Candidates(newest, total, partial_matches)
 
 
-def _read_filtered_summaries(log: Archive, calls: list[tuple[str, int]], call_filter: OutcomeFilter) -> list[Story]:
+def _read_filtered_summaries(log: LogSource, calls: list[tuple[str, int]], call_filter: OutcomeFilter) -> list[Story]:
     since_ms = max(0, min((timestamp_ms for _, timestamp_ms in calls), default=0) - MAX_CLOCK_SKEW_MS)
     return list(filter(call_filter.matches, read_summaries(log, [call_id for call_id, _ in calls], since_ms)))
 
 
-def _index_call_states(index: CallIndex, log: Archive, within: TimeRange) -> None:
+def _index_call_states(index: CallIndex, log: LogSource, within: TimeRange) -> None:
     for partition in log.partitions:
         for decided in read_decisions(log, partition, within):
             index.add(decided.decision)
 
 
-def _scan_for_text(log: Archive, matcher: TextMatcher, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
+def _scan_for_text(log: LogSource, matcher: TextMatcher, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
     """Yield (call_id, timestamp_ms, is_whole_word) for each matching input event."""
     for partition in log.partitions:
         history = log.partition(partition)
@@ -146,7 +146,7 @@ def parse_call_uuid(text: str) -> str | None:
     return str(uuid) if uuid.version == 5 else None
 
 
-def _scan_for_uuid(log: Archive, uuid: str, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
+def _scan_for_uuid(log: LogSource, uuid: str, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
     """Like `_scan_for_text`, for a call UUID. The log does not store it, so it is derived from idempotency keys."""
     for partition in log.partitions:
         for decided in read_decisions(log, partition, within):
@@ -170,7 +170,7 @@ def _get_searchable_fields(event: Event) -> list[bytes]:
     return []
 
 
-def read_tool_names(log: Archive) -> set[str]:
+def read_tool_names(log: LogSource) -> set[str]:
     topic = log.facts.input_topics[0]  # tool-calls
     decode = build_event_decoders(log.lookup)[0]
     tools = set[str]()

@@ -9,7 +9,7 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import NamedTuple
 
-from epochfence.audit.archive import ClusterSource
+from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.summaries import build_summaries, fetch_input_events
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision

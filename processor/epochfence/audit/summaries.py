@@ -18,7 +18,7 @@ from itertools import chain
 from math import inf
 from urllib.parse import quote
 
-from epochfence.audit.archive import Archive, read_records_at, read_sealed, require_decision
+from epochfence.audit.archive import LogSource, read_records_at, read_sealed, require_decision
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
 from epochfence.errors import AccessError
 from epochfence.log.interface import SearchableHistory
@@ -37,7 +37,7 @@ _MAX_NESTING_DEPTH = 4
 
 
 def read_summaries(
-    log: Archive, call_ids: Collection[str], since_ms: int | None = None, last_seqs: Mapping[int, int] | None = None
+    log: LogSource, call_ids: Collection[str], since_ms: int | None = None, last_seqs: Mapping[int, int] | None = None
 ) -> list[Story]:
     """Read the summaries of these calls, ordered by start time. A call's id or its undo call's id both select it.
 
@@ -50,7 +50,7 @@ def read_summaries(
     return _load_parent_states(log, _merge_with_undo_targets(log, summaries))
 
 
-def _merge_with_undo_targets(log: Archive, selected: list[Story]) -> list[Story]:
+def _merge_with_undo_targets(log: LogSource, selected: list[Story]) -> list[Story]:
     """Like `merge_undos`, but first read the calls that are rolled back by a selected undo call and are missing.
 
     A search since Tuesday, for example, selects the undo call without its target, Monday's booking.
@@ -68,7 +68,7 @@ def _merge_with_undo_targets(log: Archive, selected: list[Story]) -> list[Story]
     return [summary for summary in merged if summary.undo_call_id or is_selected(summary)]
 
 
-def _load_parent_states(log: Archive, summaries: list[Story]) -> list[Story]:
+def _load_parent_states(log: LogSource, summaries: list[Story]) -> list[Story]:
     """Set `outer_state` on each successful call that has an ancestor being undone or waiting for an operator.
 
     Such a call's own decisions say only "done", which would hide that it may be about to be undone. `Story.outer` is
@@ -151,7 +151,7 @@ def build_summaries(decisions_and_events: Iterable[tuple[Decision, Event | None]
 
 
 def _read_unmerged(
-    log: Archive, call_ids: Collection[str], since_ms: int | None, last_seqs: Mapping[int, int] | None = None
+    log: LogSource, call_ids: Collection[str], since_ms: int | None, last_seqs: Mapping[int, int] | None = None
 ) -> list[Story]:
     """Read the summaries of exactly these ids, without merging undo calls. For the limits, see `read_summaries`."""
     keys_by_partition: dict[int, set[bytes]] = {}
@@ -166,7 +166,7 @@ def _read_unmerged(
     return [summary for summary in summaries if summary.has_state]
 
 
-def _read_full_histories(log: Archive, partition: int, keys: set[bytes], since_ms: int | None) -> list[Decision]:
+def _read_full_histories(log: LogSource, partition: int, keys: set[bytes], since_ms: int | None) -> list[Decision]:
     """Return all decisions, including older ones, of the incarnations that have a decision since `since_ms`."""
     recent = list(read_decisions_by_key(log, partition, keys, since_ms))
     opened_in_range = {decision.incarnation for decision in recent if decision.call_seq == 1}  # a call's first decision
@@ -180,7 +180,7 @@ def _read_full_histories(log: Archive, partition: int, keys: set[bytes], since_m
     return [decision for decision in history if (decision.call_id, decision.incarnation) in selected]
 
 
-def read_decisions_by_key(log: Archive, partition: int, keys: set[bytes], since_ms: int | None) -> Iterator[Decision]:
+def read_decisions_by_key(log: LogSource, partition: int, keys: set[bytes], since_ms: int | None) -> Iterator[Decision]:
     history = log.partition(partition)
     topic = log.facts.decisions_topic
     bounds = fetch_offset_bounds(history, topic, TimeRange(since_ms))
@@ -194,7 +194,7 @@ def read_decisions_by_key(log: Archive, partition: int, keys: set[bytes], since_
             yield require_decision(decode_logged_decision(record, decoder), topic, partition)
 
 
-def _fetch_scan_start_ms(log: Archive, partition: int, incarnation: int) -> int | None:
+def _fetch_scan_start_ms(log: LogSource, partition: int, incarnation: int) -> int | None:
     """Return a timestamp safely before the call opened, or None if its ToolCall is unreadable."""
     topic = log.facts.input_topics[0]  # tool-calls
     with suppress(AccessError):
@@ -204,7 +204,7 @@ def _fetch_scan_start_ms(log: Archive, partition: int, incarnation: int) -> int 
 
 
 def fetch_input_events(
-    log: Archive, partition: int, decisions: list[Decision]
+    log: LogSource, partition: int, decisions: list[Decision]
 ) -> Iterator[tuple[Decision, Event | None]]:
     """Pair each decision with its input event, or with None if that is not needed, deleted or denied by ACLs."""
     events: dict[tuple[str, int], Event | None] = {}
@@ -225,7 +225,7 @@ def _needs_event(decision: Decision) -> bool:
     return decision.verdict is Verdict.OPEN or decision.outcome is Outcome.FAILED
 
 
-def read_conversation(log: Archive, conversation: str, within: TimeRange) -> list[Story]:
+def read_conversation(log: LogSource, conversation: str, within: TimeRange) -> list[Story]:
     """Read the summaries of a conversation's calls that opened in the range. Raises like `read_summaries`.
 
     This scans `tool-calls` for their ids first. A ToolCall names its conversation in a label or as part of its call id.

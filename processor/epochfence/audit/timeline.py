@@ -13,15 +13,9 @@ from enum import StrEnum
 from itertools import pairwise
 from typing import Any
 
-from epochfence.audit.archive import (
-    Archive,
-    GapDetector,
-    MissingDecision,
-    read_records_at,
-    read_sealed,
-    require_decision,
-)
+from epochfence.audit.archive import LogSource, MissingDecision, read_records_at, read_sealed, require_decision
 from epochfence.audit.erasure import is_marked_erased
+from epochfence.audit.missing_data import GapDetector
 from epochfence.audit.render.messages import explain_decision, format_dispatch
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, build_summaries, read_summaries
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
@@ -216,7 +210,7 @@ class Timeline:
         }
 
 
-def read_timeline(archive: Archive, call_id: str, within: TimeRange = ALL_TIME) -> Timeline | None:
+def read_timeline(archive: LogSource, call_id: str, within: TimeRange = ALL_TIME) -> Timeline | None:
     """Read a call's timeline, or return None if it has no decision in the range.
 
     Events sent to the wrong partition are not included. Raises ClusterError if the cluster is unreachable, LogError if
@@ -227,7 +221,7 @@ def read_timeline(archive: Archive, call_id: str, within: TimeRange = ALL_TIME) 
 
 
 def read_timelines(
-    log: Archive, partition: int, call_ids: Collection[str], within: TimeRange = ALL_TIME
+    log: LogSource, partition: int, call_ids: Collection[str], within: TimeRange = ALL_TIME
 ) -> dict[str, Timeline]:
     """Read several timelines in one scan of a partition. Calls without any moments are omitted."""
     history = log.partition(partition)
@@ -275,7 +269,7 @@ def _summarize_latest_incarnation(moments: Iterable[Moment]) -> Story | None:
     return summaries[-1] if summaries and summaries[-1].has_state else None
 
 
-def _load_rollback_states(log: Archive, timelines: dict[str, Timeline]) -> dict[str, Timeline]:
+def _load_rollback_states(log: LogSource, timelines: dict[str, Timeline]) -> dict[str, Timeline]:
     """Update the summaries of successful calls that were later rolled back, directly or through a parent call.
 
     A rollback is logged under another call_id, so the call's own decisions do not show it.
@@ -291,7 +285,7 @@ def _load_rollback_states(log: Archive, timelines: dict[str, Timeline]) -> dict[
     return timelines
 
 
-def covers_full_history(log: Archive, call_id: str, within: TimeRange) -> bool:
+def covers_full_history(log: LogSource, call_id: str, within: TimeRange) -> bool:
     """Whether reading this range is guaranteed to find every decision about the call."""
     partition = partition_for_key(call_id.encode(), log.facts.partition_count)
     extent = log.partitions[partition]
@@ -300,7 +294,7 @@ def covers_full_history(log: Archive, call_id: str, within: TimeRange) -> bool:
 
 
 def _read_call_decisions(
-    log: Archive, partition: int, keys: Container[bytes | None], within: TimeRange
+    log: LogSource, partition: int, keys: Container[bytes | None], within: TimeRange
 ) -> tuple[list[tuple[LogRecord, Decision]], MissingDecision | None]:
     """Return the decisions with these keys, and the last gap in the scanned range."""
     history = log.partition(partition)
@@ -319,7 +313,7 @@ def _read_call_decisions(
 
 
 def _read_input_records(
-    log: Archive, history: PartitionHistory, decisions: Iterable[Decision]
+    log: LogSource, history: PartitionHistory, decisions: Iterable[Decision]
 ) -> dict[tuple[str, int], LogRecord]:
     """Return the inputs of these decisions by (topic, offset), omitting deleted ones."""
     input_refs = [decision.input for decision in decisions]

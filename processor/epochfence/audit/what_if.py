@@ -17,8 +17,9 @@ from dataclasses import dataclass, field, fields, replace
 from itertools import chain
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import Archive, describe_missing_data, read_decisions
+from epochfence.audit.archive import LogSource, read_decisions
 from epochfence.audit.erasure import is_marked_erased
+from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.verification.findings import find_first_difference
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.admission import Parameters
@@ -144,7 +145,7 @@ class Change:
         return f"without {', '.join(map(str, self.without))}"
 
 
-def parse_position(text: str, archive: Archive) -> Position:
+def parse_position(text: str, archive: LogSource) -> Position:
     """Parse `TOPIC:PARTITION:OFFSET` (topic prefix optional). Raises UsageError unless it names an input partition."""
     topic, *numbers = text.split(":")
     if len(numbers) != 2 or not all(number.isascii() and number.isdecimal() for number in numbers):
@@ -161,7 +162,7 @@ def parse_position(text: str, archive: Archive) -> Position:
     return Position(topic, partition, offset)
 
 
-def parse_move(text: str, archive: Archive) -> Move:
+def parse_move(text: str, archive: LogSource) -> Move:
     """Parse `POSITION=before:POSITION`. Raises UsageError if it is invalid."""
     moved, separator, before = text.partition(_MOVE_SEPARATOR)
     if not separator:
@@ -309,7 +310,7 @@ def _call_to_json(call: CallDifference) -> dict[str, Any]:
     }
 
 
-def what_if(archive: Archive, change: Change) -> WhatIf:
+def what_if(archive: LogSource, change: Change) -> WhatIf:
     """Replay the partitions that `change` affects, and return the differences.
 
     Raises UsageError if the change is invalid or refers to an undecided record, LogError if the baseline replay does
@@ -334,7 +335,7 @@ class _LoggedTransaction(NamedTuple):
     checkpoint: Checkpoint | None
 
 
-def _read_transactions(log: Archive, partition: int) -> Iterator[_LoggedTransaction]:
+def _read_transactions(log: LogSource, partition: int) -> Iterator[_LoggedTransaction]:
     decisions: list[Decision] = []
     for decided in read_decisions(log, partition):
         decision = decided.decision
@@ -365,7 +366,7 @@ class _PartitionComparison:
         earlier   2. compare with `_early_decision`     1. read ahead and decide it
     """
 
-    def __init__(self, log: Archive, partition: int, change: Change, result: WhatIf) -> None:
+    def __init__(self, log: LogSource, partition: int, change: Change, result: WhatIf) -> None:
         self._partition = partition
         self._change = change
         self._result = result

@@ -1,6 +1,6 @@
 """Shared handling of the options that select a log (or an export of one) and a time range.
 
-The `open_*` functions return an `Archive`, the read-only interface to any log: Kafka, a SQLite file or an export. The
+The `open_*` functions return a `LogSource`, the read-only interface to any log: Kafka, a SQLite file or an export. The
 `format_*` functions turn the selection back into options, for the follow-up commands that subcommands suggest.
 """
 
@@ -13,9 +13,10 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.archive import Archive, open_source_log
+from epochfence.audit.archive import LogSource
 from epochfence.audit.escalated_calls import find_tools_without_undo
 from epochfence.audit.export_reading import attach_archive, open_export
+from epochfence.audit.live_sources import open_source_log
 from epochfence.audit.search import read_tool_names, require_known_tool
 from epochfence.audit.time_ranges import TIME_FORMATS_HELP, TimeRange, parse_time_ms
 from epochfence.broker import find_log
@@ -102,7 +103,7 @@ def require_existing_log(settings: Settings) -> None:
         LogFile(resolve_log_path(settings.log)).close()
 
 
-def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: Path | None) -> Archive:
+def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: Path | None) -> LogSource:
     if from_dir is not None:
         if bootstrap_servers is not None or prefix is not None:
             raise UsageError("--from reads files: leave out --bootstrap-servers and --prefix")
@@ -110,7 +111,7 @@ def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: Path |
     return open_live_log(bootstrap_servers, prefix)
 
 
-def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> Archive:
+def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> LogSource:
     """Open the configured Kafka or file log, including any archived records."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)

@@ -25,19 +25,23 @@ FORMER_NAMES = {
         comparable=fingerprint_arguments json_of=to_json_value target_of=fingerprint_target""",
     "agents.values.serialization": """Form=ValueCodec annotation_of=resolve_annotation
         json_form=decode_bytes lacks_parts=has_omitted_fields parts_of=get_field_values secrets_in=iter_secrets""",
-    "audit.archive": """Ends=SeqRange LastGap=GapDetector known_ends=fetch_expected_seqs
-        ClusterArchive=ClusterSource all_partitions=default_extents believed=require_decision
-        absent_partitions=format_missing_partitions lacking=describe_missing_data""",
+    "audit.archive": """Ends=SeqRange known_ends=fetch_expected_seqs all_partitions=default_extents
+        believed=require_decision""",
+    "audit.missing_data": """LastGap=GapDetector absent_partitions=format_missing_partitions
+        lacking=describe_missing_data""",
+    "audit.live_sources": "ClusterArchive=ClusterSource",
     "audit.verification.call_rules": "CallRules=CallInvariantChecker Report=FindingCallback",
     "audit.escalated_calls": """NewDecisions=DecisionTailer tools_without_undo=find_tools_without_undo
         unfinished_calls=read_unfinished_calls""",
     "audit.export_files": "Written=FileStats record_schema=build_record_schema",
     "audit.export_manifest": """NAME=MANIFEST_FILE_NAME can_be_noted=is_valid_checkpoint
         file_path=get_file_path head_of=to_manifest_head standing_of=to_manifest_checkpoint""",
-    "audit.export_reading": """DirectoryArchive=ExportSource ArchiveFolder=SegmentedArchive
-        Own=LiveHistoryT WITHOUT_BODIES=WITHOUT_BODIES_SUFFIX outdated_segments_in=list_superseded_segments
-        segment_name=format_segment_name segment_number=parse_segment_number segments_in=list_segments
-        with_its_archive=attach_archive""",
+    "audit.export_source": "DirectoryArchive=ExportSource",
+    "audit.segmented_archive": """ArchiveFolder=SegmentedArchive WITHOUT_BODIES=WITHOUT_BODIES_SUFFIX
+        outdated_segments_in=list_superseded_segments segment_name=format_segment_name
+        segment_number=parse_segment_number segments_in=list_segments""",
+    "audit.log_with_archive": "Own=LiveHistoryT",
+    "audit.export_reading": "with_its_archive=attach_archive",
     "audit.outcome_counts": "Overview=CallIndex Wanted=OutcomeFilter",
     "audit.render.messages": """html=escape_html mermaid=escape_mermaid
         plain=printable shortened=truncate SENTENCES=DECISION_TEMPLATES released=format_dispatch

@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from epochfence.audit.archive import ClusterSource, read_decisions
+from epochfence.audit.archive import read_decisions
+from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.verification.verifier import prove
 from epochfence.demo import naive
 from epochfence.demo.checks import DemoEvidence

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import NamedTuple
 
-from epochfence.audit.archive import Archive
+from epochfence.audit.archive import LogSource
 from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import TimeRange
@@ -71,7 +71,7 @@ class _ReviewToken(NamedTuple):
 
 
 def select_calls(
-    log: Archive, unresolved: Sequence[CallRecord], call_filter: CallFilter, token: str | None = None
+    log: LogSource, unresolved: Sequence[CallRecord], call_filter: CallFilter, token: str | None = None
 ) -> CallSelection:
     """Select the escalated calls among `unresolved` that match the filter.
 
@@ -98,7 +98,7 @@ def select_calls(
     return selection._replace(calls=reviewed, unreviewed_count=len(calls) - len(reviewed), missing_count=missing)
 
 
-def _find_newest_seqs(log: Archive, calls: list[EscalatedCall]) -> list[int]:
+def _find_newest_seqs(log: LogSource, calls: list[EscalatedCall]) -> list[int]:
     seqs = [0] * log.facts.partition_count
     for call in calls:
         seqs[call.partition] = max(seqs[call.partition], call.seq)
@@ -109,7 +109,7 @@ def _index_by_record_id(summaries: Iterable[Story]) -> dict[str, Story]:
     return {summary.undo_call_id or summary.call_id: summary for summary in summaries}
 
 
-def _find_escalated(log: Archive, unresolved: Sequence[CallRecord]) -> list[EscalatedCall]:
+def _find_escalated(log: LogSource, unresolved: Sequence[CallRecord]) -> list[EscalatedCall]:
     """Read the decisions, because a record cannot tell a running final undo attempt from a failed one."""
     if not unresolved:
         return []
@@ -124,7 +124,7 @@ def _find_escalated(log: Archive, unresolved: Sequence[CallRecord]) -> list[Esca
 
 
 def _filter_reviewed(
-    log: Archive, calls: list[EscalatedCall], seqs: Mapping[int, int], cause: str | None
+    log: LogSource, calls: list[EscalatedCall], seqs: Mapping[int, int], cause: str | None
 ) -> list[EscalatedCall]:
     """Keep the calls that are unchanged since the review, which saw each partition up to `seqs`.
 
@@ -151,14 +151,14 @@ def _comparison_key(summary: Story) -> tuple[object, ...]:
     return summary.state, summary.changed_at_ms, summary.incarnation, summary.live_epoch, summary.answered_at_ms
 
 
-def _format_token(review: _ReviewToken, log: Archive, call_filter: CallFilter) -> str:
+def _format_token(review: _ReviewToken, log: LogSource, call_filter: CallFilter) -> str:
     prefix = f"{review.call_count}-{'.'.join(f'{seq:x}' for seq in review.seqs)}"
     tool, time_range, cause, ids = call_filter
     checksum_input = prefix, log.facts.decisions_topic_id, tool, *time_range, cause, ids
     return f"{prefix}-{sha256(ascii(checksum_input).encode()).hexdigest()[:6]}"
 
 
-def _parse_token(token: str, log: Archive, call_filter: CallFilter) -> _ReviewToken:
+def _parse_token(token: str, log: LogSource, call_filter: CallFilter) -> _ReviewToken:
     if match := _TOKEN_PATTERN.fullmatch(token):
         review = _ReviewToken(int(match[1]), [int(seq, 16) for seq in match[2].split(".")])
         if _format_token(review, log, call_filter) == token:

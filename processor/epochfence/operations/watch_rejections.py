@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any
 
-from epochfence.audit.archive import Archive
+from epochfence.audit.archive import LogSource
 from epochfence.audit.rejected_inputs import RejectionGroup, add_to_groups, fetch_offset_ranges, read_rejected
 from epochfence.log.interface import Bounds
 from epochfence.stories import State, Story
@@ -67,7 +67,7 @@ class RejectionAlert:
 class RejectionWatcher:
     """Tails the log for rejections, starting near its end. Use it only from the thread that owns `log`."""
 
-    def __init__(self, log: Archive) -> None:
+    def __init__(self, log: LogSource) -> None:
         self._log = log
         self._positions: dict[tuple[str, int], int] = {}
         self._groups: dict[RejectionKind, RejectionGroup] = {}

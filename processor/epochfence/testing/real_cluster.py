@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
-from epochfence.audit.archive import ClusterSource
+from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.verification.findings import Proof
 from epochfence.audit.verification.verifier import prove
 from epochfence.clients.connections.kafka import KafkaConnection

@@ -13,7 +13,7 @@ from typing import Any
 from epochfence.audit.archive import Archive
 from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
-from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.export_source import ExportSource
 from epochfence.audit.verification.verifier import prove
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.ledgers import build_ledger_request

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from epochfence.audit.export_files import ContainerWriter, RecordEncoder, build_record_schema
-from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.export_source import ExportSource
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.decisions import Decision
 from epochfence.wire.codec import DecisionEncoder, NoLookup, OutputDecoder

@@ -5,7 +5,7 @@ from contextlib import closing
 from pathlib import Path
 from unittest import mock
 
-from epochfence.audit.archive import FileSource
+from epochfence.audit.live_sources import FileSource
 from epochfence.clients.connections.file import encode_record
 from epochfence.engine.file import decider
 from epochfence.log.file.database import TOPICS

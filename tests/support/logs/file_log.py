@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from epochfence.audit.archive import FileSource
+from epochfence.audit.live_sources import FileSource
 from epochfence.audit.verification.findings import Proof
 from epochfence.audit.verification.verifier import prove
 from epochfence.log.file.paths import to_file_address

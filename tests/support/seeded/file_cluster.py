@@ -13,7 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
-from epochfence.audit.archive import FileSource
+from epochfence.audit.live_sources import FileSource
 from epochfence.audit.verification.findings import Proof
 from epochfence.audit.verification.verifier import prove
 from epochfence.clients.connections.interface import Appended

@@ -11,7 +11,7 @@ import pytest
 from epochfence.agents import Fence, NotDone, fenced, this_call
 from epochfence.audit import read_timeline
 from epochfence.audit.erasure import ErasedLogView
-from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.export_source import ExportSource
 from epochfence.audit.render.timeline import page
 from epochfence.audit.search import find_calls
 from epochfence.audit.time_ranges import TimeRange

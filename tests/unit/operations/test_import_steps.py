@@ -5,8 +5,8 @@ from itertools import compress, product
 
 import pytest
 
-from epochfence.audit.archive import FileSource
 from epochfence.audit.export import export
+from epochfence.audit.live_sources import FileSource
 from epochfence.audit.verification.verifier import prove
 from epochfence.errors import UsageError
 from epochfence.log.interface import LogRecord

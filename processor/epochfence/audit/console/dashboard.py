@@ -1,7 +1,7 @@
 """The data behind the console's dashboard, kept current in the background so that requests never wait for the log.
 
-One thread tracks the escalated calls, which are waiting for an operator. Another counts the recent calls by outcome. An
-`Archive` is a reader of the log, and a `Story` is a call's summary.
+One thread tracks the escalated calls, which are waiting for an operator. Another counts the recent calls by outcome. A
+`Story` is a call's summary.
 """
 
 import threading
@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple
 
-from epochfence.audit.archive import Archive
+from epochfence.audit.archive import LogSource
 from epochfence.audit.console.charts import choose_interval_ms
 from epochfence.audit.console.groups import EscalatedGroup, group_escalated, merge_other_problems
 from epochfence.audit.escalated_calls import DecisionTailer, EscalatedCalls
@@ -57,7 +57,7 @@ class LogFollower:
     Entering blocks until the escalated calls are loaded, and re-raises any error from loading them.
     """
 
-    def __init__(self, open_log: Callable[[], Archive], window_ms: int) -> None:
+    def __init__(self, open_log: Callable[[], LogSource], window_ms: int) -> None:
         self.window_ms = window_ms
         self._open_log = open_log
         self._escalated: tuple[list[Story], list[EscalatedGroup]] = [], []

@@ -1,7 +1,7 @@
 """Render the console's HTML pages with the audit templates.
 
 The dashboard and the list of escalated calls (those that need an operator) come from the `LogFollower`'s memory. The
-other pages read the log through an `Archive`. A `Story` is a call's summary.
+other pages read the log through a `LogSource`. A `Story` is a call's summary.
 """
 
 import re
@@ -11,7 +11,7 @@ from functools import partial
 from math import ceil
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import Archive
+from epochfence.audit.archive import LogSource
 from epochfence.audit.console.charts import build_time_charts
 from epochfence.audit.console.dashboard import LogFollower
 from epochfence.audit.outcome_counts import OutcomeFilter
@@ -124,7 +124,7 @@ class PageRenderer:
         rows = summaries[page.rows]
         return self._render(heading, rows, notes, page=page, query=query, commands=commands, now_ms=wall_clock_ms())
 
-    def render_search(self, log: Archive, query: Query) -> str:
+    def render_search(self, log: LogSource, query: Query) -> str:
         """Run the same search as `epochfence audit find`."""
         text, outcome, since = (query.get(name, "").strip() for name in ("text", "outcome", "since"))
         tool = query.get("tool", "").strip() or None
@@ -145,14 +145,14 @@ class PageRenderer:
             notes.append(f"These are the newest {page.total:,} of {result.total:,} calls. `audit find` can print more.")
         return self._render(heading, result.summaries[::-1][page.rows], notes, page=page, query=query, **context)
 
-    def render_conversation(self, log: Archive, query: Query) -> str:
+    def render_conversation(self, log: LogSource, query: Query) -> str:
         conversation_id = query.get("id", "")
         summaries = read_conversation(log, conversation_id, ALL_TIME)
         if not summaries:
             raise NotFoundError(f"no calls found for conversation {conversation_id!r:.300}")
         return self._render_call_list(f"Conversation {conversation_id}", summaries, query, is_conversation=True)
 
-    def render_call(self, log: Archive, query: Query) -> str:
+    def render_call(self, log: LogSource, query: Query) -> str:
         call_id = query.get("id", "")
         history = read_timeline(log, call_id)
         if history is None:

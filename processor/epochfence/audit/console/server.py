@@ -13,7 +13,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
-from epochfence.audit.archive import Archive
+from epochfence.audit.archive import LogSource
 from epochfence.audit.console.access import AccessRules
 from epochfence.audit.console.pages import NotFoundError, PageRenderer, Query
 from epochfence.errors import EpochfenceError, UsageError
@@ -34,7 +34,7 @@ _AUTH_CHALLENGE = {"WWW-Authenticate": 'Basic realm="epochfence", charset="UTF-8
 class Console:
     """The web application. `app` is its ASGI entry point."""
 
-    def __init__(self, pages: PageRenderer, open_log: Callable[[], Archive], access: AccessRules) -> None:
+    def __init__(self, pages: PageRenderer, open_log: Callable[[], LogSource], access: AccessRules) -> None:
         self._pages = pages
         self._open_log = open_log
         self._access = access
@@ -78,7 +78,7 @@ class Console:
             self._pending_reads -= 1
 
     def _render_from_log(self, path: str, query: Query) -> str:
-        """Render a page with this thread's own log reader (`Archive`), opening it on first use."""
+        """Render a page with this thread's own log reader, opening it on first use."""
         if not hasattr(self._thread_local, "log"):
             self._thread_local.log = self._open_log()
         return self._log_routes[path](self._thread_local.log, query)

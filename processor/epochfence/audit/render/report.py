@@ -6,7 +6,7 @@ from hashlib import sha256
 from pathlib import Path
 from urllib.parse import quote
 
-from epochfence.audit.archive import Archive
+from epochfence.audit.archive import LogSource
 from epochfence.audit.render.pages import render_page
 from epochfence.audit.render.report_charts import (
     VERDICTS,
@@ -49,7 +49,7 @@ _MAX_SLUG_CHARS = 40
 
 
 def write_pages(
-    archive: Archive,
+    archive: LogSource,
     report: Report,
     file: Path,
     timelines: Path | None = None,

@@ -11,7 +11,7 @@ one even while a processor is running. It then replays them:
 from collections.abc import Callable, Mapping, MutableMapping
 from dataclasses import fields
 
-from epochfence.audit.archive import Archive
+from epochfence.audit.archive import LogSource
 from epochfence.audit.verification.findings import find_first_difference
 from epochfence.audit.verification.on_disk import create_mapping
 from epochfence.log.archive_marks import is_reconstructed
@@ -45,7 +45,7 @@ def is_table_truncated(
 class TableChecker:
     """Loads one partition of the epoch table, keeping the latest value of each key."""
 
-    def __init__(self, log: Archive, partition: int, report: MismatchCallback, on_disk: bool = False) -> None:
+    def __init__(self, log: LogSource, partition: int, report: MismatchCallback, on_disk: bool = False) -> None:
         self._report = report
         self._decoder = OutputDecoder(log.lookup)
         self.exists = log.partitions[partition].has_table

@@ -42,9 +42,10 @@ from hashlib import sha256
 from multiprocessing import get_context
 from typing import Final, NamedTuple
 
-from epochfence.audit.archive import Archive, Extent, create_decision_reader, format_missing_partitions
+from epochfence.audit.archive import Extent, LogSource, create_decision_reader
 from epochfence.audit.erasure import NOT_RECOMPUTED, is_marked_erased
-from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.export_source import ExportSource
+from epochfence.audit.missing_data import format_missing_partitions
 from epochfence.audit.unreplayable_calls import UnreplayableCalls, UnreplayableLedgers
 from epochfence.audit.verification.call_rules import CallInvariantChecker
 from epochfence.audit.verification.findings import (
@@ -290,7 +291,7 @@ class RepairChecker:
 class _ChainChecker:
     """Recomputes the hash chain. Per transaction, call `detect_erasure`, add its records to `running`, then `check`."""
 
-    def __init__(self, log: Archive, reporter: FindingReporter) -> None:
+    def __init__(self, log: LogSource, reporter: FindingReporter) -> None:
         self._decoder = OutputDecoder(log.lookup)
         self._report = reporter.report_decision
         self.running = RunningChain()
@@ -357,7 +358,7 @@ class _ReplayChecker:
     """
 
     def __init__(
-        self, log: Archive, chain: _ChainChecker, reporter: FindingReporter, proof: Proof, on_disk: bool
+        self, log: LogSource, chain: _ChainChecker, reporter: FindingReporter, proof: Proof, on_disk: bool
     ) -> None:
         self._schemas = log.lookup
         self._topic_bytes = tuple(topic.encode() for topic in log.facts.input_topics)
@@ -606,7 +607,7 @@ _PROGRESS_INTERVAL_DECISIONS: Final = 2_000
 
 
 def prove(
-    archive: Archive,
+    archive: LogSource,
     partitions: Iterable[int] | None = None,
     *,
     at_rest: bool = True,
@@ -633,7 +634,7 @@ def prove(
     return proof
 
 
-def create_proof(log: Archive) -> Proof:
+def create_proof(log: LogSource) -> Proof:
     """Start a report, with any missing partitions listed as unverified. Raises LogError for a modified export."""
     proof = Proof(log.prefix)
     if isinstance(log, ExportSource):
@@ -662,7 +663,7 @@ def _check_undos(proof: Proof, topic: str) -> None:
 
 def verify_partitions(
     proof: Proof,
-    log: Archive,
+    log: LogSource,
     partitions: Iterable[int],
     at_rest: bool,
     progress: ProgressCallback = _NO_PROGRESS,
@@ -677,7 +678,7 @@ class _PartitionVerifier:
     """Reads one partition, and passes each transaction and decision to the checkers in the required order."""
 
     def __init__(
-        self, log: Archive, partition: int, decoders: tuple[EventDecoder, ...], proof: Proof, on_disk: bool
+        self, log: LogSource, partition: int, decoders: tuple[EventDecoder, ...], proof: Proof, on_disk: bool
     ) -> None:
         self._log = log
         self._partition = partition
@@ -904,7 +905,11 @@ def _is_configuration_change(transaction: list[LoggedDecision], old: Parameters,
 
 
 def verify_in_parallel(
-    workers: int, log: Archive, open_log: Callable[[], Archive], partitions: Sequence[int], progress: ProgressCallback
+    workers: int,
+    log: LogSource,
+    open_log: Callable[[], LogSource],
+    partitions: Sequence[int],
+    progress: ProgressCallback,
 ) -> Proof:
     """Verify a possibly live log in worker processes. `progress` is called once per partition.
 
@@ -928,7 +933,7 @@ def verify_in_parallel(
     return proof
 
 
-def _verify_in_worker(open_log: Callable[[], Archive], partition: int) -> Proof:
+def _verify_in_worker(open_log: Callable[[], LogSource], partition: int) -> Proof:
     reduce_gc_frequency()
     log = open_log()
     proof = Proof(log.prefix)

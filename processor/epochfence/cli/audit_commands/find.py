@@ -10,7 +10,8 @@ from typing import Annotated
 import typer
 
 from epochfence.audit import search
-from epochfence.audit.archive import Archive, describe_missing_data
+from epochfence.audit.archive import LogSource
+from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.outcome_counts import OutcomeFilter
 from epochfence.audit.summaries import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
@@ -123,7 +124,9 @@ def conversation(
     _report_totals(log, time_window, summaries, f"there is no call of the conversation {name!r:.300}", _FIND_HINT)
 
 
-def _report_totals(log: Archive, time_window: TimeRange, summaries: list[Story], if_empty: str, hint: str = "") -> None:
+def _report_totals(
+    log: LogSource, time_window: TimeRange, summaries: list[Story], if_empty: str, hint: str = ""
+) -> None:
     missing_data = describe_missing_data(log, log.partitions, time_window)
     if missing_data:
         notify(f"only a part of the log was searched: {'; '.join(missing_data)}")

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.archive import Archive
+from epochfence.audit.archive import LogSource
 from epochfence.audit.rejected_inputs import fetch_offset_ranges, fetch_strays, format_call_ids, limit_to_newest
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.cli import _log_options
@@ -76,7 +76,7 @@ def rejected(
     raise typer.Exit(code=1 if warnings else 0)
 
 
-def warn_of_rejected_successes(log: Archive, options: str, call_ids: Collection[str] | None = None) -> None:
+def warn_of_rejected_successes(log: LogSource, options: str, call_ids: Collection[str] | None = None) -> None:
     """Warn about recently rejected successful results, since the outcomes shown for their calls may be wrong."""
     # The calling subcommand reports a corrupt log or an unsupported rules version itself.
     with suppress(LogError, UsageError):
@@ -86,7 +86,7 @@ def warn_of_rejected_successes(log: Archive, options: str, call_ids: Collection[
                 notify(warning)
 
 
-def warn_of_stray_records(log: Archive) -> None:
+def warn_of_stray_records(log: LogSource) -> None:
     """Warn about records in partitions beyond the log's pinned partition count."""
     topic_partitions = ", ".join(f"{stray.topic}[{stray.partition}]" for stray in fetch_strays(log))
     if topic_partitions:

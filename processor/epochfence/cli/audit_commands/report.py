@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.archive import Archive
+from epochfence.audit.archive import LogSource
 from epochfence.audit.rejected_inputs import fetch_offset_ranges, fetch_strays
 from epochfence.audit.rejected_successes import Rejections, read_rejections
 from epochfence.audit.render.report import write_pages
@@ -93,7 +93,7 @@ def report(
             printer.print_part(part)
 
 
-def _read_sender_faults(log: Archive, incident: Report, time_window: TimeRange) -> Rejections:
+def _read_sender_faults(log: LogSource, incident: Report, time_window: TimeRange) -> Rejections:
     """Read the events of misconfigured senders: rejected ones, and *strays* in partitions that the log does not use."""
     has_faults = any(reason in SENDER_FAULTS for _verdict, reason in incident.decided)
     if not has_faults and not fetch_strays(log):
@@ -106,7 +106,7 @@ def _read_sender_faults(log: Archive, incident: Report, time_window: TimeRange) 
     return read_rejections(log, ranges)
 
 
-def _select_partitions(log: Archive, partition: int | None) -> list[int]:
+def _select_partitions(log: LogSource, partition: int | None) -> list[int]:
     if partition is None:
         return list(log.partitions)
     if partition not in log.partitions:

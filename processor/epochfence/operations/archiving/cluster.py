@@ -28,8 +28,9 @@ from pathlib import Path
 
 from confluent_kafka import KafkaError, Message, Producer, TopicPartition
 
-from epochfence.audit.archive import ClusterSource, Extent
-from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.archive import Extent
+from epochfence.audit.export_source import ExportSource
+from epochfence.audit.live_sources import ClusterSource
 from epochfence.log import retention_needs
 from epochfence.log.archive_marks import build_archive_query
 from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_for_missing_acls

@@ -16,7 +16,8 @@ from collections.abc import Iterable
 from functools import reduce
 from typing import NamedTuple
 
-from epochfence.audit.archive import ClusterSource, read_sealed
+from epochfence.audit.archive import read_sealed
+from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.log.archive_marks import needs_only_newest_entry
 from epochfence.operations.archiving.ledgers import BlockingLedgers, LedgerCarryover

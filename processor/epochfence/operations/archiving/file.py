@@ -24,8 +24,8 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from epochfence.audit.archive import FileSource
-from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.export_source import ExportSource
+from epochfence.audit.live_sources import FileSource
 from epochfence.engine.file.archiving import find_open_call_dependencies, find_safe_cutoff_ms
 from epochfence.engine.file.decider import to_steady_ms
 from epochfence.errors import ClusterError, UsageError

@@ -1,7 +1,6 @@
 """Write the segments of an archive directory, for both Kafka and SQLite logs.
 
-A segment is a numbered export of the log's oldest records, which `audit.export_reading` can read. The `Archive` type is
-any readable log: the live one or a segment.
+A segment is a numbered export of the log's oldest records, which `audit.segmented_archive` can read.
 
 A segment is written under a temporary name, verified, and then renamed. Erasing its bodies (call arguments and results)
 writes a replacement with the same number, which readers prefer, before deleting the original. A crash therefore never
@@ -16,13 +15,13 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from pathlib import Path
 
-from epochfence.audit.archive import Archive, Extent, read_sealed
+from epochfence.audit.archive import Extent, LogSource, read_sealed
 from epochfence.audit.erasure import ErasedLogView
 from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
-from epochfence.audit.export_reading import (
+from epochfence.audit.export_source import ExportSource
+from epochfence.audit.segmented_archive import (
     WITHOUT_BODIES_SUFFIX,
-    ExportSource,
     format_segment_name,
     list_segments,
     list_superseded_segments,
@@ -70,7 +69,7 @@ def validate_age(older_than_ms: int) -> None:
         raise UsageError("--older-than must be at least 1d, because clients rely on one day of deduplication")
 
 
-def read_checkpoints(log: Archive, partition: int, start: int, end: int) -> Iterator[tuple[int, Checkpoint]]:
+def read_checkpoints(log: LogSource, partition: int, start: int, end: int) -> Iterator[tuple[int, Checkpoint]]:
     """Yield (next offset, checkpoint) for each valid checkpoint in a range of `decisions`."""
     decoder = OutputDecoder(log.lookup)
     for record in read_sealed(log, partition, Bounds(start, end)):
@@ -88,7 +87,7 @@ def read_checkpoints(log: Archive, partition: int, start: int, end: int) -> Iter
 class SegmentWriter:
     """Writes segments of `log`. Raises UsageError for an unusable directory, and LogError for corrupt data."""
 
-    def __init__(self, log: Archive, directory: Path) -> None:
+    def __init__(self, log: LogSource, directory: Path) -> None:
         self._log, self.directory = log, directory.absolute()
         self._decisions_topic = log.facts.decisions_topic
 
@@ -179,7 +178,7 @@ class SegmentWriter:
         name = format_segment_name(1 if previous is None else parse_segment_number(previous) + 1)
         return self._write_segment(_TruncatedLog(self._log, extents, ends), name, progress)
 
-    def _write_segment(self, log: Archive, name: str, progress: ProgressCallback) -> Path:
+    def _write_segment(self, log: LogSource, name: str, progress: ProgressCallback) -> Path:
         def on_progress(partition: int, topic: str, count: int) -> None:
             progress(f"segment {name}, partition {partition}: {count:,} of {topic}")
 
@@ -194,7 +193,7 @@ class SegmentWriter:
         sync_to_disk(self.directory)
         return path
 
-    def compare_with_log(self, path: Path, segment: Archive, partition: int) -> dict[str, int]:
+    def compare_with_log(self, path: Path, segment: LogSource, partition: int) -> dict[str, int]:
         """Return the segment's end offset for each topic of a partition, `decisions` first.
 
         Raises LogError unless the segment matches every record that the log has before these offsets.
@@ -229,9 +228,9 @@ class SegmentWriter:
 
 
 class _TruncatedLog:
-    """An `Archive` view that hides each partition's decisions from its offset in `ends` onwards."""
+    """A `LogSource` view that hides each partition's decisions from its offset in `ends` onwards."""
 
-    def __init__(self, log: Archive, extents: Mapping[int, Extent], ends: Mapping[int, int]) -> None:
+    def __init__(self, log: LogSource, extents: Mapping[int, Extent], ends: Mapping[int, int]) -> None:
         self._log, self._ends = log, ends
         self.prefix, self.facts, self.lookup = log.prefix, log.facts, log.lookup
         self.partitions = extents

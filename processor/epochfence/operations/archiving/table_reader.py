@@ -6,7 +6,7 @@ holds a *checkpoint*: the input offsets that the table reflects. The newest reco
 
 from collections.abc import Iterator
 
-from epochfence.audit.archive import ClusterSource
+from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import LogError

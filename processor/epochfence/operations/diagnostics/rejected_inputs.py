@@ -6,7 +6,7 @@ A rejected success result is the most serious case: the tool's effect happened, 
 import time
 from collections.abc import Iterator
 
-from epochfence.audit.archive import open_source_log
+from epochfence.audit.live_sources import open_source_log
 from epochfence.audit.rejected_inputs import fetch_offset_ranges, limit_to_newest
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.errors import LogError

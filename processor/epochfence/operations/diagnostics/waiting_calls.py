@@ -10,8 +10,9 @@ from collections.abc import Iterable, Iterator
 from enum import Enum, auto
 from typing import NamedTuple
 
-from epochfence.audit.archive import Archive, open_source_log
+from epochfence.audit.archive import LogSource
 from epochfence.audit.escalated_calls import find_tools_without_undo, read_unfinished_calls
+from epochfence.audit.live_sources import open_source_log
 from epochfence.audit.render.messages import format_alert, format_non_final_undo_warning, format_outstanding_effects
 from epochfence.audit.report import Report, make_report
 from epochfence.audit.time_ranges import TimeRange
@@ -70,13 +71,13 @@ def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterat
         yield _diagnose_overdue_undos(overdue, topic, now_ms)
 
 
-def _open_with_timeout(settings: Settings, address: str) -> Archive:
+def _open_with_timeout(settings: Settings, address: str) -> LogSource:
     """Return a log reader that raises Stopped once the scan timeout has passed."""
     deadline = time.monotonic() + _SCAN_TIMEOUT_S
     return open_source_log(settings, address, lambda: time.monotonic() > deadline)
 
 
-def _read_problem_calls(log: Archive, partition: int, now_ms: int) -> Iterable[_CallSummary]:
+def _read_problem_calls(log: LogSource, partition: int, now_ms: int) -> Iterable[_CallSummary]:
     calls_by_key: dict[bytes | None, _CallSummary] = {}
     for log_record, record in read_unfinished_calls(log, partition):
         calls_by_key.pop(log_record.key, None)  # a later record supersedes an earlier one

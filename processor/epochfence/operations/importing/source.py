@@ -9,11 +9,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from epochfence.audit.archive import describe_missing_data, read_sealed
+from epochfence.audit.archive import read_sealed
 from epochfence.audit.erasure import NOT_RECOMPUTED
 from epochfence.audit.export_manifest import read_manifest
-from epochfence.audit.export_reading import ExportSource
+from epochfence.audit.export_source import ExportSource
 from epochfence.audit.import_warnings import find_kafka_import_blocker
+from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.verification.verifier import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.history import REGISTRY_KEY_PREFIX

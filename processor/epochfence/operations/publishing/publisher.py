@@ -165,7 +165,7 @@ class _EventHistory:
 
 
 class _SourceLog:
-    """An `Archive` (a readable log) that reuses one consumer per topic, instead of reconnecting for every batch."""
+    """A `LogSource` that reuses one consumer per topic, instead of reconnecting for every batch."""
 
     def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient, should_stop: Callable[[], bool]) -> None:
         self._admin = admin

@@ -1,0 +1,94 @@
+"""Read-only access to a live log: `LogSource` implementations for a Kafka cluster and a SQLite file.
+
+They see only the records that are still in the log. `archive_directory` says where older ones were moved.
+"""
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from epochfence.audit.archive import Extent, LogSource, default_extents
+from epochfence.log.file.archive_commands import ARCHIVE_DIRECTORY_KEY, archived_checkpoint_key
+from epochfence.log.file.database import LogFile
+from epochfence.log.file.history import FileHistory, FileSchemaLookup
+from epochfence.log.file.paths import is_file_address, resolve_log_path
+from epochfence.log.interface import PartitionHistory
+from epochfence.log.kafka.archive_location import fetch_archive_directory
+from epochfence.log.kafka.extra_partitions import StrayRecords, find_stray_records
+from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.options import reader_config
+from epochfence.log.kafka.point_lookup import PointLookup
+from epochfence.log.kafka.reader import KafkaHistory
+from epochfence.log.kafka.schemas import TopicSchemaLookup
+from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
+from epochfence.settings import Settings
+from epochfence.wire.codec import (
+    OutputDecoder,
+    SchemaLookup,
+)
+
+
+class ClusterSource:
+    """A `LogSource` backed by Kafka. Reads poll `should_stop`, and raise `Stopped` once it returns True."""
+
+    def __init__(self, settings: Settings, bootstrap: str, should_stop: Callable[[], bool] = lambda: False) -> None:
+        """Raises UsageError if a topic is missing, ClusterError if the cluster is unreachable."""
+        self._admin = open_admin(settings, bootstrap)
+        self._reader_config = reader_config(settings, bootstrap)
+        self._should_stop = should_stop
+        self._settings = settings
+        self._bootstrap = bootstrap
+        self.prefix = settings.topic_prefix
+        self.facts = fetch_topic_metadata(self._admin, self._reader_config, settings.topic_prefix)
+        self.partitions: Mapping[int, Extent] = default_extents(self.facts)
+        self.lookup: SchemaLookup = TopicSchemaLookup(settings, bootstrap, self._admin)
+
+    def partition(self, number: int) -> PartitionHistory:
+        return KafkaHistory(number, self._admin, self._reader_config, self._should_stop)
+
+    def open_point_lookup(self) -> PointLookup:
+        """Open a random-access reader for decisions. The caller must close it."""
+        return PointLookup(self._settings, self._bootstrap, self.facts, self.lookup, self._admin)
+
+    def fetch_stray_records(self) -> list[StrayRecords]:
+        """Return the non-empty input partitions that were added after the partition count was pinned."""
+        return find_stray_records(self._admin, self.facts)
+
+    @property
+    def archive_directory(self) -> Path | None:
+        """Where `epochfence archive` moved the old records, or None if no decision was archived."""
+        topic = self.facts.decisions_topic
+        is_truncated = any(self.partition(partition).bounds(topic).earliest for partition in self.partitions)
+        return fetch_archive_directory(self._admin, self._reader_config, self.facts) if is_truncated else None
+
+
+class FileSource:
+    """A `LogSource` backed by a SQLite log file. Not thread-safe."""
+
+    def __init__(self, path: Path, prefix: str | None = None) -> None:
+        """Raises UsageError if `path` has no log with this prefix, LogError if the log is corrupt."""
+        self.path = path
+        self._log = LogFile(path, prefix=prefix)
+        self.prefix, self.facts = self._log.prefix, self._log.topic_metadata
+        self.lookup: SchemaLookup = FileSchemaLookup(path)
+        self.partitions: Mapping[int, Extent] = {
+            partition: self._read_extent(partition) for partition in default_extents(self.facts)
+        }
+        directory = self._log.get_metadata(ARCHIVE_DIRECTORY_KEY)
+        self.archive_directory = None if directory is None else Path(directory)
+        """Where `epochfence archive` moved the old records, or None."""
+
+    def _read_extent(self, partition: int) -> Extent:
+        checkpoint_hex = self._log.get_metadata(archived_checkpoint_key(partition))
+        if checkpoint_hex is None:
+            return Extent()
+        return Extent(begins_after=OutputDecoder(self.lookup).decode_checkpoint(bytes.fromhex(checkpoint_hex)))
+
+    def partition(self, number: int) -> PartitionHistory:
+        return FileHistory(number, self._log)
+
+
+def open_source_log(settings: Settings, address: str, should_stop: Callable[[], bool] = lambda: False) -> LogSource:
+    """Open the log file or cluster at `address`, without its archived records."""
+    if is_file_address(address):
+        return FileSource(resolve_log_path(address), settings.topic_prefix)
+    return ClusterSource(settings, address, should_stop)
