@@ -22,7 +22,7 @@ ROOT = Path(__file__).resolve().parents[1]
 _LINK = re.compile(r"(?<=\]\()(?!https?:)[^)#\s]+(?=[)#])")
 PLUMBING = {
     "Fence": ["call_function", "call_plain_function", "has", "in_log", "lacks_tool"],
-    "Calls": ["plan_close", "recovery", "running", "tasks"],
+    "Calls": ["plan_close", "recovery", "running", "set_close_timeout", "tasks"],
 }
 """The members that only the package itself needs. The reference leaves them out, and the constructors too."""
 _RANK_BELOW_GUIDES = "---\nsearch: {boost: 0.3}\n---"

@@ -14,10 +14,11 @@ from functools import partial
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import WaiterTracker, get_running_future, get_thread_future, is_waiter_cancelled
-from epochfence.calls import Calls, Ended, OuterCallEndedError, Request
+from epochfence.calls import OuterCallEndedError, Request
 from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.calls.key_conflicts import KeyConflict
-from epochfence.calls.runtime import Started
+from epochfence.calls.request import CallResult
+from epochfence.calls.runtime import CallRuntime, Started
 from epochfence.calls.transactions import NestedCall, Transaction
 from epochfence.clients.outcomes import Compensating
 
@@ -50,13 +51,13 @@ class CallWaiter:
         self.tracker = None if transaction is None or is_in_model_call else _create_tracker(transaction)
         self._is_waiting = False
         self.is_abandoned = False
-        self.runtime_call: Started | Ended | None = None
+        self.runtime_call: Started | CallResult | None = None
         """The running call and later its result, which breaks the reference cycle through the request."""
         # Copied from the finished call, to word the warnings and errors for its caller.
         self.key_conflict: KeyConflict | None = None
         self.advice_inputs = AdviceInputs()
 
-    async def start_and_wait(self, tool_name: str, request: Request) -> Ended:
+    async def start_and_wait(self, tool_name: str, request: Request) -> CallResult:
         """Start the call, add it to the enclosing transaction, and await its outcome. Runs on the fence's loop."""
         runtime = self._bridge.runtime
         if self._transaction is not None:
@@ -119,7 +120,7 @@ class CallWaiter:
 
     def _roll_back_in_background(self) -> None:
         if self.runtime_call is not None and not self._has_other_callers:
-            self._bridge.runtime.take_back_later(self.runtime_call)
+            self._bridge.runtime.abort_or_undo_later(self.runtime_call)
 
     def _join_transaction(self, transaction: Transaction, entry: NestedCall) -> None:
         self._transaction_entry = entry
@@ -163,9 +164,9 @@ def _create_tracker(transaction: Transaction) -> WaiterTracker | None:
     return tracker
 
 
-async def _roll_back_in_transaction(runtime: Calls, started: Started) -> Ended | None:
+async def _roll_back_in_transaction(runtime: CallRuntime, started: Started) -> CallResult | None:
     """Roll back a transaction's call. Request its undo explicitly, or `in_doubt="finish"` could still complete it."""
-    call_result = await runtime.take_back(started)
+    call_result = await runtime.abort_or_undo(started)
     if call_result is not None and isinstance(call_result.outcome, Compensating):
         await runtime.undo(call_result.outcome.call_id, wait=False)
     return call_result

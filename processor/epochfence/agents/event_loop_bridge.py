@@ -1,4 +1,4 @@
-"""Submit work to a fence's call runtime (`Calls`) from any thread or event loop.
+"""Submit work to a fence's call runtime from any thread or event loop.
 
 The runtime may only be used on the event loop that opened the fence. Connection failures are converted to
 FenceAwayError ("the log is unavailable"). That error and SupersededError (a newer run has started) must end the agent's
@@ -14,8 +14,8 @@ from typing import Any, TypeVar
 from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.scope import call_sites
-from epochfence.calls import Calls
 from epochfence.calls.exclusive_runs import SupersededError
+from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.connections.interface import ConnectionClosedError, OwnerLoop
 from epochfence.errors import ClusterError, MisplacedError
 from epochfence.system.event_loops import find_running_loop, wait_for_coroutine
@@ -27,7 +27,7 @@ Value = TypeVar("Value")
 class RuntimeBridge:
     """A fence's runtime, the event loop that owns it, and the state shared by the fence's calls."""
 
-    runtime: Calls
+    runtime: CallRuntime
     owner: OwnerLoop
     unscoped_calls: dict[object, Counter[str]] = field(default_factory=dict)
     """Per open transaction, how often each tool has been called outside any step, tool or transaction."""

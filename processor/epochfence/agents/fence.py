@@ -10,7 +10,7 @@ call in a log, and undoes the calls whose results did not arrive in time.
 4. Before the next model request, `missed` finds what happened without the model's knowledge, such as a `rollback`.
 
 Step 2 passes the ids to step 3 in a context variable. Its value, the *site*, describes what encloses the running code.
-The work is done by the call runtime (`Calls`) on one event loop. `RuntimeBridge` hands it over from any other thread.
+The work is done by the call runtime on one event loop. `RuntimeBridge` hands it over from any other thread.
 A *turn* is a user message and everything up to the model's final reply.
 """
 
@@ -54,12 +54,11 @@ from epochfence.agents.scope.transactions import TransactionBlock
 from epochfence.agents.sync_wrappers import call_wrapper
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import OPEN_FENCES, UNSET, FencedTool, find_fenced_tool
-from epochfence.calls import Calls
 from epochfence.calls.bounded_close import UNWIND_TIMEOUT_S, close_within
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.monitoring.monitor import Health, Monitor
 from epochfence.calls.rollback.reports import RollbackReport
-from epochfence.calls.runtime import WAIT_TIMEOUT_MS
+from epochfence.calls.runtime import WAIT_TIMEOUT_MS, CallRuntime
 from epochfence.calls.turn_order import TurnId
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.blocking import event_loop
@@ -191,7 +190,7 @@ class Fence(LegacyRunMixin):
             options: dict[str, Any] = {"name": name or "agent", "agent": agent_prefix, "on_attention": on_attention}
             options["answer_timeout_ms"] = to_milliseconds(answer_timeout_ms)
             options["wait_timeout_ms"] = to_milliseconds(wait_timeout_ms)
-            runtime_context = Calls.open(log_connection, runtime_tools, journal=journal, **options)
+            runtime_context = CallRuntime.open(log_connection, runtime_tools, journal=journal, **options)
             # Entered before the runtime so that it unwinds after it: tools still running at shutdown must be able to
             # find this fence for their nested calls.
             registrations = stack.enter_context(ExitStack())
@@ -201,7 +200,7 @@ class Fence(LegacyRunMixin):
             registrations.callback(fence._monitor.mark_closed)
             await stack.enter_async_context(fence._monitor.running(has_journal=journal is not None))
             if any(tool.key is not None for tool in tools_by_name.values()):
-                await runtime.say_how_long_keys_last()  # warns if the log expires deduplication keys too soon
+                await runtime.warn_if_short_retention()
             _register_with_tools(fence, registrations)
             try:
                 yield fence
@@ -401,7 +400,7 @@ class Fence(LegacyRunMixin):
 
     async def _fetch_calls(self, conversation: str) -> list[ListedCall]:
         tools = self._index_tools_by_log_name()
-        calls = await self._bridge.runtime.calls_of(conversation)
+        calls = await self._bridge.runtime.fetch_calls(conversation)
         return [call_descriptions.to_listed_call(call, tools, stands=call.may_have_effect) for call in calls]
 
     def _index_tools_by_log_name(self) -> dict[str, FencedTool]:

@@ -34,10 +34,12 @@ from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.serialization import has_omitted_fields
-from epochfence.calls import BusyError, Ended, OuterCallEndedError, Request, RunningCall, Tool
+from epochfence.calls import BusyError, OuterCallEndedError, Request, Tool
 from epochfence.calls.exclusive_runs import SupersededError
 from epochfence.calls.key_conflicts import KeyConflictError
+from epochfence.calls.request import CallResult
 from epochfence.calls.rollback import TakenBackInPartError
+from epochfence.calls.run_state import ExecutionContext
 from epochfence.calls.runtime import Started
 from epochfence.clients.function_runner import LoopBoundFunction, needs_thread, run_and_capture, with_early_slot_release
 from epochfence.clients.lazy_results import await_fully
@@ -120,7 +122,7 @@ class FencedCall:
         # How it runs, and how the result returns to the caller.
         self._tool_loop = find_running_loop()  # where an async tool runs. None means the fence's loop
         transaction = site.transaction if site is not None and site.parent_fence is fence else None
-        key_id = self._identity.first_id if self._identity.is_key else ""
+        key_id = self._identity.base_id if self._identity.is_key else ""
         self._waiter = CallWaiter(bridge, site, transaction, key_id=key_id, is_direct=self.is_direct)
         self.invocation = ToolInvocation(fence, bridge, tool, self._arguments, site, self._waiter.tracker)
         self.results = ResultConverter(bridge, self.invocation, self._waiter, model_call, is_direct=self.is_direct)
@@ -140,7 +142,7 @@ class FencedCall:
     def not_done(self) -> NotDone | None:
         return self.results.not_done
 
-    async def run(self, run_tool: Callable[[RunningCall], Any]) -> Ended:
+    async def run(self, run_tool: Callable[[ExecutionContext], Any]) -> CallResult:
         """Wait for the outcome. `run_tool` returns the serialized result. Raises NotDone and FenceAwayError."""
         resources = self._evaluate_option(self.tool.resource)
         if inspect.isawaitable(resources):
@@ -150,7 +152,7 @@ class FencedCall:
         with self._handle_wait_errors():
             return await self._bridge.run(partial(self._waiter.start_and_wait, self.tool.name, request), self.tool.name)
 
-    def run_blocking(self, run_tool: Callable[[RunningCall], Any]) -> Ended:
+    def run_blocking(self, run_tool: Callable[[ExecutionContext], Any]) -> CallResult:
         resources = self._evaluate_option(self.tool.resource)
         if inspect.isawaitable(awaitable := resources):
             with self._convert_option_errors("its resource="):
@@ -162,7 +164,7 @@ class FencedCall:
                 partial(self._waiter.start_and_wait, self.tool.name, request), self.tool.name
             )
 
-    def submit(self, run_tool: Callable[[RunningCall], Any]) -> "Future[Ended]":
+    def submit(self, run_tool: Callable[[ExecutionContext], Any]) -> "Future[CallResult]":
         """Schedule `run` on the fence's loop, for a caller that is about to block its own event loop."""
         self._tool_loop = None
         return asyncio.run_coroutine_threadsafe(self.run(run_tool), self._bridge.owner.loop)
@@ -186,7 +188,7 @@ class FencedCall:
             self.results.not_done = build_no_effect_error(self.tool.name, outcome=None, message=reason)
             raise self.results.not_done from error
 
-    def _build_request(self, run_tool: Callable[[RunningCall], Any], resources: Any) -> Request:
+    def _build_request(self, run_tool: Callable[[ExecutionContext], Any], resources: Any) -> Request:
         tool = self.tool
         site = self._site
         arguments = self._arguments
@@ -211,17 +213,17 @@ class FencedCall:
     def _inherit_from_site(self, request: Request, site: call_sites.CallSite) -> None:
         """Link the request to the parent call, the agent run and the model's tool call that enclose it."""
         tool = self.tool
-        request.outer = site.parent_run if site.parent_fence is self._fence else None
+        request.parent = site.parent_run if site.parent_fence is self._fence else None
         if site.parent_run is not None and site.parent_fence is not self._fence:
             tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
         # The note is stored with the call, so that the call can later be matched to the chat history.
-        request.note = site.register_request(tool.name, is_direct=self.is_direct)
+        request.metadata = site.register_request(tool.name, is_direct=self.is_direct)
         # An *exclusive* agent run may start tools only while it is its conversation's newest. The runtime can check
         # that only if the run was recorded in this fence's log.
         if (agent_run := site.exclusive_run) and agent_run.has_begun_in(self._bridge.runtime.log):
             request.exclusive_run = agent_run
             if agent_run.conversation == self._conversation:
-                request.note = add_run_id(request.note, agent_run.id)
+                request.metadata = add_run_id(request.metadata, agent_run.id)
         if site.model_calls:
             request.undo_if_cancelled = site.model_calls[-1].call.undo_if_cancelled and not self._outlives_caller
 
@@ -232,14 +234,14 @@ class FencedCall:
         A tool with `in_doubt="finish"` prefers completing to being undone. That is only safe if the model can still get
         the result: later in the conversation, or by repeating the call with the same `key=` value.
         """
-        return self._runtime_tool.finishes and (self._conversation is not None or self._identity.is_key)
+        return self._runtime_tool.recovers_forward and (self._conversation is not None or self._identity.is_key)
 
-    async def _run_attempt(self, run_tool: Callable[[RunningCall], Any], call: RunningCall) -> bytes:
+    async def _run_attempt(self, run_tool: Callable[[ExecutionContext], Any], call: ExecutionContext) -> bytes:
         """Run the tool once. The runtime limits its threads with slots, so keep the slot only while using a thread."""
-        slot = call.run.slot
+        slot = call.execution.slot
         if slot is None or not needs_thread(run_tool):
             # Any slot was only needed for `before`.
-            call.run.release_slot()
+            call.execution.release_slot()
             return await self._run_in_caller_context(run_tool, call)
         with slot:
             return await self._run_in_caller_context(with_early_slot_release(run_tool, slot), call)
@@ -326,7 +328,7 @@ class FencedCall:
         call_result = None
         if waiter.runtime_call is not None:
             runtime = self._bridge.runtime
-            end_call = runtime.stop_waiting if self._outlives_caller else runtime.take_back
+            end_call = runtime.stop_waiting if self._outlives_caller else runtime.abort_or_undo
             with suppress(*_NOT_STARTED_ERRORS, SupersededError):
                 call_result = await end_call(waiter.runtime_call)
         if call_result is None or isinstance(call_result.outcome, Failed):  # never started, or had no effect

@@ -37,9 +37,9 @@ from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.answers import AWAITED, CONVERTED, NOT_STORED, TOO_LARGE_PAYLOAD, AnswerNotStoredError
 from epochfence.agents.values.serialization import StoredValue, ValueChangedError, decode_bytes, has_omitted_fields
-from epochfence.calls import Ended
 from epochfence.calls.advice.rules import AdviceInputs, ErrorSummary
 from epochfence.calls.call_log import parse_json_object
+from epochfence.calls.request import CallResult
 from epochfence.clients.function_runner import should_record_messages
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.clients.tool_errors.api_hints import suggest_fix
@@ -88,7 +88,7 @@ class ResultConverter:
         self.not_done: NotDone | None = None
         """The error raised here or by `FencedCall`. Saved to be raised again if the agent framework swallows it."""
 
-    def get_result(self, call_result: Ended) -> Any:
+    def get_result(self, call_result: CallResult) -> Any:
         """Return the call's value, pass on its request for user input, or raise NotDone."""
         outcome = call_result.outcome
         self.warn_if_key_conflict()
@@ -111,7 +111,7 @@ class ResultConverter:
         self.not_done = self.build_failure(call_result, cause)
         raise self.not_done from cause
 
-    def get_sync_result(self, call_result: Ended) -> Any:
+    def get_sync_result(self, call_result: CallResult) -> Any:
         """Like `get_result`, but return a coroutine if the sync tool returned one, since its caller will await it."""
         result = self.get_result(call_result)
         if not self._tool.wraps_coroutine_function or self._is_direct:
@@ -131,7 +131,7 @@ class ResultConverter:
         if site is not None and site.step.deduplicate:
             site.step.returned.add(get_call_fingerprint(self._invocation.arguments))
 
-    def _record_failure_cause(self, call_result: Ended, stored: dict[str, Any]) -> BaseException | None:
+    def _record_failure_cause(self, call_result: CallResult, stored: dict[str, Any]) -> BaseException | None:
         """Return the tool's exception, if available, and save it as `_declared_error` if `no_effect` declares it."""
         local_error = self._invocation.error
         if _is_duplicate(call_result) and local_error is None:
@@ -142,7 +142,7 @@ class ResultConverter:
         self._declared_error = local_error if is_declared else None
         return local_error
 
-    def _get_return_value(self, call_result: Ended, stored: dict[str, Any]) -> Any:
+    def _get_return_value(self, call_result: CallResult, stored: dict[str, Any]) -> Any:
         """Choose between the original object that the function returned here and a copy rebuilt from the log."""
         has_original = self._has_original_value(call_result)
         # For an object without a JSON form, the log has the output of a method such as `to_dict`, or nothing.
@@ -158,7 +158,7 @@ class ResultConverter:
             return self._invocation.return_value
         return self._deserialize(stored, call_result.outcome.call_id)
 
-    def _has_original_value(self, call_result: Ended) -> bool:
+    def _has_original_value(self, call_result: CallResult) -> bool:
         """Return whether the function returned the logged value here. The log may have accepted another attempt's."""
         outcome = call_result.outcome
         if not isinstance(outcome, Committed):
@@ -175,7 +175,7 @@ class ResultConverter:
             message = f"{self._tool.name} has run before ({call_id}), and did not run again. Its answer is in the log"
             raise ToolChangedError(f"{message}, but {error}", call_id) from None
 
-    def _raise_result_not_stored(self, call_result: Ended, reason: str) -> NoReturn:
+    def _raise_result_not_stored(self, call_result: CallResult, reason: str) -> NoReturn:
         """Raise the error for a value that is neither at hand nor in the log.
 
         For a success, a model gets a NotDone whose message says that the call succeeded. Code would take any NotDone
@@ -187,7 +187,7 @@ class ResultConverter:
         message = f"{self._tool.name} has succeeded ({call_result.outcome.call_id}), and did not run again"
         raise AnswerNotStoredError(f"{message}. Its answer is not in the log, because {reason}")
 
-    def build_failure(self, call_result: Ended, cause: BaseException | None) -> NotDone:
+    def build_failure(self, call_result: CallResult, cause: BaseException | None) -> NotDone:
         outcome = call_result.outcome
         name = self._tool.name
         if isinstance(outcome, Committed):
@@ -253,9 +253,9 @@ class ResultConverter:
         return error
 
 
-def _is_duplicate(call_result: Ended) -> bool:
+def _is_duplicate(call_result: CallResult) -> bool:
     """Return whether the outcome comes from a call that another request started."""
-    return call_result.run is None
+    return call_result.execution is None
 
 
 def is_in_database_transaction(tool: FencedTool) -> bool:

@@ -36,7 +36,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
 
     async def lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None
-        with use_owner_threads(owner=lookup, pre_start_check=effect.check_last):
+        with use_owner_threads(owner=lookup, pre_start_check=effect.require_still_needed):
             result = await _run_callback(tool.lookup, tool, effect)
         if result is None:
             return None

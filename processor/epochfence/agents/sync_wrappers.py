@@ -14,15 +14,18 @@ from typing import Any
 
 from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.calls import Ended, RunningCall
+from epochfence.calls.request import CallResult
+from epochfence.calls.run_state import ExecutionContext
 from epochfence.clients.function_runner import LoopBoundFunction
 
 
-def call_wrapper(call: FencedCall, body: Callable[[RunningCall], Any], caller_loop: asyncio.AbstractEventLoop) -> Any:
+def call_wrapper(
+    call: FencedCall, body: Callable[[ExecutionContext], Any], caller_loop: asyncio.AbstractEventLoop
+) -> Any:
     """Return the tool's result, or a coroutine for it if the wrapper returned an awaitable. Raises NotDone."""
     coroutine_returned = Future[None]()
 
-    def detect_coroutine(running_call: RunningCall) -> Any:
+    def detect_coroutine(running_call: ExecutionContext) -> Any:
         result = body(running_call)
         if not inspect.isawaitable(result):
             return result
@@ -42,7 +45,7 @@ def call_wrapper(call: FencedCall, body: Callable[[RunningCall], Any], caller_lo
     )
 
 
-async def _await_result(call: FencedCall, call_future: "Future[Ended]") -> Any:
+async def _await_result(call: FencedCall, call_future: "Future[CallResult]") -> Any:
     try:
         return call.results.get_result(await asyncio.wrap_future(call_future))
     except NotDone as error:

@@ -31,8 +31,7 @@ from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
 from epochfence.agents.values.answers import CONVERTED, NOT_STORED, mark_awaited, serialize_result
 from epochfence.agents.values.arguments import CallArguments
-from epochfence.calls import RunningCall
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.clients.function_runner import NoEffect, should_record_messages
 from epochfence.clients.lazy_results import await_fully, require_has_run, to_sync_bool
 from epochfence.clients.tool_errors.messages import withhold_message
@@ -66,21 +65,21 @@ class ToolInvocation:
         self.interrupt_types = tuple(interrupt for enclosing in model_calls for interrupt in enclosing.call.asks)
 
         # Set by the attempts.
-        self._run: Run | None = None  # the runtime's state of the call
+        self._run: ToolExecution | None = None  # the runtime's state of the call
         self.return_value: Any = UNSET
         self.error: BaseException | None = None
         self.success_payload: bytes | None = None
         """`return_value` serialized, if it is a success. The log may still accept a different attempt's result."""
         self.was_awaitable = False
 
-    def build_body(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[RunningCall], Any]:
+    def build_body(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[ExecutionContext], Any]:
         """Return the callback for one attempt.
 
         A sync function may still return an awaitable, for example if it decorates an `async def`. Its work is not done
         yet, so `sync_body` returns `finish_awaitable` to be awaited as part of the same attempt.
         """
 
-        async def async_body(call: RunningCall) -> bytes:
+        async def async_body(call: ExecutionContext) -> bytes:
             _require_not_aborted(call)
             bound = self._bind_arguments(args, kwargs)
             with self._classify_tool_errors(), self.enter_tool_site(call):
@@ -92,7 +91,7 @@ class ToolInvocation:
                 value = self._drain_if_lazy(await await_fully(awaitable))
             return self._record_and_serialize(value, was_awaitable=True)
 
-        def sync_body(call: RunningCall) -> bytes | Awaitable[bytes]:
+        def sync_body(call: ExecutionContext) -> bytes | Awaitable[bytes]:
             _require_not_aborted(call)
             bound = self._bind_arguments(args, kwargs)
             site = self._start_attempt(call)
@@ -102,11 +101,11 @@ class ToolInvocation:
 
         return async_body if inspect.iscoroutinefunction(self.tool.function) else sync_body
 
-    def enter_tool_site(self, call: RunningCall) -> AbstractContextManager[None]:
+    def enter_tool_site(self, call: ExecutionContext) -> AbstractContextManager[None]:
         """Return a context manager in which other fenced calls become nested calls of this one."""
         return call_sites.enter_site(self._start_attempt(call))
 
-    def _start_attempt(self, call: RunningCall) -> call_sites.CallSite:
+    def _start_attempt(self, call: ExecutionContext) -> call_sites.CallSite:
         """Record the start of an attempt, and return the call site for its nested calls."""
         if self._waiter_tracker is not None:
             # An enclosing transaction detects that it has stopped waiting for this call by a drop in the number of
@@ -115,9 +114,11 @@ class ToolInvocation:
         self._run = call.run
         # An error of this call can propagate through the calls that enclose it, so they must hide these values too.
         for value in self.arguments.unlogged_values:
-            for run in call.run.chain:  # this call and those that enclose it
+            for run in call.execution.chain:  # this call and those that enclose it
                 run.unlogged_arguments[id(value)] = value
-        return call_sites.create_tool_site(self._fence, call, self.tool.name, self.site, is_rerun=call.run.is_rerun)
+        return call_sites.create_tool_site(
+            self._fence, call, self.tool.name, self.site, is_rerun=call.execution.is_rerun
+        )
 
     def _drain_if_lazy(self, value: Any) -> Any:
         """Drain an unannotated tool's generator into a list, so that its code runs within the attempt."""
@@ -217,7 +218,7 @@ class ToolInvocation:
         return [*self.arguments.unlogged_values, *(value for run in runs for value in run.unlogged_arguments.values())]
 
 
-def _require_not_aborted(call: RunningCall) -> None:
+def _require_not_aborted(call: ExecutionContext) -> None:
     """Check again that the call is still wanted, since it may have waited long for a thread or a busy event loop."""
-    if call.run.is_too_late_to_start:
+    if call.execution.is_too_late_to_start:
         raise NoEffect(NOT_STARTED_PAYLOAD)

@@ -250,7 +250,7 @@ class FencedTool:
         """
         args = build_undo_arguments(self.parameters, StoredArguments.parse(effect.arguments))
         _warn_of_legacy_defaults(self, args)
-        stored_result = parse_json_object(effect.answer)
+        stored_result = parse_json_object(effect.result)
         # JSON has no bytes, so they were stored in base64. "shape" has the type information that locates them.
         result = decode_bytes(stored_result.get("returned"), stored_result.get("shape"))
         return Undo(args, result, effect.idempotency_key, effect.run, self.old_state(effect.before), effect.labels)

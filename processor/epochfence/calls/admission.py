@@ -48,7 +48,7 @@ class EarlierCallWait:
         self._request = request
         self._catch_up_with_log = services.wait_until_current
         self._resource_wait = ResourceWait(
-            services.resources, request.resources, request.outer, self._open_calls.is_in_flight, services.spawn
+            services.resources, request.resources, request.parent, self._open_calls.is_in_flight, services.spawn
         )
         self.follows_undo = False
         """Whether the request waited for a duplicate call's undo."""
@@ -71,9 +71,9 @@ class EarlierCallWait:
 
     async def try_admit(self, call_id: str) -> list[FreeResource] | None:
         """Return the resources for the call to claim (possibly []), or None if it is blocked."""
-        free_resources = await self._wait_for_earlier_calls(call_id, NO_WAIT)
-        if free_resources is not None and self._request_slot():
-            return free_resources
+        resources_to_lock = await self._wait_for_earlier_calls(call_id, NO_WAIT)
+        if resources_to_lock is not None and self._request_slot():
+            return resources_to_lock
         self.release_slot()
         return None
 
@@ -86,12 +86,12 @@ class EarlierCallWait:
         if self._has_slot_wait_failed:
             log.warning("a call was refused, because all threads of its tool are busy", tool=self._request.tool.name)
             raise OverloadedError
-        free_resources = await self._wait_for_earlier_calls(call_id, deadline_s)
-        if free_resources is None:
+        resources_to_lock = await self._wait_for_earlier_calls(call_id, deadline_s)
+        if resources_to_lock is None:
             self.release_slot()
             return None
         if self._request_slot():
-            return free_resources
+            return resources_to_lock
         assert self._slot is not None
         self._has_slot_wait_failed = not await self._wait_for_slot(self._slot, deadline_s)
         return None
@@ -112,7 +112,7 @@ class EarlierCallWait:
 
     async def _wait_for_earlier_calls(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
         """With NO_WAIT (None) as the deadline, this and its helpers return None or False instead of waiting."""
-        exclusive_targets = self._request.alone_on
+        exclusive_targets = self._request.exclusive_targets
         declares_conflicts = bool(exclusive_targets or self._request.resources)
         if not declares_conflicts:
             return [] if await self._wait_for_duplicates(call_id, deadline_s) else None
@@ -129,7 +129,7 @@ class EarlierCallWait:
 
     async def _wait_for_exclusive_targets(self, call_id: str, deadline_s: float | None) -> bool:
         """Wait until no other unfinished call has one of the targets, of which the first is this call's own."""
-        targets = [hash_target(self._request.tool, value) for value in self._request.alone_on]
+        targets = [hash_target(self._request.tool, value) for value in self._request.exclusive_targets]
         scope, digest = targets[0]
         if not await self._resource_wait.join((digest.hex(), scope), deadline_s):
             return False
@@ -145,7 +145,7 @@ class EarlierCallWait:
 
     async def _find_blocking_duplicate(self, call_id: str) -> str | None:
         target = compute_target(self._request.tool, self._request.arguments, self._request.target)
-        if target is not None or self._request.tool.finishes:  # an undo could interfere, or in_doubt="finish"
+        if target is not None or self._request.tool.recovers_forward:  # an undo could interfere, or in_doubt="finish"
             await self._catch_up_with_log()
         for other_id in self._open_calls.find_by_target(target):
             if other_id != call_id and await self._may_be_undone(other_id):
@@ -158,7 +158,7 @@ class EarlierCallWait:
         # None means that the call has ended in the log while its tool still runs here. Its result triggers a new undo.
         if call is None or call.aborted_at_ms is not None:
             return True
-        run = self._open_calls.runs.get(call_id)
+        run = self._open_calls.executions.get(call_id)
         if run is not None:  # it runs in this process
             return run.is_aborted
         if self._call_log.now_ms() >= (call.opened_at_ms or 0) + call.timeout_ms:
@@ -169,7 +169,7 @@ class EarlierCallWait:
         return conversation is not None and tool_call.labels.get(CONVERSATION_LABEL) == to_label(conversation)
 
     async def _wait_until_settled(self, call_id: str, deadline_s: float) -> None:
-        run = self._open_calls.runs.get(call_id)
+        run = self._open_calls.executions.get(call_id)
         if run is not None and run.task is not None and run.is_running:
             await asyncio.wait([run.task], timeout=max(deadline_s - asyncio.get_running_loop().time(), 0))
         await self._wait_until_settled_in_log(call_id, deadline_s)

@@ -34,7 +34,7 @@ from epochfence.clients.outcomes import (
     Escalated,
     Failed,
     Kept,
-    Permit,
+    Running,
     Unknown,
 )
 from epochfence.clients.planner import Planner
@@ -56,7 +56,7 @@ from epochfence.wire.routing import partition_for_key
 
 log = Logger()
 
-OpenedState = Permit | Committed | Failed | Compensating | Compensated | Escalated
+OpenedState = Running | Committed | Failed | Compensating | Compensated | Escalated
 """In this order: running, succeeded, failed without an effect, being undone, undone, handed to an operator."""
 CallState = OpenedState | Cancelled
 """Any state of a call in the log. `Cancelled` means cancelled before it opened."""

@@ -1,6 +1,6 @@
 """Abort a call for a rollback or cancellation, whatever its state.
 
-An open call (`Permit`) is simply cancelled. A finishing call (`in_doubt="finish"`) may have timed out and still be
+A running call is simply cancelled. A finishing call (`in_doubt="finish"`) may have timed out and still be
 waiting for a late result. The abort then races that result, and the first write to the call's attempt ledger wins. If
 the result wins, the call is *kept*: it counts as a success and must be rolled back like one. A call is *settled* once
 neither its tool nor its undo has work left.
@@ -12,7 +12,7 @@ from contextlib import aclosing
 from epochfence.calls.call_log import CallLog, CallState, OpenedState, is_settled, require_known, to_call_ref
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.clients.call_state import CallHistory
-from epochfence.clients.outcomes import Committed, Compensating, Failed, Permit
+from epochfence.clients.outcomes import Committed, Compensating, Failed, Running
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.attempts import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts
@@ -32,7 +32,7 @@ async def abort_call(call_log: CallLog, state: OpenedState, call: ToolCall) -> C
         # A timed-out call is `Compensating` even while it only waits. Cancelling it takes one more epoch.
         if was_in_doubt and isinstance(state, Compensating) and state.epoch < call.max_epochs:
             return await _cancel_live_epoch(call_log, state)
-    if isinstance(state, Permit):
+    if isinstance(state, Running):
         return require_known(await call_log.planner.cancel(call.call_id))  # raises if the log does not respond
     return state
 

@@ -1,7 +1,7 @@
 """Find what a model has not yet been told about the calls of its conversation.
 
 An agent books a flight, and crashes before it saves the result in its chat history. After a restart, the model would
-book again. But the log keeps its own list of the conversation's requests, the *ledger*. `Calls.unseen` runs
+book again. But the log keeps its own list of the conversation's requests, the *ledger*. The runtime calls
 `fetch_updates` to compare the two, starting at a *bookmark* that is saved with the history:
 
 1. `read_pending_records` reads the new entries, and the older ones that the bookmark says to revisit.
@@ -9,7 +9,7 @@ book again. But the log keeps its own list of the conversation's requests, the *
 3. `_follow_up_interim_results` reports the outcome of each call that the model last saw as, say, "in progress".
 4. `_collect_rolled_back` reports each success that is being undone: when the undo starts, and when it completes.
 
-A call's state is a `Permit` while it is open, `Committed` after a success, and `Cancelled` if it never opened.
+A call's state is `Committed` after a success, and `Cancelled` if it never opened.
 """
 
 import asyncio
@@ -48,7 +48,7 @@ from epochfence.clients.outcomes import (
     Compensating,
     Escalated,
     Failed,
-    Permit,
+    Running,
     UnderWay,
 )
 from epochfence.protocol.conventions import ledgers
@@ -268,13 +268,13 @@ class _UpdateCollector:
         if self._exclusive_run is not None and request.entry.run_id not in (None, self._exclusive_run.id):
             await self._wait_for_superseded_call(request)
         parent = await find_unsettled_parent(call_log, request.entry.parent_id, self._parent_ids, self._deadline_s)
-        if isinstance(parent, Permit):  # the enclosing call may still fail, which would undo this one
+        if isinstance(parent, Running):  # the enclosing call may still fail, which would undo this one
             self._revisit_next_time(request)
             return
         state: CallState | None = await wait_while_open(call_log, call_id, self._deadline_s)
         if isinstance(state, Compensating | Compensated | Escalated) and not has_no_effect(state):
             state = await self._resolve_aborted_state(state)
-        if isinstance(state, Permit) or (state is None and self._may_still_open(request.at_ms)):
+        if isinstance(state, Running) or (state is None and self._may_still_open(request.at_ms)):
             self._revisit_next_time(request)
             return
         lost = await load_call(call_log, request, self._conversation, state)
@@ -302,7 +302,7 @@ class _UpdateCollector:
             deadline_s = now_s() + _REQUERY_INTERVAL_S
             state = await wait_while_open(call_log, entry.call_id, deadline_s)
             parent_state = await find_unsettled_parent(call_log, entry.parent_id, self._parent_ids, deadline_s)
-            if not isinstance(state, Permit) and not isinstance(parent_state, Permit):
+            if not isinstance(state, Running) and not isinstance(parent_state, Running):
                 return
 
     async def _resolve_aborted_state(self, aborted: Compensating | Compensated | Escalated) -> CallState | None:
@@ -343,7 +343,7 @@ class _UpdateCollector:
             # Not a real failure: the call was redirected to an earlier duplicate, which may have an effect.
             return
         # Unlike `is_settled`, `is_final` accepts a success or failure while another attempt's effect is being undone.
-        has_ended = not isinstance(state, Permit) and is_final(state)
+        has_ended = not isinstance(state, Running) and is_final(state)
         is_new_escalation = isinstance(state, Escalated) and not is_escalation_reported
         if has_ended or is_new_escalation:
             call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)

@@ -3,7 +3,7 @@
 A chat history can lose a call in a crash, so the log keeps its own list of each conversation's requests, the *ledger*.
 A *bookmark*, saved with the history, marks how much of it the model has seen. `conversation_updates` reads on from it.
 
-A call's state is a `Permit` while it is open, `Committed` after a success, and `Cancelled` if it never opened. Its
+A call's state is `Committed` after a success, and `Cancelled` if it never opened. Its
 *parent* is the call whose tool made it. Undoing a parent also undoes the call.
 """
 
@@ -19,7 +19,7 @@ from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.rollback import to_listed_call
 from epochfence.calls.rollback.reused_ids import read_opening_records
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Cancelled, Committed, Kept, Permit
+from epochfence.clients.outcomes import Cancelled, Committed, Kept, Running
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.ledgers import CallRequested, InterimReported, OutcomeReported
@@ -40,7 +40,7 @@ class Seen(NamedTuple):
     number: int = 0
     """The position of `entry` in the conversation ledger."""
     facts: AdviceInputs = AdviceInputs()
-    """Details that choose the wording for the model. Set by `Calls.add_facts`."""
+    """Details that choose the wording for the model. Set by `CallRuntime.add_advice_inputs`."""
 
     @property
     def request(self) -> RequestView:
@@ -118,7 +118,7 @@ async def record_reported(
         state = reported.state
         if isinstance(state, Committed | Kept) and uses_forward_recovery(reported.call.labels):
             await ledger.append(OutcomeReported(reported.call.call_id, agent, metadata=None))
-        elif not isinstance(state, Permit) and not is_final(state):
+        elif not isinstance(state, Running) and not is_final(state):
             request = ledgers.conversation(conversation).parse(reported.entry)
             assert isinstance(request, CallRequested), "only a missing call is reported in an interim state"
             interim = InterimReported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
@@ -156,14 +156,14 @@ async def attach_parent_undo(call_log: CallLog, logged_call: LoggedCall) -> Logg
         return logged_call
     parent_id = logged_call.call.labels.get(PARENT_LABEL)
     parent_state = await find_unsettled_parent(call_log, parent_id, exempt_ids=(), deadline_s=0)
-    return logged_call if isinstance(parent_state, Permit) else logged_call._replace(undo=parent_state)
+    return logged_call if isinstance(parent_state, Running) else logged_call._replace(undo=parent_state)
 
 
 async def wait_while_open(call_log: CallLog, call_id: str, deadline_s: float) -> CallState | None:
     state = None
     async with aclosing(call_log.watch_states(call_id, deadline_s)) as states:
         async for state in states:
-            if not isinstance(state, Permit):
+            if not isinstance(state, Running):
                 break
     return state
 

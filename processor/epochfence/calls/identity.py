@@ -9,12 +9,12 @@ is booked once if both requests arrive at the same id. Each class here is one wa
 
 `lifecycle.Call` drives all three with the same loop, holding the `choosing` lock during each pass:
 
-1. `choose` puts a candidate id in `first_id`, and `Call` tries to open a call with it.
+1. `choose` puts a candidate id in `base_id`, and `Call` tries to open a call with it.
 2. If the id is taken, `is_ours` compares that call with the request. If it is another one, the loop starts over.
 3. `opened` confirms the id.
 
 A call that left no effect, or a keyed call that was undone, may be executed again. Each such *run* needs its own
-call_id: `first_id` is that of run 0, and `run_id` derives the others.
+call_id: `base_id` is that of run 0, and `run_id` derives the others.
 """
 
 import asyncio
@@ -31,6 +31,7 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import NewestRun
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
+from epochfence.system.attribute_alias import Alias
 
 log = Logger()
 
@@ -47,8 +48,8 @@ reusing the stored result could skip a booking, so the request must fail.
 """
 
 
-def build_run_id(first_id: str, number: int) -> str:
-    return call_ids.for_business_key("again", first_id, str(number)) if number else first_id
+def build_run_id(base_id: str, number: int) -> str:
+    return call_ids.for_business_key("again", base_id, str(number)) if number else base_id
 
 
 class Identity:
@@ -78,8 +79,8 @@ class Identity:
         earlier: Iterable[str] = (),
         doubt_about: AmbiguityCheck = lambda _: None,
     ) -> None:
-        self.first_id = call_id or call_ids.mint()
-        self.is_minted = not call_id  # the id is random
+        self.base_id = call_id or call_ids.mint()
+        self.is_random = not call_id
         self._is_same = is_same
         self._check_ambiguity = doubt_about
         self._fallback_id = changed_id
@@ -87,37 +88,37 @@ class Identity:
 
     def run_id(self, number: int) -> str:
         """Return the call_id of run `number`, counting from 0."""
-        return build_run_id(self.first_id, number)
+        return build_run_id(self.base_id, number)
 
     def choosing(self) -> AbstractAsyncContextManager[object]:
         """Return the lock to hold from `choose` until `opened` or `is_ours`."""
         return nullcontext()
 
     async def choose(self, calls: CallLog) -> None:
-        """Set `first_id` to the call_id that is tried next."""
+        """Set `base_id` to the call_id that is tried next."""
         while self._former_ids:
             former_id = self._former_ids.pop(0)
             if await calls.fetch_state(former_id) is not None:
-                self.first_id = former_id
+                self.base_id = former_id
                 self._former_ids = []
 
     def opened(self, tool: str, *, is_new: bool) -> None:
-        """Confirm `first_id` as this call's id. `is_new` is True if this request opened the call."""
+        """Confirm `base_id` as this call's id. `is_new` is True if this request opened the call."""
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
-        """Return whether the call at `first_id` is this call. If not, move on to the fallback id for the next pass."""
+        """Return whether the call at `base_id` is this call. If not, move on to the fallback id for the next pass."""
         if isinstance(state, Cancelled):  # cancelled before it opened, so there is no ToolCall to compare
             return True
-        call = await calls.fetch_tool_call(self.first_id, state.incarnation)
+        call = await calls.fetch_tool_call(self.base_id, state.incarnation)
         if self._is_same(call):
             return True
         if self._fallback_id is None:
-            message = f"call {self.first_id!r} already exists with another tool or other arguments"
+            message = f"call {self.base_id!r} already exists with another tool or other arguments"
             raise CallConflictError(message, state)
         error = await self._find_ambiguity_error(calls, [call])
         if error is not None:
             raise error
-        self.first_id = self._fallback_id
+        self.base_id = self._fallback_id
         self._fallback_id = None
         return False
 
@@ -133,6 +134,10 @@ class Identity:
     def next_in_step(self) -> str | None:
         """The call_id of the step's next call."""
         return None
+
+    # Released names.
+    first_id = Alias[str]("base_id")
+    is_minted = Alias[bool]("is_random")
 
 
 class Key(Identity):
@@ -170,7 +175,7 @@ class Key(Identity):
 
     def run_id(self, number: int) -> str:
         """Return the call_id of run `number`, counting from 0."""
-        return (self._run_id or partial(build_run_id, self.first_id))(number)
+        return (self._run_id or partial(build_run_id, self.base_id))(number)
 
     async def choose(self, calls: CallLog) -> None:
         """Switch to the first `earlier` or `legacy` id that may have an effect, which a new id would duplicate."""
@@ -181,7 +186,7 @@ class Key(Identity):
         effects = await asyncio.gather(*(_has_run_with_effect(calls, call_id) for call_id in former_ids))
         for call_id, has_effect in zip(former_ids, effects, strict=True):
             if has_effect and (call_id not in self._legacy_ids or await self._is_legacy_call(calls, call_id)):
-                self.first_id = call_id
+                self.base_id = call_id
                 return
 
     async def _is_legacy_call(self, call_log: CallLog, call_id: str) -> bool:
@@ -202,17 +207,17 @@ async def find_run_with_effect(call_log: CallLog, run_id: Callable[[int], str], 
     return state
 
 
-async def _has_run_with_effect(call_log: CallLog, first_id: str) -> bool:
-    return await find_run_with_effect(call_log, partial(build_run_id, first_id)) is not None
+async def _has_run_with_effect(call_log: CallLog, base_id: str) -> bool:
+    return await find_run_with_effect(call_log, partial(build_run_id, base_id)) is not None
 
 
-async def fetch_newest_run(call_log: CallLog, first_id: str) -> int:
+async def fetch_newest_run(call_log: CallLog, base_id: str) -> int:
     """Return a key's newest run number. No earlier run has an effect."""
-    newest = await call_log.ledger(ledgers.key_runs(first_id)).fetch_newest_entry()
+    newest = await call_log.ledger(ledgers.key_runs(base_id)).fetch_newest_entry()
     return 0 if newest is None else newest.number
 
 
-async def advance_newest_run(call_log: CallLog, first_id: str, number: int) -> int:
+async def advance_newest_run(call_log: CallLog, base_id: str, number: int) -> int:
     """Raise a key's stored run number to at least `number`, and return the resulting value.
 
     Calls expire from the log. Once an undone run 0 has expired, its id looks unused, so a request would overlook run 1
@@ -220,7 +225,7 @@ async def advance_newest_run(call_log: CallLog, first_id: str, number: int) -> i
     in the log with its own retention. A processor held at an older rules version has no ledgers: their methods then
     return None, and nothing is stored.
     """
-    ledger = call_log.ledger(ledgers.key_runs(first_id))
+    ledger = call_log.ledger(ledgers.key_runs(base_id))
     while (head := await ledger.fetch_head(keep_ms=KEY_RETENTION_MS)) is not None:
         newest = await ledger.read_newest_record(head)
         if newest is not None and newest.entry.number >= number:
@@ -302,7 +307,7 @@ class StepIdentity(Identity):
                 raise error
         self._is_known_match = slot is not None
         self._slot = slots.first_free if slot is None else slot
-        self.first_id = slots.slot_id(self._slot)
+        self.base_id = slots.slot_id(self._slot)
 
     def _find_matching_slot(self) -> int | None:
         slots = self._slots
@@ -325,13 +330,13 @@ class StepIdentity(Identity):
         slots.unmatched_calls.pop(self._slot, None)
         if is_new and (earlier := next((call for call in slots.unmatched_calls.values() if call.tool == tool), None)):
             message = "a repeated step calls a tool with new arguments. This is another call, and it runs"
-            log.warning(message, call_id=self.first_id, earlier=earlier.call_id)
+            log.warning(message, call_id=self.base_id, earlier=earlier.call_id)
         slots.slot_by_fingerprint[self._fingerprint] = self._slot
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
         """Return whether the slot holds this call. If it holds another, cache that for later requests in the step."""
         if not self._is_known_match and not isinstance(state, Cancelled):
-            call = await calls.fetch_tool_call(self.first_id, state.incarnation)
+            call = await calls.fetch_tool_call(self.base_id, state.incarnation)
             if not self._is_same(call):
                 self._slots.unmatched_calls[self._slot] = call
                 self._slots.mark_used(self._slot)

@@ -10,7 +10,7 @@ A *finishing* call (`in_doubt="finish"`) takes the same steps, but after a timeo
 
 The states of a run in the log:
 
-    Permit (open) -> Committed (succeeded), Failed (had no effect), or aborted, e.g. by a timeout
+    Running -> Committed (succeeded), Failed (had no effect), or aborted, e.g. by a timeout
     aborted:         Compensating (being undone), Compensated (undone), Escalated (left to an operator),
                      or Kept (its effect was accepted after all)
     Cancelled:       stopped before it opened
@@ -47,14 +47,23 @@ from epochfence.calls.opening_event import build_opening_event
 from epochfence.calls.outcome_recorder import OutcomeRecorder
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.repetition_rules import TAKEN_BACK, CompletedRun, RunAction, RunOutcome
-from epochfence.calls.request import Ended, OuterCallEndedError, Request, Services
+from epochfence.calls.request import CallResult, OuterCallEndedError, Request, Services
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.rollback import TakenBackInPartError
-from epochfence.calls.run_state import Lineage, Run, RunPhase
+from epochfence.calls.run_state import ExecutionPhase, Lineage, ToolExecution
 from epochfence.calls.single_attempt import SingleAttempt
 from epochfence.calls.step_progress import has_later_effect
 from epochfence.clients.call_state import CallHistory
-from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Compensating, Escalated, Failed, Kept, Permit
+from epochfence.clients.outcomes import (
+    Cancelled,
+    Committed,
+    Compensated,
+    Compensating,
+    Escalated,
+    Failed,
+    Kept,
+    Running,
+)
 from epochfence.clients.planner_call import CallDriver
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.errors import UsageError
@@ -70,14 +79,14 @@ class _OpenResponse(NamedTuple):
     state: CallState
     accepted_event: ToolCall | None = None
     """The event that this request sent to open the run. None if it sent none, or the id has a different one."""
-    free_resources: list[FreeResource] | None = None
+    resources_to_lock: list[FreeResource] | None = None
     """The data to lock (possibly []) if this request has the start right. None if it does not."""
     is_delayed: bool = False
     """Whether the start right came so late that other replicas cannot infer the start time from the open time."""
 
     @property
     def has_start_right(self) -> bool:
-        return self.free_resources is not None
+        return self.resources_to_lock is not None
 
     @property
     def may_be_other_call(self) -> bool:
@@ -127,13 +136,13 @@ class Call:
     def _new_wait_deadline_s(self) -> float:
         return asyncio.get_running_loop().time() + self._services.wait_timeout_ms / 1000
 
-    async def run(self) -> Ended:
+    async def run(self) -> CallResult:
         """Run or join the call. In the result, `run` is None if the outcome is another request's work.
 
         Raises BusyError, OuterCallEndedError, KeyConflictError, errors from `request.before` and the planner, and
         ClusterError if the log does not respond.
         """
-        if (parent := self.request.outer) is not None:  # the tool or transaction that makes this call
+        if (parent := self.request.parent) is not None:  # the tool or transaction that makes this call
             parent.has_nested_requests = True
         for _ in range(_MAX_RUNS):
             try:
@@ -157,7 +166,7 @@ class Call:
                 if action is not RunAction.RETURN_OUTCOME and not self.is_cancelled:
                     await self._select_next_run(action, completed)
                     continue
-                call_result = Ended(await self._load_caller_outcome(completed), run=None)
+                call_result = CallResult(await self._load_caller_outcome(completed), run=None)
                 self._record_permanent_failure(completed)
 
             # 5. Record what the caller receives, so that later changes can be reported to its conversation.
@@ -175,7 +184,7 @@ class Call:
             return False
         if self._identity.step and not self._identity.is_key:
             return self.call_id is not None and self.call_id == other.call_id
-        return self._identity.first_id == other._identity.first_id
+        return self._identity.base_id == other._identity.base_id
 
     def detach_finishing_call(self) -> None:
         """Let a finishing call continue without its cancelled caller. A later duplicate request gets its result."""
@@ -206,20 +215,20 @@ class Call:
         identity = self._identity
         is_first_run = self._run_number == 0
         self.conflict = None
-        free_resources = None  # stays None while earlier calls block this one
+        resources_to_lock = None  # stays None while earlier calls block this one
         while True:
             async with identity.choosing() if is_first_run else nullcontext():
                 if is_first_run:
                     await identity.choose(self._call_log)
                 call_id = identity.run_id(self._run_number)
-                if free_resources is None:
-                    free_resources = await self._admission.try_admit(call_id)
-                has_parent_ended = self.request.outer is not None and self.request.outer.rejects_nested_calls
+                if resources_to_lock is None:
+                    resources_to_lock = await self._admission.try_admit(call_id)
+                has_parent_ended = self.request.parent is not None and self.request.parent.rejects_nested_calls
                 self._stop_watching()
-                if free_resources is None or has_parent_ended:
+                if resources_to_lock is None or has_parent_ended:
                     response = await self._find_run(call_id)
                 else:
-                    response = await self._send_tool_call(call_id, free_resources)
+                    response = await self._send_tool_call(call_id, resources_to_lock)
                 if response is not None:
                     if is_first_run and not await self._try_adopt_id(response):
                         continue
@@ -227,7 +236,7 @@ class Call:
             # The run does not exist, and this request may not open it now.
             if has_parent_ended:
                 raise OuterCallEndedError
-            free_resources = await self._wait_for_admission(call_id)
+            resources_to_lock = await self._wait_for_admission(call_id)
 
     async def _try_adopt_id(self, response: _OpenResponse) -> bool:
         """Keep the candidate call_id for good, unless a different call already has it."""
@@ -240,9 +249,9 @@ class Call:
         state = await self._call_log.fetch_state(call_id, with_reason=True)
         return None if state is None else _OpenResponse(state)
 
-    async def _send_tool_call(self, call_id: str, free_resources: list[FreeResource]) -> _OpenResponse:
-        if self.request.last_arguments is not None:  # recomputes them, now that nothing blocks the call
-            self.request.arguments = await self.request.last_arguments()
+    async def _send_tool_call(self, call_id: str, resources_to_lock: list[FreeResource]) -> _OpenResponse:
+        if self.request.refresh_arguments is not None:  # recomputes them, now that nothing blocks the call
+            self.request.arguments = await self.request.refresh_arguments()
         idempotency_key = None
         if self._run_number and self._prerequisites.has_business_key:
             idempotency_key = await used_keys.fetch_inherited_key(self._call_log, call_id)
@@ -252,14 +261,14 @@ class Call:
             self._prerequisites.start_registration(call_id)
         build_event = partial(build_opening_event, self._call_log, self.request, self._identity, self._run_number)
         event = build_event(self._inherits_from, idempotency_key)
-        response = await self._compete_to_start(driver, event, free_resources)
-        if response.may_be_other_call and isinstance(response.state, Permit) and not self._identity.is_key:
+        response = await self._compete_to_start(driver, event, resources_to_lock)
+        if response.may_be_other_call and isinstance(response.state, Running) and not self._identity.is_key:
             # An identical request may have opened the run but never used the start right. Its event differs in the
             # random idempotency key, and only a matching event can win the start right. So resend with that key.
             stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
             if (stored_event.tool, stored_event.arguments) == (event.tool, event.arguments):
                 event = build_event(self._inherits_from, stored_event.idempotency_key)
-                return await self._compete_to_start(driver, event, free_resources)
+                return await self._compete_to_start(driver, event, resources_to_lock)
         return response
 
     async def _compete_to_start(
@@ -273,7 +282,7 @@ class Call:
             if (existing_state := error.standing) is None:
                 raise
             return _OpenResponse(require_known(existing_state))
-        if not isinstance(state, Permit) or not driver.has_started:
+        if not isinstance(state, Running) or not driver.has_started:
             return _OpenResponse(state, event)  # the run has ended, or this request did not win the start right
         is_delayed = not state.opened_here or (loop.time() - sent_s) * 1000 > MAX_START_DELAY_MS
         return _OpenResponse(state, event, resources, is_delayed)
@@ -336,14 +345,14 @@ class Call:
 
     def _start_tool(self, response: _OpenResponse) -> SingleAttempt | RetryLoop:
         """Start the first attempt in its own task. Do not await between getting the start right and this call."""
-        permit, event, free_resources, is_delayed = response
-        assert isinstance(permit, Permit), "only an open call starts"
+        permit, event, resources_to_lock, is_delayed = response
+        assert isinstance(permit, Running), "only an open call starts"
         assert event is not None
-        assert free_resources is not None
+        assert resources_to_lock is not None
         runner = self._create_runner(permit, event)
-        if self.request.outer is not None:
-            self.request.outer.nested_call_ids.append(permit.call_id)
-        runner.start_first_attempt(free_resources, is_delayed=is_delayed)
+        if self.request.parent is not None:
+            self.request.parent.nested_call_ids.append(permit.call_id)
+        runner.start_first_attempt(resources_to_lock, is_delayed=is_delayed)
         return runner
 
     async def _join(self, state: CallState) -> SingleAttempt | RetryLoop | None:
@@ -356,7 +365,7 @@ class Call:
         if isinstance(state, Cancelled | Committed | Failed) or is_settled(state):
             return None
         event = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
-        if not isinstance(state, Permit) and not uses_forward_recovery(event.labels):
+        if not isinstance(state, Running) and not uses_forward_recovery(event.labels):
             return None
         self._watch(state.call_id, supervise=uses_forward_recovery(event.labels))
         return self._create_runner(state, event)
@@ -364,19 +373,19 @@ class Call:
     def _create_runner(self, state: OpenedState, event: ToolCall) -> SingleAttempt | RetryLoop:
         assert self._subscription is not None, "the run is watched"
         request = self.request
-        run = Run(request.tool, state.call_id, request.outer, self._services.record_heartbeat)
+        run = ToolExecution(request.tool, state.call_id, request.parent, self._services.record_heartbeat)
         run.mark_opened(state.incarnation, self._inherits_from)
         run.resources = frozenset(request.resources)
-        run.is_rerun = run.lineage.call_id != self._identity.first_id
+        run.is_rerun = run.lineage.call_id != self._identity.base_id
         if uses_forward_recovery(event.labels):
             self._retry_loop = RetryLoop(self._services, request, self._prerequisites, event, run, self._subscription)
             return self._retry_loop
-        assert isinstance(state, Permit), "only a finishing call is joined after it was fenced"
+        assert isinstance(state, Running), "only a finishing call is joined after it was fenced"
         return SingleAttempt(self._services, request, self._prerequisites, event, run, self._subscription, state)
 
     # ---- 3. wait for the outcome -------------------------------------------------------------------------------------
 
-    async def _wait_for_outcome(self, response: _OpenResponse, runner: SingleAttempt | RetryLoop | None) -> Ended:
+    async def _wait_for_outcome(self, response: _OpenResponse, runner: SingleAttempt | RetryLoop | None) -> CallResult:
         """Wait for the outcome and record it on the parent call, unless a late result could still change it."""
         state = response.state
         if runner is not None:
@@ -386,21 +395,21 @@ class Call:
                 self.stop_waiting()
             state = await (runner.wait(state) if response.has_start_right else runner.join())
             self._cache_success(state)
-        assert not isinstance(state, Permit), "an open run is waited for"
+        assert not isinstance(state, Running), "an open run is waited for"
         self._release_run()
         if runner is not None and self._prerequisites.has_business_key and isinstance(state, Failed):
             await used_keys.record_no_effect(self._call_log, to_call_ref(state))
         state = await self._block_parent_until_undone(state)
-        is_finishing_call = isinstance(runner, RetryLoop)
-        if is_finishing_call:
+        recovers_forward = isinstance(runner, RetryLoop)
+        if recovers_forward:
             # Time spent finishing the call does not count against the timeout for waiting on other calls.
             self._wait_deadline_s = self._new_wait_deadline_s()
-        if self.request.outer is not None and (not is_finishing_call or repetition_rules.is_final(state)):
-            await self._services.rollback.record_nested_outcome(self.request.outer, self.request.tool.name, state)
+        if self.request.parent is not None and (not recovers_forward or repetition_rules.is_final(state)):
+            await self._services.rollback.record_nested_outcome(self.request.parent, self.request.tool.name, state)
         if self._prerequisites.error is not None:  # it kept the tool from starting, in the runner's task
             raise self._prerequisites.error
         has_own_attempt = response.has_start_right or (isinstance(runner, SingleAttempt) and runner.has_run_tool)
-        return Ended(state, runner.run if runner is not None and has_own_attempt else None)
+        return CallResult(state, runner.run if runner is not None and has_own_attempt else None)
 
     async def _block_parent_until_undone(self, outcome: RunOutcome) -> RunOutcome:
         """If this aborted call shares a resource with a parent, wait for its final undo. Return the latest outcome.
@@ -408,16 +417,16 @@ class Call:
         Otherwise the parent's tool could resume and make a write that the undo then erases.
         """
         request = self.request
-        if request.outer is None or request.tool.undo is None or not isinstance(outcome, Compensating):
+        if request.parent is None or request.tool.undo is None or not isinstance(outcome, Compensating):
             return outcome
-        conflicting_parents = [run for run in request.outer.chain if not run.resources.isdisjoint(request.resources)]
+        conflicting_parents = [run for run in request.parent.chain if not run.resources.isdisjoint(request.resources)]
         if not conflicting_parents or self.is_cancelled:
             return outcome
         states = self._call_log.watch_states(outcome.call_id, self._new_wait_deadline_s(), with_reason=True)
-        with pause_deadlines(request.outer):
+        with pause_deadlines(request.parent):
             async with aclosing(states):
                 async for state in states:
-                    if state is not None and not isinstance(state, Permit) and _is_settled_or_escalated(state):
+                    if state is not None and not isinstance(state, Running) and _is_settled_or_escalated(state):
                         return state
         return outcome
 
@@ -454,14 +463,14 @@ class Call:
 
     # ---- 4. reuse the outcome, or move to another run ----------------------------------------------------------------
 
-    async def _claim_own_outcome(self, response: _OpenResponse, call_result: Ended) -> bool:
+    async def _claim_own_outcome(self, response: _OpenResponse, call_result: CallResult) -> bool:
         """Return whether this request produced the outcome and can return it unchanged."""
         outcome, run = call_result
-        has_started = run is not None and run.phase is not RunPhase.NOT_STARTED
+        has_started = run is not None and run.phase is not ExecutionPhase.NOT_STARTED
         if run is None or not repetition_rules.is_own_outcome(outcome, has_started=has_started):
             return False
         if not isinstance(outcome, Committed):
-            may_rerun = self._identity.is_key or self.request.tool.finishes
+            may_rerun = self._identity.is_key or self.request.tool.recovers_forward
             self._record_permanent_failure(CompletedRun(outcome, may_rerun=may_rerun))
             return True
         is_opener = response.has_start_right and not response.is_delayed  # a late start may be of another's run
@@ -475,12 +484,12 @@ class Call:
         All requests with a key share its success, so one caller's rollback must not undo what another relies on. Each
         therefore has a *hold*, as in reference counting. The request that opened the run has one from the start.
         """
-        return await self._services.rollback.acquire_hold(success, self.request.conversation, self.request.outer)
+        return await self._services.rollback.acquire_hold(success, self.request.conversation, self.request.parent)
 
     def _record_permanent_failure(self, completed: CompletedRun) -> None:
         """Flag this call on its parent if every retry of the parent's tool would get the same failure."""
-        if self.request.outer is not None and repetition_rules.is_permanent_failure(completed):
-            self.request.outer.failed_nested_ids.add(completed.outcome.call_id)
+        if self.request.parent is not None and repetition_rules.is_permanent_failure(completed):
+            self.request.parent.failed_nested_ids.add(completed.outcome.call_id)
 
     async def _load_completed_run(self, outcome: RunOutcome) -> CompletedRun:
         """Load the inputs that `repetition_rules.choose_action` asks for, until it can decide."""
@@ -502,7 +511,7 @@ class Call:
                 await self._hold_or_wait_for_undo_call(outcome)
             current_state, undo = await self._call_log.fetch_with_undo(outcome)
             return CompletedRun(outcome, undo, is_expired=current_state is None, may_rerun=is_key)
-        if is_key or isinstance(outcome, Failed | Cancelled) or not self.request.tool.finishes:
+        if is_key or isinstance(outcome, Failed | Cancelled) or not self.request.tool.recovers_forward:
             return CompletedRun(outcome, may_rerun=is_key)
         attempt_outcome = await read_attempt_outcome(self._call_log, to_call_ref(outcome))
         return CompletedRun(outcome, may_rerun=can_rerun(finish_options(self.request.tool), attempt_outcome))
@@ -529,7 +538,7 @@ class Call:
             return await self._inspect_outcome(state)
         if completed.undo is not None and not isinstance(state, Cancelled):
             return replace(completed, undo=state or completed.undo, has_waited_for_undo=True)
-        assert not isinstance(state, Permit), "an aborted call cannot be open"
+        assert not isinstance(state, Running), "an aborted call cannot be open"
         return replace(completed, outcome=state or completed.outcome, has_waited_for_undo=True)
 
     async def _wait_for_state(self, call_id: str, predicate: Callable[[CallState | None], bool]) -> CallState | None:
@@ -579,7 +588,7 @@ class Call:
         # An expired run looks unused, so a key's newest run number is stored separately. Skip ahead to it.
         self._run_number = max(self._run_number, self._prerequisites.newest_run)
         if self._identity.is_key and self._run_number:
-            self._run_number = await advance_newest_run(self._call_log, self._identity.first_id, self._run_number)
+            self._run_number = await advance_newest_run(self._call_log, self._identity.base_id, self._run_number)
         self._pass_on_nested_calls(action, outcome, None if reason is None else reason.kind)
         is_undone = reason is None and has_no_effect(completed.effective_state)
         self._prerequisites.reset_for_run(self._identity, self._run_number, outcome.call_id if is_undone else None)
@@ -598,7 +607,7 @@ class Call:
         """
         if not isinstance(outcome, Failed) or not self._prerequisites.has_business_key:
             return
-        if await fetch_newest_run(self._call_log, self._identity.first_id) <= self._run_number:
+        if await fetch_newest_run(self._call_log, self._identity.base_id) <= self._run_number:
             next_id = self._identity.run_id(self._run_number + 1)
             await used_keys.forward_idempotency_key(self._call_log, to_call_ref(outcome), next_id)
 

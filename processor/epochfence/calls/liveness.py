@@ -17,9 +17,9 @@ from epochfence.protocol.conventions.attempts import Attempts
 
 
 async def fetch_alive_until_ms(call_log: CallLog, call: UnfinishedCall) -> int:
-    fetch_deadline = _fetch_finishing_deadline_ms if call.is_finishing else _fetch_heartbeat_deadline_ms
+    fetch_deadline = _fetch_finishing_deadline_ms if call.recovers_forward else _fetch_heartbeat_deadline_ms
     alive_until_ms = await fetch_deadline(call_log, call)
-    if call.tool.idempotent and not call.is_finishing:
+    if call.tool.idempotent and not call.recovers_forward:
         return max(alive_until_ms, await _fetch_retry_deadline_ms(call_log, call))
     return alive_until_ms
 
@@ -37,7 +37,7 @@ async def _fetch_heartbeat_deadline_ms(call_log: CallLog, call: UnfinishedCall) 
 
 async def _fetch_retry_deadline_ms(call_log: CallLog, call: UnfinishedCall) -> int:
     """Return the deadline of an idempotent tool that a repeated request has started again, or 0."""
-    ledger = AttemptLedger(call_log, call.ref, Attempts(), finishes=False)
+    ledger = AttemptLedger(call_log, call.ref, Attempts(), recovers_forward=False)
     return deadline_ms((await ledger.read()).attempts, call.tool.settle_ms)
 
 

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from epochfence.calls.request import Services
 from epochfence.calls.rollback.wait_limits import RollbackParent
-from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS, Run
+from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS, ToolExecution
 from epochfence.clients.function_runner import NoEffect
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
@@ -34,7 +34,7 @@ def is_caused_by(error: BaseException, call_ids: Container[str]) -> bool:
     return False
 
 
-async def roll_back_nested_calls(services: Services, run: Run, refusal: NoEffect) -> None:
+async def roll_back_nested_calls(services: Services, run: ToolExecution, refusal: NoEffect) -> None:
     """Undo the nested calls of a tool that raised NoEffect. Raise InnerCallsStandError if that is refused.
 
     A run that stopped to ask for input, or never started, leaves them for the next run to inherit.
@@ -44,7 +44,7 @@ async def roll_back_nested_calls(services: Services, run: Run, refusal: NoEffect
     # `lineage` names the list of nested calls, which a resumed run inherits from the run that asked for input.
     parent = RollbackParent(run.ref, str(run.lineage), is_resumed=run.lineage.call_id != run.call_id)
     # An earlier run may also have made nested calls, and so may another process if the tool has `in_doubt="finish"`.
-    may_have_untracked_calls = parent.is_resumed or run.tool.finishes
+    may_have_untracked_calls = parent.is_resumed or run.tool.recovers_forward
     if not run.nested_call_ids and not may_have_untracked_calls:
         return
     rollback_result = await services.rollback.roll_back_nested_calls(parent, run.nested_call_ids)
@@ -53,7 +53,7 @@ async def roll_back_nested_calls(services: Services, run: Run, refusal: NoEffect
 
 
 @contextmanager
-def pause_deadlines(parent: Run) -> Iterator[None]:
+def pause_deadlines(parent: ToolExecution) -> Iterator[None]:
     """Pause the deadlines of `parent` and its ancestors while it waits for a nested call's undo.
 
     The processor's watchdog still applies each call's original timeout, so a long wait can abort them anyway.
@@ -73,7 +73,7 @@ def pause_deadlines(parent: Run) -> Iterator[None]:
             )
 
 
-async def _keep_paused(runs: list[Run]) -> None:
+async def _keep_paused(runs: list[ToolExecution]) -> None:
     while True:
         for run in runs:
             run.pause()

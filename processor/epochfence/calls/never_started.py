@@ -11,7 +11,7 @@ from epochfence.calls.call_log import CallLog, to_call_ref
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.open_calls import UnfinishedCall
-from epochfence.clients.outcomes import Permit
+from epochfence.clients.outcomes import Running
 from epochfence.clients.planner_call import claim_unused_start_right
 from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
@@ -19,18 +19,18 @@ from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 
 async def close_if_never_started(log: CallLog, call: UnfinishedCall) -> None:
     """Report the open call as not started, if this process can prove it. Raises ClusterError."""
-    if call.tool.idempotent and not call.is_finishing:
+    if call.tool.idempotent and not call.recovers_forward:
         # No proof is possible: version 0.4.0 restarts such tools without the start right and without a record.
         return
     permit = await claim_unused_start_right(log.connection, call.call_id, log.source, log.answer_timeout_ms)
     if permit is None:
         return
-    if call.is_finishing and not await _block_further_attempts(log, call, permit):
+    if call.recovers_forward and not await _block_further_attempts(log, call, permit):
         return
     await log.planner.fail(permit, NOT_STARTED_PAYLOAD)
 
 
-async def _block_further_attempts(log: CallLog, call: UnfinishedCall, permit: Permit) -> bool:
+async def _block_further_attempts(log: CallLog, call: UnfinishedCall, permit: Running) -> bool:
     """Mark the first attempt of an `in_doubt="finish"` call as refused, since retries need no start right.
 
     Return False if a caller has already started a retry.

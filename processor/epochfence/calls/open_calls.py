@@ -22,7 +22,7 @@ from functools import partial
 from hashlib import sha256
 
 from epochfence.calls.legacy.undo_barrier import LegacyReplicaActivity
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import DecisionMetadata, to_decision_metadata
 from epochfence.clients.token import FenceToken
@@ -65,7 +65,7 @@ class UnfinishedCall(CallProgress):
 
     - `aborted_at_ms`, `last_result_at_ms`: None until the call is aborted, or until its tool reports a result.
     - `has_failed_late`: after the abort, the tool reported a failure without an effect.
-    - `is_finishing`: the call has `in_doubt="finish"`, so after a timeout it is completed instead of undone.
+    - `recovers_forward`: the call has `in_doubt="finish"`, so after a timeout it is completed instead of undone.
     - `has_unhandled_result`: a late result needs an undo, but the call has used up its dispatches (epochs).
     """
 
@@ -99,12 +99,12 @@ class UnfinishedCall(CallProgress):
         It does not for an idempotent tool, which may have been started again: the failure then covers only one attempt.
         But with `in_doubt="finish"`, a failure is reported only if no earlier attempt had an effect either.
         """
-        return self.has_failed_late and (self.is_finishing or not self.tool.idempotent)
+        return self.has_failed_late and (self.recovers_forward or not self.tool.idempotent)
 
     @property
     def wants_extra_epoch(self) -> bool:
         """Whether recovery must request an extra epoch in which to undo or keep a late result."""
-        return self.has_unhandled_result and (self.tool.undo is not None or self.is_finishing)
+        return self.has_unhandled_result and (self.tool.undo is not None or self.recovers_forward)
 
     @property
     def timeouts_ms(self) -> tuple[int, int]:
@@ -126,9 +126,9 @@ class OpenCalls:
     A call has three lifetimes. For a local call that times out, they can look like this:
 
                                                     opened    timeout    undone    tool returns
-        `followed`: a local task attends to it      |---------|
+        `local_task_counts`: attended to here       |---------|
         `calls`: it has not ended in the log        |--------------------|
-        `runs`: its tool was started here           |------------------------------|
+        `executions`: its tool was started here     |------------------------------|
     """
 
     def __init__(self, tools: Mapping[str, Tool]) -> None:
@@ -137,9 +137,9 @@ class OpenCalls:
         self.missing_tools: set[str] = set()  # added by a rollback that hands a call of such a tool to an operator
         self.older_replicas = LegacyReplicaActivity()
 
-        self.runs: dict[str, Run] = {}
+        self.executions: dict[str, ToolExecution] = {}
         """Local executions of tools, by call_id. The code that starts a tool adds the entry."""
-        self.followed: Counter[str] = Counter()
+        self.local_task_counts: Counter[str] = Counter()
         """By call_id, the number of local tasks that are opening, awaiting or rolling back the call."""
 
         # The calls that a new duplicate may have to wait for (step 2).
@@ -206,7 +206,7 @@ class OpenCalls:
         self._record_duplicate(call, arguments, committed.timestamp_ms)
         # Duplicates wait only for a call that may get undone. Another replica can crash unnoticed at any time, but
         # a call running here need not be indexed until it is aborted.
-        if call.call_id not in self.followed:
+        if call.call_id not in self.local_task_counts:
             self.add_target(call.call_id, compute_target(tool, arguments))
 
     def _on_undo_dispatched(
@@ -226,13 +226,13 @@ class OpenCalls:
         tool = self.tools.get(decision.tool or "")
         if tool is None or decision.incarnation is None:
             return None
-        is_finishing = parse_finished_by(decision) is not None
-        if tool.undo is None and not is_finishing:
+        recovers_forward = parse_finished_by(decision) is not None
+        if tool.undo is None and not recovers_forward:
             return None
         token = FenceToken(decision.incarnation, decision.live_epoch)
         position = committed.partition, committed.offset
         call = UnfinishedCall(decision.call_id, tool, token, position, tool.timeout_in_log_ms, runner=None)
-        call.is_finishing = is_finishing
+        call.recovers_forward = recovers_forward
         call.aborted_at_ms = committed.timestamp_ms
         call.reopened_by = committed
         self.calls[decision.call_id] = call
@@ -247,34 +247,34 @@ class OpenCalls:
     def evict_if_finished(self, call_id: str) -> None:
         """Stop blocking duplicates, unless the call or its local tool is unfinished and may thus cause an undo."""
         if call_id not in self.calls and not self.is_tool_running(call_id):
-            self.runs.pop(call_id, None)
+            self.executions.pop(call_id, None)
             self.drop_target(call_id)
 
     # ---- work in this process ----------------------------------------------------------------------------------------
 
     def follow(self, call_id: str) -> None:
         """Mark the call as handled by a local task, so that recovery does not time it out. Pair with `unfollow`."""
-        self.followed[call_id] += 1
+        self.local_task_counts[call_id] += 1
 
     def unfollow(self, call_id: str) -> None:
-        self.followed[call_id] -= 1
-        if not self.followed[call_id]:
-            del self.followed[call_id]
+        self.local_task_counts[call_id] -= 1
+        if not self.local_task_counts[call_id]:
+            del self.local_task_counts[call_id]
 
     def is_awaited(self, call_id: str) -> bool:
         """Return whether a caller in this process is waiting for the call."""
-        run = self.runs.get(call_id)
-        return call_id in self.followed and not (run is not None and run.has_lost_caller)
+        run = self.executions.get(call_id)
+        return call_id in self.local_task_counts and not (run is not None and run.has_lost_caller)
 
     def is_tool_running(self, call_id: str) -> bool:
         """Return whether the tool started in this process and its outcome is not yet logged."""
-        run = self.runs.get(call_id)
+        run = self.executions.get(call_id)
         return run is not None and run.is_running
 
-    def track_attempt(self, run: Run) -> None:
+    def track_attempt(self, run: ToolExecution) -> None:
         """Register `run.task` as a new attempt of an `in_doubt="finish"` call. Its end sets the call's `changed`."""
         assert run.task is not None
-        self.runs[run.call_id] = run
+        self.executions[run.call_id] = run
         run.task.add_done_callback(partial(self._on_attempt_done, run.call_id))
 
     def _on_attempt_done(self, call_id: str, _: object) -> None:
@@ -335,5 +335,5 @@ class OpenCalls:
 
     def _legacy_detect_older_replica(self, call: UnfinishedCall, opened_ms: int) -> None:
         """If a tool has `in_doubt="finish"` here but was called without it, record that an older replica is running."""
-        if call.tool.finishes and not call.is_finishing and not is_undo(call.call_id):
+        if call.tool.recovers_forward and not call.recovers_forward and not is_undo(call.call_id):
             self.older_replicas.record_call(call.tool.name, opened_ms)

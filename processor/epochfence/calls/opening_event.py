@@ -32,7 +32,7 @@ def build_opening_event(
     call_id = identity.run_id(run_number)
     tool = request.tool
     return ToolCall(
-        event_id=new_opening_id(call_log.answer_timeout_ms, finishes=tool.finishes),
+        event_id=new_opening_id(call_log.answer_timeout_ms, recovers_forward=tool.recovers_forward),
         call_id=call_id,
         tool=tool.name,
         arguments=request.arguments,
@@ -58,7 +58,7 @@ def _choose_idempotency_key(call_id: str, identity: Identity) -> str:
     """
     if identity.is_key:
         return call_id
-    if identity.is_minted:
+    if identity.is_random:
         return ""
     return f"{call_id}@{int.from_bytes(os.urandom(_RANDOM_BYTES))}"
 
@@ -67,15 +67,15 @@ def _build_labels(request: Request, identity: Identity, run_number: int, lineage
     labels = {**request.labels, **tracing.get_span_labels()}
     if request.conversation is not None:
         labels[relations.CONVERSATION_LABEL] = to_label(request.conversation)
-    if request.outer is not None:
-        labels[relations.PARENT_LABEL] = request.outer.lineage.call_id
+    if request.parent is not None:
+        labels[relations.PARENT_LABEL] = request.parent.lineage.call_id
     if request.resources:
         labels[relations.CLAIMS_LABEL] = str(len(request.resources))
     if lineage is not None:
         labels[relations.RESUMED_FROM_LABEL] = to_label(str(lineage))
     if identity.is_key:
-        labels[relations.KEY_LABEL] = identity.first_id
+        labels[relations.KEY_LABEL] = identity.base_id
         labels[relations.KEY_RUN_LABEL] = str(run_number)
-    if request.tool.finishes:
+    if request.tool.recovers_forward:
         labels[relations.FINISH_LABEL] = (FinishLabel.NO_UNDO if request.tool.undo is None else FinishLabel.UNDO).value
     return labels

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from epochfence.calls import repetition_rules
 from epochfence.calls.advice.rules import NOT_DONE, AbortedState, AdviceInputs, ReportedEffect, classify_effect
 from epochfence.calls.repetition_rules import RunOutcome
-from epochfence.calls.request import Ended, Request, Services
+from epochfence.calls.request import CallResult, Request, Services
 from epochfence.clients.outcomes import Committed, Failed, Kept, KeptAnswer
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import InterimReported, OutcomeReported
@@ -25,31 +25,33 @@ class OutcomeRecorder:
     """Determines what the message to the model says about an aborted call's effect."""
     is_caller_cancelled: bool
 
-    async def record(self, call_result: Ended) -> None:
+    async def record(self, call_result: CallResult) -> None:
         outcome = call_result.outcome
         if not repetition_rules.is_final(outcome):
             await self.append(self.build_unreported_entry(outcome.call_id, outcome))
         elif not self.is_caller_cancelled and self._may_follow_interim_outcome(call_result):
-            await self.append(OutcomeReported(outcome.call_id, self.services.agent, self.request.note))
+            await self.append(OutcomeReported(outcome.call_id, self.services.agent, self.request.metadata))
 
-    def _may_follow_interim_outcome(self, call_result: Ended) -> bool:
+    def _may_follow_interim_outcome(self, call_result: CallResult) -> bool:
         """Whether an earlier request may have left with one. Only aborted and `in_doubt="finish"` calls have them."""
         is_aborted = not isinstance(call_result.outcome, Committed | Failed)
-        was_run_by_other_request = call_result.run is None
+        was_run_by_other_request = call_result.execution is None
         was_accepted_after_abort = isinstance(call_result.outcome, KeptAnswer | Kept)
-        return (was_run_by_other_request or was_accepted_after_abort) and (is_aborted or self.request.tool.finishes)
+        return (was_run_by_other_request or was_accepted_after_abort) and (
+            is_aborted or self.request.tool.recovers_forward
+        )
 
     def build_unreported_entry(self, call_id: str, outcome: RunOutcome | None = None) -> InterimReported:
         """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""
         request = self.request
-        parent_id = None if request.outer is None else request.outer.lineage.call_id
+        parent_id = None if request.parent is None else request.parent.lineage.call_id
         effect = classify_effect(outcome, self.advice_inputs) if isinstance(outcome, AbortedState) else None
         return InterimReported(
             call_id,
             request.tool.name,
             self.services.agent,
             parent_id,
-            request.note,
+            request.metadata,
             expects_escalation=effect in (ReportedEffect.UNKNOWN, ReportedEffect.ESCALATED),
             expects_undo=effect in NOT_DONE and not self.is_caller_cancelled,
         )
@@ -57,4 +59,4 @@ class OutcomeRecorder:
     async def append(self, entry: InterimReported | OutcomeReported) -> None:
         if self.request.conversation is not None:
             conversation = self.services.call_log.ledger(ledgers.conversation(self.request.conversation))
-            await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)
+            await conversation.append(entry, keep_ms=self.request.tool.effect_window_ms)

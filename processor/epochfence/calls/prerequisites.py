@@ -8,17 +8,17 @@ lists in the log. If a write is rejected, the tool does not start.
 
 1. `check_for_duplicate` and `record_waiting`, only if the request has to wait for other calls.
 2. `start_registration`. To *register* a call is to list it in the ledgers of its conversation and its parent call
-   (`request.outer`). To save a round trip, this runs concurrently with the ToolCall event that opens the call.
+   (`request.parent`). To save a round trip, this runs concurrently with the ToolCall event that opens the call.
 3. `complete`, once the call is open. It awaits the registration, locks the data that the tool will change, and stores
    the old value. Then the tool starts.
 4. `prepare_retry`, before each further attempt.
 
 A *business key* is an id that the user derives from the arguments, so that repeated requests count as one call.
 
-A call that was undone can be requested again. Each such *run* has its own call_id, and `identity.first_id` is that of
+A call that was undone can be requested again. Each such *run* has its own call_id, and `identity.base_id` is that of
 run 0. When the request moves on to another run, `reset_for_run` is called and the steps repeat.
 
-Entries are retained for at least `Tool.quiet_ms`, the time in which the tool's requests can still take effect. A ledger
+Entries are retained for at least `Tool.effect_window_ms`. A ledger
 operation returns None during an upgrade, until the processor has ledgers enabled.
 """
 
@@ -37,7 +37,7 @@ from epochfence.calls.legacy.undo_barrier import set_undo_barrier
 from epochfence.calls.open_calls import compute_target
 from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.resources import FreeResource
-from epochfence.calls.run_state import Run, RunEvent, RunPhase
+from epochfence.calls.run_state import ExecutionEvent, ExecutionPhase, ToolExecution
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions import ledgers
@@ -73,7 +73,7 @@ class Prerequisites:
 
         # What kept the tool from starting. `lifecycle.Call` reads these to choose its next step.
         self.duplicate_id: str | None = None
-        """The `first_id` of an earlier call whose result this request gets instead."""
+        """The `base_id` of an earlier call whose result this request gets instead."""
         self.newest_run = 0
         """The newest run number in the log, if the call has a business key. No earlier run has an effect."""
         self.error: BaseException | None = None
@@ -99,7 +99,7 @@ class Prerequisites:
             return
         conversation = self._call_log.ledger(ledgers.conversation(self._request.conversation))
         wait_entry = CallWaiting(self._tool.name, self._services.agent)
-        head = await conversation.append(wait_entry, keep_ms=self._tool.quiet_ms)
+        head = await conversation.append(wait_entry, keep_ms=self._tool.effect_window_ms)
         self._wait_entry_number = None if head is None else head.count
         await self._raise_if_superseded(head)
 
@@ -145,8 +145,8 @@ class Prerequisites:
     async def _register_and_check(self, call_id: str) -> bool:
         """Register the call, and return whether the tool may start."""
         writes: list[Awaitable[Any]] = []
-        if self._request.outer is not None:
-            writes.append(self._register_with_parent(call_id, self._request.outer))
+        if self._request.parent is not None:
+            writes.append(self._register_with_parent(call_id, self._request.parent))
         if self._request.conversation is not None:
             writes.append(self._register_in_conversation(call_id, self._request.conversation))
         if self._identity.is_key and self._run_number == 0:
@@ -158,10 +158,10 @@ class Prerequisites:
         has_newer_run = self.newest_run > self._run_number
         return not has_newer_run and self.duplicate_id is None
 
-    async def _register_with_parent(self, call_id: str, parent: Run) -> None:
+    async def _register_with_parent(self, call_id: str, parent: ToolExecution) -> None:
         # A tool that asks for user input resumes as a new call. Both share a `lineage`, and so this ledger.
         nested_ledger = self._call_log.ledger(ledgers.nested_calls(str(parent.lineage)))
-        keep_ms = max(run.tool.quiet_ms for run in parent.chain)  # the parent and its ancestors
+        keep_ms = max(run.tool.effect_window_ms for run in parent.chain)  # the parent and its ancestors
         entry = NestedCallEntry(call_id, self._tool.name, parent.lineage.call_id)
         response = await nested_ledger.append(entry, keep_ms=keep_ms)
         if response is not None and not response.accepted:  # the parent's ledger is closed
@@ -171,7 +171,7 @@ class Prerequisites:
         conversation = self._call_log.ledger(ledgers.conversation(name))
         request_entry = self._build_request_entry(call_id)
         self._registration_sent_s = asyncio.get_running_loop().time()
-        head = await conversation.append(request_entry, keep_ms=self._tool.quiet_ms)
+        head = await conversation.append(request_entry, keep_ms=self._tool.effect_window_ms)
         await self._raise_if_superseded(head)
         if self._wait_entry_number is not None:
             for record in await conversation.read_records(head, self._wait_entry_number):
@@ -194,7 +194,7 @@ class Prerequisites:
 
         That is so if the tool is completed instead of undone (`in_doubt="finish"`), and has no business key.
         """
-        return self._tool.finishes and not self._identity.is_key
+        return self._tool.recovers_forward and not self._identity.is_key
 
     def _build_request_entry(self, call_id: str) -> CallRequested:
         request, identity = self._request, self._identity
@@ -205,10 +205,10 @@ class Prerequisites:
             call_id,
             self._tool.name,
             self._services.agent,
-            parent_id=None if request.outer is None else request.outer.lineage.call_id,
+            parent_id=None if request.parent is None else request.parent.lineage.call_id,
             step=identity.step or None,
-            rerun_of=identity.first_id if self._run_number else None,
-            metadata=request.note,
+            rerun_of=identity.base_id if self._run_number else None,
+            metadata=request.metadata,
             request_digest=digest,
         )
 
@@ -223,38 +223,38 @@ class Prerequisites:
         detector = self._services.duplicate_calls
         duplicate_id = await detector.find_original(conversation, head, entry, self._tool, self._undone_run_id)
         # This runs concurrently with the ToolCall, so the request may have moved to another call id meanwhile.
-        if entry.first_id == self._identity.first_id:
+        if entry.base_id == self._identity.base_id:
             self.duplicate_id = duplicate_id
 
     async def _update_newest_run(self) -> None:
         """Load `newest_run` from the key's ledger: run 0 may have expired while a later run still exists."""
-        self.newest_run = await fetch_newest_run(self._call_log, self._identity.first_id)
+        self.newest_run = await fetch_newest_run(self._call_log, self._identity.base_id)
 
     # ---- 3. just before the tool starts ------------------------------------------------------------------------------
 
-    async def complete(self, run: Run, free_resources: list[FreeResource]) -> bytes | None:
+    async def complete(self, run: ToolExecution, resources_to_lock: list[FreeResource]) -> bytes | None:
         """Finish all writes for an open run, and return the old value, if the request reads one (`request.before`).
 
-        `free_resources` name the data to lock. Raise NoEffect if the tool must not start.
+        `resources_to_lock` name the data to lock. Raise NoEffect if the tool must not start.
         """
         start_entry = None
         try:
-            start_entry = await self._prepare_start(run, free_resources)
+            start_entry = await self._prepare_start(run, resources_to_lock)
         except Exception as error:  # noqa: BLE001 - `before` is the user's
             self.error = error
         if run.is_late:  # aborted, or past its deadline
-            run.apply(RunEvent.ABORTED)
+            run.apply(ExecutionEvent.ABORTED)
         elif start_entry is None:
-            run.apply(RunEvent.REFUSED)
+            run.apply(ExecutionEvent.REFUSED)
         else:
-            run.apply(RunEvent.PREPARED)  # moves the run to RUNNING
-        if start_entry is not None and run.phase is RunPhase.RUNNING:
+            run.apply(ExecutionEvent.PREPARED)  # moves the run to RUNNING
+        if start_entry is not None and run.phase is ExecutionPhase.RUNNING:
             return start_entry.before
         if self.duplicate_id is not None:
             raise _build_redirect(self.duplicate_id)
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
-    async def _prepare_start(self, run: Run, free_resources: list[FreeResource]) -> StartEntry | None:
+    async def _prepare_start(self, run: ToolExecution, resources_to_lock: list[FreeResource]) -> StartEntry | None:
         """Return the locks (`claims`) and the old value once they are stored, or None if the tool must not start."""
         may_start = await (self._registration_task or self._register_and_check(run.call_id))
         if not may_start:
@@ -266,28 +266,32 @@ class Prerequisites:
         await self._record_key_use(run)
         if not await self._legacy_block_undo(run):
             return None
-        if free_resources:
-            return await self._lock_and_store_old_value(run, free_resources)
+        if resources_to_lock:
+            return await self._lock_and_store_old_value(run, resources_to_lock)
         await self._protect_from_late_undo(run)
         return StartEntry(claims={})
 
-    async def _lock_and_store_old_value(self, run: Run, free_resources: list[FreeResource]) -> StartEntry | None:
+    async def _lock_and_store_old_value(
+        self, run: ToolExecution, resources_to_lock: list[FreeResource]
+    ) -> StartEntry | None:
         """Return None if a lock is refused, or if an undo has closed the ledger to keep the tool from starting."""
-        claims = await self._services.resources.claim(run, free_resources)
+        claims = await self._services.resources.claim(run, resources_to_lock)
         if claims is None:
             return None
         before = None if self._request.before is None else await self._request.before()
         start_entry = StartEntry(claims, before)
         start_ledger = self._call_log.ledger(ledgers.tool_start(run.ref))
-        response = await start_ledger.append(start_entry, keep_ms=max(ancestor.tool.quiet_ms for ancestor in run.chain))
+        response = await start_ledger.append(
+            start_entry, keep_ms=max(ancestor.tool.effect_window_ms for ancestor in run.chain)
+        )
         return start_entry if response is not None and response.accepted else None
 
     @property
     def has_business_key(self) -> bool:
         """Whether the user gave the call a business key. Transactions have keys too, but call no backend."""
-        return self._identity.is_key and parse_call_kind(self._identity.first_id) != TRANSACTION
+        return self._identity.is_key and parse_call_kind(self._identity.base_id) != TRANSACTION
 
-    async def _record_key_use(self, run: Run) -> None:
+    async def _record_key_use(self, run: ToolExecution) -> None:
         """Record that the key is used, and learn whether an expired call has used it before.
 
         Both would send the same UUID to the backend, so undoing this call could remove the expired call's effect.
@@ -295,7 +299,7 @@ class Prerequisites:
         if self.has_business_key and run.key_has_earlier_effect is None:  # None: not recorded yet
             run.key_has_earlier_effect = await used_keys.record_start(self._call_log, run.ref)
 
-    async def _protect_from_late_undo(self, run: Run) -> None:
+    async def _protect_from_late_undo(self, run: ToolExecution) -> None:
         """Keep the undo of an earlier, equal call from removing this call's effect.
 
         Suppose "book seat 12" timed out and was undone, and this call books it again. A late result of the first call
@@ -309,11 +313,11 @@ class Prerequisites:
         target = compute_target(self._tool, arguments)
         if target is not None:
             target_ledger = self._call_log.ledger(ledgers.equal_calls(*target))
-            await target_ledger.append(EqualCall(run.call_id), keep_ms=self._tool.quiet_ms)
+            await target_ledger.append(EqualCall(run.call_id), keep_ms=self._tool.effect_window_ms)
 
     # ---- 4. retries, and calls that another request opened -----------------------------------------------------------
 
-    async def prepare_retry(self, run: Run) -> bool:
+    async def prepare_retry(self, run: ToolExecution) -> bool:
         """Return whether another attempt may start."""
         # A rollback cancels this call only after undoing newer ones, so the call may still look live. But it closes the
         # call's list of nested calls first.
@@ -344,13 +348,13 @@ class Prerequisites:
 
     # ---- compatibility -----------------------------------------------------------------------------------------------
 
-    async def _legacy_block_undo(self, run: Run) -> bool:
+    async def _legacy_block_undo(self, run: ToolExecution) -> bool:
         """Keep 0.3.0 replicas from undoing a call with `in_doubt="finish"`, an option that they do not know.
 
         Return False if an undo has already started. If no such replica seems to be running, the write is deferred until
         the call is in doubt.
         """
-        if not self._tool.finishes:
+        if not self._tool.recovers_forward:
             return True
         if not self._services.open_calls.older_replicas.may_be_running(self._tool.name, self._call_log.now_ms()):
             return True

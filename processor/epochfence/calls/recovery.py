@@ -128,8 +128,12 @@ class CallRecovery(RecoveryPolicy):
         return await self._alerts.deliver(cause, send)
 
     def is_local(self, call_id: str) -> bool:
-        """Return whether this process runs the call, has a task waiting on it (`followed`), or has adopted it."""
-        return call_id in self._open_calls.runs or call_id in self._open_calls.followed or call_id in self._adopted_ids
+        """Return whether this process runs the call, has a task waiting on it, or has adopted it."""
+        return (
+            call_id in self._open_calls.executions
+            or call_id in self._open_calls.local_task_counts
+            or call_id in self._adopted_ids
+        )
 
     def head_start_ms(self, call: UnfinishedCall) -> int:
         """Return how long to delay an undo attempt, so that the call's own process gets to run it first."""
@@ -244,7 +248,7 @@ class CallRecovery(RecoveryPolicy):
         return call.wants_extra_epoch if call.has_unhandled_result else self._is_overdue(call)
 
     def _is_overdue(self, call: UnfinishedCall) -> bool:
-        if call.aborted_at_ms is not None or call.call_id in self._open_calls.followed:
+        if call.aborted_at_ms is not None or call.call_id in self._open_calls.local_task_counts:
             return False
         if call.runner not in (self._call_log.source, NO_RUNNER):  # the call names another program as its runner
             return False
@@ -275,7 +279,7 @@ class CallRecovery(RecoveryPolicy):
             self._open_calls.drop(call)
             return
         token = call.token
-        await self._send_timeout(call, Cause.OPERATOR, ReasonCode.LATE_RESULT.value if call.is_finishing else "")
+        await self._send_timeout(call, Cause.OPERATOR, ReasonCode.LATE_RESULT.value if call.recovers_forward else "")
         if call.token == token:  # still the same (incarnation, epoch)
             call.has_unhandled_result = False  # only now, so that an outage merely delays the request
 
@@ -368,7 +372,7 @@ class CallRecovery(RecoveryPolicy):
 
     # ---- shutdown ----------------------------------------------------------------------------------------------------
 
-    def plan_close(self, within_ms: int) -> None:
+    def set_close_timeout(self, within_ms: int) -> None:
         self._shutdown_deadline_ms = self._call_log.now_ms() + within_ms
 
     async def before_stopping(self) -> None:

@@ -1,7 +1,7 @@
-"""The input (`Request`) and result (`Ended`) of a fenced call, and the `Services` shared by a process's calls.
+"""The `Request` and `CallResult` of a fenced call, and the `Services` shared by a process's calls.
 
-The `@fenced` wrapper or the MCP proxy passes a `Request` to `Calls.run`, which waits for conflicting calls, opens the
-call in the log, and awaits `execute`. Requests with the same `identity` share one call and its outcome.
+The `@fenced` wrapper or the MCP proxy passes a `Request` to `CallRuntime.run`, which waits for conflicting calls,
+opens the call in the log, and awaits `execute`. Requests with the same `identity` share one call and its outcome.
 """
 
 import asyncio
@@ -17,13 +17,14 @@ from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.repetition_rules import RunOutcome as RunOutcome
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor
-from epochfence.calls.run_state import Run, RunningCall
+from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.planner_call import CallDriver, RunningTools
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import Heartbeat
+from epochfence.system.attribute_alias import Alias
 from epochfence.system.bulkhead import Bulkhead, ThreadSlot
 
 
@@ -40,13 +41,14 @@ class Request:
 
     tool: Tool
     arguments: bytes
-    execute: Callable[[RunningCall], Awaitable[bytes]]
+    execute: Callable[[ExecutionContext], Awaitable[bytes]]
     """Runs the tool. Raises NoEffect if it did nothing. The payload `{"asks": true}` means that it stopped for user
     input, so the calls nested in it are kept for when it resumes."""
     identity: Identity = field(default_factory=Identity)
     conversation: str | None = None
-    outer: Run | None = None
+    outer: ToolExecution | None = None
     """The running tool or transaction in which this call is nested."""
+    parent = Alias[ToolExecution | None]("outer")
     resources: Collection[str] = ()
     """Names to lock through the log, such as "seat/12"."""
     before: Callable[[], Awaitable[bytes]] | None = None
@@ -54,13 +56,16 @@ class Request:
     labels: Mapping[str, str] = field(default_factory=dict)
     note: Mapping[str, Any] = field(default_factory=dict)
     """Extra fields for the call's entry in the conversation's list of calls."""
+    metadata = Alias[Mapping[str, Any]]("note")
     undo_if_cancelled: bool = False
     """Abort the call when the last request waiting for it is cancelled."""
     alone_on: Sequence[bytes] = ()
     """Wait for unfinished calls whose `target` is one of these. Put this call's own first. Unlike `resources`, this
     locks nothing in the log, so two processes can miss each other."""
+    exclusive_targets = Alias[Sequence[bytes]]("alone_on")
     last_arguments: Callable[[], Awaitable[bytes]] | None = None
     """Recomputes `arguments` once nothing blocks the call."""
+    refresh_arguments = Alias[Callable[[], Awaitable[bytes]] | None]("last_arguments")
     target: bytes | None = None
     """The key of what the call's undo would affect: `tool.target(arguments)`, if already computed."""
     needs_thread: bool = False
@@ -72,7 +77,15 @@ class Ended(NamedTuple):
     """The result of a request. `run` is None if another request opened the call."""
 
     outcome: RunOutcome
-    run: Run | None
+    run: ToolExecution | None
+
+    @property
+    def execution(self) -> ToolExecution | None:
+        """The same as `run`."""
+        return self.run
+
+
+CallResult = Ended
 
 
 @dataclass(slots=True)
@@ -94,7 +107,7 @@ class Services:
         if not request.needs_thread:
             return None
         # Each depth has its own slots, or parents could hold them all while waiting for their nested calls.
-        ancestors = [] if request.outer is None else request.outer.chain
+        ancestors = [] if request.parent is None else request.parent.chain
         depth = sum(run.slot is not None for run in ancestors)
         return self.thread_slots.request(request.tool.name, depth, has_priority=is_retry)
 
@@ -111,7 +124,7 @@ class Services:
         call = self.open_calls.calls.get(call_id)
         return self.call_log.now_ms() if call is None or call.opened_at_ms is None else call.opened_at_ms
 
-    def record_heartbeat(self, run: Run) -> None:
+    def record_heartbeat(self, run: ToolExecution) -> None:
         """Notify other replicas that the tool is still running."""
         heartbeats = self.call_log.ledger(ledgers.heartbeats(run.ref))
-        self.spawn(heartbeats.append(Heartbeat(round(run.paused_s * 1000)), keep_ms=run.tool.quiet_ms))
+        self.spawn(heartbeats.append(Heartbeat(round(run.paused_s * 1000)), keep_ms=run.tool.effect_window_ms))

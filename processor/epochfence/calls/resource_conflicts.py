@@ -17,7 +17,7 @@ from typing import NamedTuple
 from epochfence.calls.call_log import CallLog, CallState, to_call_ref
 from epochfence.calls.resources import FreeResource, Resources, get_writer
 from epochfence.calls.tools import PersonNeeded
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Kept, Permit
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Kept, Running
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
@@ -174,4 +174,4 @@ class ResourceConflicts:
 
 
 def _is_running_or_undoing(state: CallState | None) -> bool:
-    return isinstance(state, Permit | Compensating)
+    return isinstance(state, Running | Compensating)

@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 
 from epochfence.calls.call_log import CallLog, CallState, TypedLedger, has_no_effect, is_settled
 from epochfence.calls.resource_queue import Ticket, is_foreign_ticket, watch_queue
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import ToolExecution
 from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead
@@ -231,17 +231,19 @@ class Resources:
         if watch_deadline_s == deadline_s:
             raise BusyError(call_id)
 
-    async def claim(self, run: Run, free_resources: Sequence[FreeResource]) -> dict[str, ClaimPosition] | None:
+    async def claim(
+        self, run: ToolExecution, resources_to_lock: Sequence[FreeResource]
+    ) -> dict[str, ClaimPosition] | None:
         """Claim the resources. Return the call's position in each one's linked list of writers, or None if it lost."""
         ancestors = [] if run.parent is None else run.parent.chain
-        # After `quiet_ms`, no request that the tool sent can still reach its backend. Only an undo could write later.
-        free_after_ms = run.tool.quiet_ms if run.tool.undo is None else None
+        # After `effect_window_ms`, only an undo could write later.
+        free_after_ms = run.tool.effect_window_ms if run.tool.undo is None else None
         positions = {}
-        for resource in free_resources:
+        for resource in resources_to_lock:
             parent_holders = (parent.ref for parent in ancestors if resource.name in parent.resources)
             position = positions[resource.name] = ClaimPosition(resource.last_writer, tuple(parent_holders))
             claim = Claim(run.ref, position, free_after_ms=free_after_ms)
-            if not await self.append_claim(resource, claim, run.tool.quiet_ms):
+            if not await self.append_claim(resource, claim, run.tool.effect_window_ms):
                 self.record_contention(resource.name)
                 return None
         return positions
@@ -277,7 +279,7 @@ class ResourceWait:
         self,
         resources: Resources,
         names: Collection[str],
-        parent: Run | None,
+        parent: ToolExecution | None,
         is_running: Callable[[str], bool],
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
@@ -313,13 +315,13 @@ class ResourceWait:
         for name in self._names:
             if not await self.join((name, self._holding_parent_id), deadline_s):
                 return None
-        free_resources = []
+        resources_to_lock = []
         for name in self._names:
             resource = await self._wait_for_resource(name, call_id, deadline_s)
             if resource is None:
                 return None
-            free_resources.append(resource)
-        return free_resources
+            resources_to_lock.append(resource)
+        return resources_to_lock
 
     async def _wait_for_resource(self, name: str, call_id: str, deadline_s: float | None) -> FreeResource | None:
         wait_until_free = partial(self._resources.wait_until_free, name, self._ancestor_ids, deadline_s)

@@ -1,10 +1,10 @@
-"""The in-process state machine and deadline of one tool run.
+"""The in-process state machine and deadline of one tool execution.
 
-The log decides a call's outcome. `Run` tracks what only this process knows: whether the tool started, returned or
-raised. For example, a call can be aborted in the log while its tool is still RUNNING here.
+The log decides a call's outcome. `ToolExecution` tracks what only this process knows: whether the tool started,
+returned or raised. For example, a call can be aborted in the log while its tool is still RUNNING here.
 
-The code that runs the tool reports its progress to `Run.apply`, and enforces `deadline_s`. With a `tool.timeout_ms` of
-30 s and a `tool.longest_ms` of 60 s, that moves as follows:
+The code that runs the tool reports its progress to `ToolExecution.apply`, and enforces `deadline_s`. With a
+`tool.timeout_ms` of 30 s and a `tool.max_duration_ms` of 60 s, that moves as follows:
 
     time  method       deadline  its upper limit
     0     mark_opened  30        60
@@ -15,7 +15,7 @@ The code that runs the tool reports its progress to `Run.apply`, and enforces `d
 
 import asyncio
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import Enum
 from typing import Any, NamedTuple
 
@@ -24,13 +24,14 @@ from epochfence.clients.compensator import CompensationRun, NoAnswer
 from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.system.attribute_alias import Alias
 from epochfence.system.bulkhead import ThreadSlot
 
 HEARTBEAT_INTERVAL_MS = 2_000
 """The minimum interval between a tool's heartbeats in the log."""
 
 
-class RunPhase(Enum):
+class ExecutionPhase(Enum):
     """Preparing registers the call and locks its data. A *lookup* asks the tool's backend for a lost result."""
 
     PREPARING = "the call is open, and its entries and claims are being made"
@@ -42,7 +43,7 @@ class RunPhase(Enum):
     IN_DOUBT = "the tool has ended without an answer"
 
 
-class RunEvent(Enum):
+class ExecutionEvent(Enum):
     PREPARED = "the entries and claims are in the log"
     ABORTED = "the deadline has passed, the caller has cancelled, or the log has fenced the call"
     REFUSED = "an entry or a claim was refused, or the tool has raised NoEffect"
@@ -52,17 +53,17 @@ class RunEvent(Enum):
 
 
 TRANSITIONS = {
-    (RunPhase.PREPARING, RunEvent.PREPARED): RunPhase.RUNNING,
-    (RunPhase.PREPARING, RunEvent.ABORTED): RunPhase.NOT_STARTED,
-    (RunPhase.PREPARING, RunEvent.REFUSED): RunPhase.NOT_STARTED,
-    (RunPhase.RUNNING, RunEvent.RETURNED): RunPhase.SUCCEEDED,
-    (RunPhase.RUNNING, RunEvent.REFUSED): RunPhase.NO_EFFECT,
-    (RunPhase.RUNNING, RunEvent.RAISED): RunPhase.IN_DOUBT,
-    (RunPhase.RUNNING, RunEvent.RESULT_LOST): RunPhase.LOOKING_UP,
-    (RunPhase.LOOKING_UP, RunEvent.RETURNED): RunPhase.SUCCEEDED,
-    (RunPhase.LOOKING_UP, RunEvent.REFUSED): RunPhase.NO_EFFECT,
-    (RunPhase.LOOKING_UP, RunEvent.RAISED): RunPhase.IN_DOUBT,
-    (RunPhase.LOOKING_UP, RunEvent.ABORTED): RunPhase.IN_DOUBT,
+    (ExecutionPhase.PREPARING, ExecutionEvent.PREPARED): ExecutionPhase.RUNNING,
+    (ExecutionPhase.PREPARING, ExecutionEvent.ABORTED): ExecutionPhase.NOT_STARTED,
+    (ExecutionPhase.PREPARING, ExecutionEvent.REFUSED): ExecutionPhase.NOT_STARTED,
+    (ExecutionPhase.RUNNING, ExecutionEvent.RETURNED): ExecutionPhase.SUCCEEDED,
+    (ExecutionPhase.RUNNING, ExecutionEvent.REFUSED): ExecutionPhase.NO_EFFECT,
+    (ExecutionPhase.RUNNING, ExecutionEvent.RAISED): ExecutionPhase.IN_DOUBT,
+    (ExecutionPhase.RUNNING, ExecutionEvent.RESULT_LOST): ExecutionPhase.LOOKING_UP,
+    (ExecutionPhase.LOOKING_UP, ExecutionEvent.RETURNED): ExecutionPhase.SUCCEEDED,
+    (ExecutionPhase.LOOKING_UP, ExecutionEvent.REFUSED): ExecutionPhase.NO_EFFECT,
+    (ExecutionPhase.LOOKING_UP, ExecutionEvent.RAISED): ExecutionPhase.IN_DOUBT,
+    (ExecutionPhase.LOOKING_UP, ExecutionEvent.ABORTED): ExecutionPhase.IN_DOUBT,
 }
 """Other events leave the phase unchanged. An abort does not stop a running tool: the undo needs its result."""
 
@@ -77,19 +78,23 @@ class Lineage(NamedTuple):
         return f"{self.call_id}@{self.incarnation}"
 
 
-class Run:
-    """One run of a tool. Use it only on the connection's event loop, except for the thread-safe `heartbeat`.
+class ToolExecution:
+    """Use it only on the connection's event loop, except for the thread-safe `heartbeat`.
 
     `record_heartbeat` publishes a heartbeat to the other replicas.
     """
 
     def __init__(
-        self, tool: Tool, call_id: str, parent: "Run | None", record_heartbeat: Callable[["Run"], None]
+        self,
+        tool: Tool,
+        call_id: str,
+        parent: "ToolExecution | None",
+        record_heartbeat: Callable[["ToolExecution"], None],
     ) -> None:
         self.tool = tool
         self.call_id = call_id
         self.parent = parent
-        self.phase = RunPhase.PREPARING
+        self.phase = ExecutionPhase.PREPARING
         self.is_aborted = False
 
         # Set by `lifecycle` and `prerequisites` before the tool starts.
@@ -117,11 +122,11 @@ class Run:
         # Set when the caller leaves.
         self.cancel_task: asyncio.Task[Any] | None = None
         """Writes the caller's cancellation. The result is sent after it, because the first event in the log wins."""
-        self.has_ended = False  # the run stands for a transaction, whose `with` block has exited
+        self.has_transaction_exited = False  # a transaction is a call too: its `with` block is the tool
 
-        # Set only for a tool that `finishes`: its calls are completed, not undone, after a timeout or cancellation.
+        # Set only for forward recovery, where a call is completed, not undone, after a timeout or cancellation.
         self.has_lost_caller = False
-        self.is_closed = False  # the outcome is final
+        self.has_final_outcome = False
 
         self.deadline_s = self._max_deadline_s = self._last_heartbeat_s = 0.0
         self.paused_s = 0.0
@@ -129,8 +134,8 @@ class Run:
         self._loop = asyncio.get_running_loop()
         self._record_heartbeat = record_heartbeat
 
-    def apply(self, event: RunEvent) -> RunPhase:
-        self.is_aborted |= event is RunEvent.ABORTED
+    def apply(self, event: ExecutionEvent) -> ExecutionPhase:
+        self.is_aborted |= event is ExecutionEvent.ABORTED
         self.phase = TRANSITIONS.get((self.phase, event), self.phase)
         return self.phase
 
@@ -148,9 +153,9 @@ class Run:
 
     @property
     def is_too_late_to_start(self) -> bool:
-        if self.is_closed:
+        if self.has_final_outcome:
             return True
-        return self.is_aborted if self.tool.finishes else self.is_late
+        return self.is_aborted if self.tool.recovers_forward else self.is_late
 
     async def raise_if_too_late(self) -> None:
         """Raise NoAnswer to stop a lookup that is no longer needed, just before it starts."""
@@ -168,10 +173,10 @@ class Run:
 
     @property
     def rejects_nested_calls(self) -> bool:
-        return any(run.is_aborted or run.has_ended for run in self.chain)
+        return any(run.is_aborted or run.has_transaction_exited for run in self.chain)
 
     @property
-    def chain(self) -> "list[Run]":
+    def chain(self) -> "list[ToolExecution]":
         """This run and its ancestors, innermost first."""
         return [self] if self.parent is None else [self, *self.parent.chain]
 
@@ -180,7 +185,7 @@ class Run:
         self.incarnation = incarnation
         self.lineage = lineage or Lineage(self.call_id, incarnation)
         self._last_heartbeat_s = self._loop.time()
-        self.restart_timeout(self.tool.longest_ms / 1000)
+        self.restart_timeout(self.tool.max_duration_ms / 1000)
 
     def restart_timeout(self, max_timeout_s: float) -> None:
         """Restart the timeout. Heartbeats can extend the deadline to `max_timeout_s` from now."""
@@ -199,7 +204,7 @@ class Run:
 
     def pause(self) -> None:
         """Stop the clock for one heartbeat interval. Called repeatedly while the tool waits for a nested undo."""
-        if self.is_aborted or (self.is_late and not self.tool.finishes):
+        if self.is_aborted or (self.is_late and not self.tool.recovers_forward):
             return
         now_s = self._loop.time()
         until_s = now_s + HEARTBEAT_INTERVAL_MS / 1000
@@ -211,7 +216,7 @@ class Run:
 
     def heartbeat(self) -> None:
         """Restart the timeout, up to the tool's `max_timeout_ms`. Has no effect after the deadline."""
-        has_fixed_timeout = self.tool.longest_ms == self.tool.timeout_ms
+        has_fixed_timeout = self.tool.max_duration_ms == self.tool.timeout_ms
         if has_fixed_timeout or self.is_late:
             return
         now_s = self._loop.time()
@@ -225,23 +230,27 @@ class Run:
 class RunningCall(ToolRun):
     """The current call, as passed to the tool's function. `deadline_s` is the initial deadline."""
 
-    run: Run
+    run: ToolExecution
+    execution = Alias[ToolExecution]("run")
 
     @classmethod
-    def of(cls, given: ToolRun, run: Run) -> "RunningCall":
+    def of(cls, given: ToolRun, run: ToolExecution) -> "ExecutionContext":
         """Combine the planner's `ToolRun` with the local run and its deadline."""
         call_fields = given.call_id, given.tool, given.arguments, given.token, given.idempotency_key, given.execution_id
         return cls(*call_fields, deadline_s=run.deadline_s, attempt=given.attempt, run=run)
 
     def heartbeat(self) -> None:
         """Signal that the tool is still working. This restarts its timeout, up to `max_timeout`."""
-        tool = self.run.tool
-        if tool.max_timeout_ms is None and not tool.finishes:
+        tool = self.execution.tool
+        if tool.max_timeout_ms is None and not tool.recovers_forward:
             warn_of_argument(
                 f"heartbeat() has no effect, because {tool.name} has no max_timeout: add max_timeout=SECONDS to "
                 "@fenced, or max_timeout_ms to its Tool"
             )
-        self.run.heartbeat()
+        self.execution.heartbeat()
+
+
+ExecutionContext = RunningCall
 
 
 def build_lookup_effect(call: ToolRun, before: bytes | None, labels: Mapping[str, str]) -> Effect:
@@ -262,4 +271,6 @@ def build_lookup_effect(call: ToolRun, before: bytes | None, labels: Mapping[str
         attempt=1,
     )
     effect = Effect(call.call_id, arguments, key, answer=None, before=before, labels=labels, is_last=False, run=run)
-    return replace(effect, check_last=call.run.raise_if_too_late) if isinstance(call, RunningCall) else effect
+    return (
+        effect.with_pre_start_check(call.execution.raise_if_too_late) if isinstance(call, ExecutionContext) else effect
+    )

@@ -1,4 +1,4 @@
-"""`Calls`, the per-process runtime that runs tool calls and undoes those that were aborted or rolled back.
+"""`CallRuntime`, the per-process runtime that runs tool calls and undoes those that were aborted or rolled back.
 
 If `book_flight` times out or its process dies, the booking may exist although the agent never hears of it. So each call
 is recorded in a durable log (*opened*) before its tool runs. If it is later *aborted*, by a timeout or a cancellation,
@@ -6,11 +6,11 @@ a background worker (the *compensator*) sees that in the log and runs the tool's
 
 This class connects the parts that do this work. `Fence` and the MCP proxy use it as follows:
 
-1. `Calls.open` builds the parts and starts the compensator.
+1. `CallRuntime.open` builds the parts and starts the compensator.
 2. `start` gives each request a `Call` and a task of its own, so that it can outlive a cancelled caller. The `Call`
    waits for conflicting calls, opens the call and runs the tool.
-3. `wait` returns the result, an `Ended`. `run` combines steps 2 and 3.
-4. Later, `undo` and `rollback` can reverse successful calls, and `unseen` lists what the model has yet to be told.
+3. `wait` returns the `CallResult`. `run` combines steps 2 and 3.
+4. Later, `undo` and `rollback` can reverse successful calls, and `fetch_updates` lists what the model has missed.
 5. On exit, `_drain` waits for running tools, and then the compensator stops.
 
 A caller can leave early in three ways. What happens depends on how far its request has got:
@@ -19,9 +19,9 @@ A caller can leave early in three ways. What happens depends on how far its requ
 |----------------------|--------------|---------------------------------------------|-------------|
 | is cancelled         | dropped      | continues; aborted with `undo_if_cancelled` | stays       |
 | calls `stop_waiting` | dropped      | the same, and the caller gets its state     | stays       |
-| calls `take_back`    | dropped      | aborted                                     | rolled back |
+| calls `abort_or_undo`| dropped      | aborted                                     | rolled back |
 
-A tool with `in_doubt="finish"` (`tool.finishes`) prefers to keep its effect: after a timeout, its call is completed by
+*Forward recovery* (`in_doubt="finish"`) prefers to keep the effect: after a timeout, the call is completed by
 a late result, a search of the backend or a retry. `stop_waiting` is meant for such calls.
 """
 
@@ -44,11 +44,11 @@ from epochfence.calls.monitoring.measurement import RECORDERS, Stopwatch
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.repetition_rules import TAKEN_BACK
-from epochfence.calls.request import Ended, Request, Services
+from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor, Rollbacks
 from epochfence.calls.rollback.reports import RollbackReport
-from epochfence.calls.run_state import Run, RunEvent
+from epochfence.calls.run_state import ExecutionEvent, ToolExecution
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.transactions import Transaction
 from epochfence.calls.turn_order import TurnId
@@ -77,6 +77,7 @@ from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.events import Result
 from epochfence.stories import State
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.attribute_alias import Alias
 
 log = Logger()
 
@@ -95,14 +96,14 @@ async def _noop_undo(effect: Effect) -> None:
 def _validate_request(request: Request) -> None:
     if request.labels:
         validate_labels(request.labels, request.tool.name)
-    if request.tool.finishes and len(request.labels) >= MAX_USER_LABELS:  # one label records this option
+    if request.tool.recovers_forward and len(request.labels) >= MAX_USER_LABELS:  # one label records this option
         limit = MAX_USER_LABELS - 1
         raise UsageError(f'{request.tool.name}: a call with in_doubt="finish" may have {limit} labels. Remove one')
     if request.before is not None and not request.resources:
         raise UsageError(f"{request.tool.name}: its resource= returned no name, and before= needs one")
 
 
-async def _run_in_span(call: Call) -> Ended:
+async def _run_in_span(call: Call) -> CallResult:
     with tracing.span("call", call.request.tool.name):
         result = await call.run()
         state = outcome_to_state(result.outcome)
@@ -110,7 +111,7 @@ async def _run_in_span(call: Call) -> Ended:
     return result
 
 
-async def _await_shielded(task: "asyncio.Task[Ended]") -> Ended:
+async def _await_shielded(task: "asyncio.Task[CallResult]") -> CallResult:
     """Await a task without propagating cancellation to it. Like `asyncio.shield`, at half the cost."""
     if not task.done():
         waiter = task.get_loop().create_future()
@@ -125,10 +126,10 @@ def _wake(waiter: "asyncio.Future[None]", _: object) -> None:
 
 
 class Started(NamedTuple):
-    """A handle to a running request, returned by `Calls.start`."""
+    """A handle to a running request, returned by `CallRuntime.start`."""
 
     call: Call
-    task: "asyncio.Task[Ended]"
+    task: "asyncio.Task[CallResult]"
 
 
 class Calls:
@@ -164,15 +165,15 @@ class Calls:
     def __init__(self, shared: Services, tools: dict[str, Tool], caretaker: CallRecovery) -> None:
         services, recovery = shared, caretaker
         self.log = services.call_log
-        self.unfinished = services.open_calls
+        self.open_calls = services.open_calls
         self._services = services
         self._tools = tools
         self.recovery = recovery
-        self._rollbacks = Rollbacks(self.log, services.agent, self.unfinished, services.rollback)
+        self._rollbacks = Rollbacks(self.log, services.agent, self.open_calls, services.rollback)
         self._compensations = CompensationRunner(services, tools, recovery, self._rollbacks)
-        self._task_by_call: dict[Call, asyncio.Task[Ended]] = {}
+        self._task_by_call: dict[Call, asyncio.Task[CallResult]] = {}
 
-        # Shutdown: set by `_drain` and `plan_close`.
+        # Shutdown: set by `_drain` and `set_close_timeout`.
         self._is_closing = False
         self._tools_grace_ms = DEFAULT_TIMEOUT_MS
 
@@ -198,7 +199,7 @@ class Calls:
         answer_timeout_ms: int = 60_000,
         wait_timeout_ms: int = WAIT_TIMEOUT_MS,
         on_attention: AttentionFunction | None = None,
-    ) -> "AsyncIterator[Calls]":
+    ) -> "AsyncIterator[CallRuntime]":
         """Start a runtime for these tools. On exit, wait for running tools and undos.
 
         - `name`: the source and runner name in events. All replicas use the same one.
@@ -248,10 +249,10 @@ class Calls:
                 task.cancel()
         await self._services.running_tools.close(self._tools_grace_ms)
 
-    def plan_close(self, within_ms: int) -> None:
+    def set_close_timeout(self, within_ms: int) -> None:
         """Shorten the waits of the upcoming shutdown to fit in `within_ms`."""
         self._tools_grace_ms = round(within_ms * _TOOL_GRACE_FRACTION)
-        self.recovery.plan_close(within_ms)
+        self.recovery.set_close_timeout(within_ms)
 
     @property
     def tasks(self) -> "list[asyncio.Task[Any]]":
@@ -261,8 +262,8 @@ class Calls:
     def running(self) -> list[tuple[str, str | None]]:
         """Return (tool name, call_id if open) for each call waiting or running in this process. Thread-safe."""
         requests = [(call.request.tool.name, call.call_id) for call in self._task_by_call.copy()]
-        # A `Run` is one execution of a tool. After a timeout, it can still be going when its request has returned.
-        runs = self.unfinished.runs.copy().values()
+        # After a timeout, a tool can still be going when its request has returned.
+        runs = self.open_calls.executions.copy().values()
         active = {(run.tool.name, run.call_id) for run in runs if run.task is not None and run.is_running}
         calls = [*requests, *active.difference(requests)]
         return [(tool, call_id) for tool, call_id in calls if self._is_user_tool(tool)]
@@ -275,18 +276,18 @@ class Calls:
         self._tools[tool.name] = tool
         self.recovery.compensator.register(tool.name, self._compensations.undo)
 
-    async def until_log_is_read(self) -> None:
-        """Wait until `unfinished` includes the calls left by earlier processes."""
+    async def wait_until_caught_up(self) -> None:
+        """Wait until `open_calls` includes the calls left by earlier processes."""
         await self.recovery.caught_up.wait()
 
     @property
     def is_idle(self) -> bool:
         """Whether no call of this process is open or being undone."""
-        return not self._task_by_call and not self.unfinished.runs and not self._rollbacks.tasks
+        return not self._task_by_call and not self.open_calls.executions and not self._rollbacks.tasks
 
     # ---- running and cancelling calls --------------------------------------------------------------------------------
 
-    async def run(self, request: Request) -> Ended:
+    async def run(self, request: Request) -> CallResult:
         """Run a call, or return the result of an earlier request for the same call.
 
         Raises BusyError, OuterCallEndedError, or whatever `request.before` raises. On cancellation, an open call keeps
@@ -296,14 +297,14 @@ class Calls:
 
     def start(self, request: Request) -> Started:
         """Start a request in the background. Use `wait` to get its result."""
-        if self._is_closing and request.outer is None:  # running tools may still make nested calls
+        if self._is_closing and request.parent is None:  # running tools may still make nested calls
             raise ConnectionClosedError
         _validate_request(request)
         call = Call(self._services, request, on_open=self._apply_cancellation)
         self._task_by_call[call] = self._services.spawn(self._run(call))
         return Started(call, self._task_by_call[call])
 
-    async def wait(self, started: Started) -> Ended:
+    async def wait(self, started: Started) -> CallResult:
         """Return the result of a started request. Cancellation behaves as in `run`."""
         try:
             return await _await_shielded(started.task)
@@ -315,7 +316,7 @@ class Calls:
             self._detach_caller(started)
             raise
 
-    async def take_back(self, request: Started | Ended) -> Ended | None:
+    async def abort_or_undo(self, request: Started | CallResult) -> CallResult | None:
         """Abort a request whose result cannot be delivered. If it succeeded, roll it back if the tool has an undo.
 
         Return the state once the undo is durably requested, or None if no call was opened.
@@ -329,24 +330,24 @@ class Calls:
             return None
         return await self._undo_if_succeeded(request.task.result())  # the result may have preceded the abort
 
-    async def _undo_if_succeeded(self, call_result: Ended) -> Ended:
+    async def _undo_if_succeeded(self, call_result: CallResult) -> CallResult:
         outcome, run = call_result  # `run` is None if this request only reused another's result
         if isinstance(outcome, Committed) and run is not None:
             report = await self.undo(run.call_id, wait=False, asking=[ancestor.call_id for ancestor in run.chain])
             if report.undone:
                 outcome = Compensating(outcome.call_id, outcome.incarnation, outcome.epoch, TAKEN_BACK)
-        return Ended(outcome, run)
+        return CallResult(outcome, run)
 
-    def take_back_later(self, request: Started | Ended) -> None:
-        """Run `take_back` in the background. Shutdown waits for it."""
-        self._services.spawn(self.take_back(request))
+    def abort_or_undo_later(self, request: Started | CallResult) -> None:
+        """Run `abort_or_undo` in the background. Shutdown waits for it."""
+        self._services.spawn(self.abort_or_undo(request))
 
-    async def stop_waiting(self, request: Started | Ended) -> Ended | None:
+    async def stop_waiting(self, request: Started | CallResult) -> CallResult | None:
         """Stop waiting for a call with `in_doubt="finish"`. Return its current state, or None if no call was opened.
 
         The call continues, and its outcome is reported to the conversation later.
         """
-        if isinstance(request, Ended):
+        if not isinstance(request, Started):
             return request
         self._detach_caller(request)
         request.call.stop_waiting()
@@ -365,7 +366,7 @@ class Calls:
                 task.cancel()
             self._apply_cancellation(call)
 
-    async def _run(self, call: Call) -> Ended:
+    async def _run(self, call: Call) -> CallResult:
         call_result = None
         stopwatch = None
         if RECORDERS and self._is_user_tool(call.request.tool.name):
@@ -373,7 +374,7 @@ class Calls:
             call.request.execute = stopwatch.execute
         try:
             await require_write_access(self.log.connection, Result)
-            if call.request.tool.finishes and not self._has_checked_ledgers:
+            if call.request.tool.recovers_forward and not self._has_checked_ledgers:
                 await self._require_ledger_support()
             call_result = await (_run_in_span(call) if tracing.is_tracing() else call.run())
             if call.request.identity.is_key and call.request.tool.name != self._builtin_tools[TRANSACTION].name:
@@ -395,7 +396,7 @@ class Calls:
         await dummy_ledger.require_head('in_doubt="finish"')
         self._has_checked_ledgers = True
 
-    async def say_how_long_keys_last(self) -> None:
+    async def warn_if_short_retention(self) -> None:
         """Warn if the log expires deduplication keys in under a week.
 
         If its retention is not known yet, the first call with a key warns instead.
@@ -421,22 +422,22 @@ class Calls:
         invokes this again once it is open.
         """
         if call.should_abort and call.call_id is not None:
-            self.give_up(call.call_id)
+            self.abort(call.call_id)
         elif call.is_cancelled:
             call.detach_finishing_call()  # does nothing unless `in_doubt="finish"`
 
-    def give_up(self, call_id: str) -> None:
+    def abort(self, call_id: str) -> None:
         """Abort an open call in the background.
 
         A tool that runs in this process waits for `cancel_task` before it logs its result. Otherwise the result could
         overtake the abort, and the effect would stay.
         """
-        run = self.unfinished.runs.get(call_id)
+        run = self.open_calls.executions.get(call_id)
         if run is None or run.cancel_task is None:
             cancel_task = self._services.spawn(self._write_abort(call_id))
             if run is not None:
                 run.cancel_task = cancel_task
-                run.apply(RunEvent.ABORTED)
+                run.apply(ExecutionEvent.ABORTED)
 
     async def _write_abort(self, call_id: str) -> None:
         """Write the abort to the log, retrying through outages unless the runtime is closing."""
@@ -474,7 +475,7 @@ class Calls:
     async def rollback(
         self, conversation: str, *, after: str | None = None, bookmark: str | None = None, asking: Iterable[str] = ()
     ) -> RollbackReport:
-        """Undo a conversation's calls, newest first: all of them, or those after a call or a bookmark from `unseen`.
+        """Undo a conversation's calls, newest first: all of them, or those after a call or a bookmark.
 
         `asking` lists the calls whose tools are waiting for this rollback. They are not rolled back.
         """
@@ -491,23 +492,23 @@ class Calls:
         """Roll back the calls made after a chat turn. See `rollback`."""
         return await self._rollbacks.run_after_turn(conversation, turn, asking)
 
-    async def calls_of(self, conversation: str) -> list[conversations.LoggedCall]:
+    async def fetch_calls(self, conversation: str) -> list[conversations.LoggedCall]:
         """Return this agent's calls in a conversation, oldest first."""
         require_type(str, conversation=conversation)
         return await conversations.fetch_calls(self.log, self._services.agent, conversation)
 
-    async def unseen(
+    async def fetch_updates(
         self,
         conversation: str,
         bookmark: str | None,
         is_lost: conversation_updates.IsMissing,
-        within: Run | None = None,
+        within: ToolExecution | None = None,
         head: LedgerHead | None = None,
         reader: ExclusiveRun | None = None,
     ) -> conversations.ConversationUpdates:
         """Return what the model has not been told: calls missing from its history, new outcomes and rollbacks.
 
-        Afterwards, pass the calls that were reported to the model to `record_told`.
+        Afterwards, pass the calls that were reported to the model to `record_reported`.
 
         - `bookmark`: a cursor into the conversation's list of calls, from the previous result of this method.
         - `is_lost`: receives each request's entry in that list, and returns whether the history lacks its result.
@@ -521,17 +522,33 @@ class Calls:
             self.log, self._services.agent, conversation, bookmark, is_lost, parent_ids, timeout_ms, head, reader
         )
 
-    async def add_facts(self, seen: conversations.LoggedCall) -> conversations.LoggedCall:
+    async def add_advice_inputs(self, seen: conversations.LoggedCall) -> conversations.LoggedCall:
         """If the call was aborted, return a copy with the details needed to explain that to the model."""
         tool = self._services.open_calls.tools.get(seen.call.tool)
         if tool is None or not isinstance(seen.state, AbortedState):
             return seen
         return seen.with_advice_inputs(await load_call_inputs(self._services, tool, seen.state))
 
-    async def record_told(self, conversation: str, told: Iterable[conversations.LoggedCall]) -> None:
-        """Record that these missing calls and new outcomes from `unseen` were reported to the model.
+    async def record_reported(self, conversation: str, told: Iterable[conversations.LoggedCall]) -> None:
+        """Record that these missing calls and new outcomes from `fetch_updates` were reported to the model.
 
         With `in_doubt="finish"`, an identical request counts as a new call once the result is reported. A call without
         a final outcome is reported again later.
         """
         await conversations.record_reported(self.log, self._services.agent, conversation, told)
+
+    # Released names.
+    take_back = abort_or_undo
+    take_back_later = abort_or_undo_later
+    give_up = abort
+    unseen = fetch_updates
+    add_facts = add_advice_inputs
+    record_told = record_reported
+    say_how_long_keys_last = warn_if_short_retention
+    until_log_is_read = wait_until_caught_up
+    calls_of = fetch_calls
+    plan_close = set_close_timeout
+    unfinished = Alias[OpenCalls]("open_calls")
+
+
+CallRuntime = Calls

@@ -9,8 +9,6 @@ each of the two requests:
 3. If the tool has a `lookup`, a user function that searches the backend for the result, `_complete_by_lookup` polls it.
 4. If the tool is `idempotent`, running it again is safe, and `_take_over` does so once A seems dead, that is, once
    A has stopped renewing its *lease* in the log (takeover.py).
-
-The log reports a call that is still open as a `Permit`.
 """
 
 import asyncio
@@ -28,14 +26,20 @@ from epochfence.calls.open_calls import compute_target
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
-from epochfence.calls.run_state import Run, RunEvent, RunningCall, RunPhase, build_lookup_effect
+from epochfence.calls.run_state import (
+    ExecutionContext,
+    ExecutionEvent,
+    ExecutionPhase,
+    ToolExecution,
+    build_lookup_effect,
+)
 from epochfence.calls.takeover import Takeover
 from epochfence.clients import tracing
 from epochfence.clients.attempt_verdict import classify_attempt, may_appear_later
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, ToolRun
-from epochfence.clients.outcomes import Committed, Failed, Permit
+from epochfence.clients.outcomes import Committed, Failed, Running
 from epochfence.clients.round_trip import build_state_query, cancel_and_wait
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
@@ -57,9 +61,9 @@ class SingleAttempt:
         request: Request,
         prerequisites: Prerequisites,
         tool_call: ToolCall,
-        run: Run,
+        run: ToolExecution,
         history: CallHistory,
-        permit: Permit,
+        permit: Running,
     ) -> None:
         self._services = services
         self._call_log = services.call_log
@@ -76,37 +80,39 @@ class SingleAttempt:
         """The attempt count and the lease, which all processes share through the log. None rules out a takeover."""
         locks_resources = CLAIMS_LABEL in tool_call.labels
         if run.tool.idempotent and not locks_resources:
-            duration_ms = lease_duration_ms(run.tool.timeout_ms, finishes=False)
+            duration_ms = lease_duration_ms(run.tool.timeout_ms, recovers_forward=False)
             first_attempt = Attempts(lease_until_ms=services.get_opened_ms(run.call_id) + duration_ms)
-            self._attempt_ledger = AttemptLedger(self._call_log, to_call_ref(permit), first_attempt, finishes=False)
+            self._attempt_ledger = AttemptLedger(
+                self._call_log, to_call_ref(permit), first_attempt, recovers_forward=False
+            )
         self._driver = services.create_driver(history)  # sends the result, or the timeout at the deadline
 
-    def start_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
-        """Start the tool in the background, after locking `free_resources` for it.
+    def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
+        """Start the tool in the background, after locking `resources_to_lock` for it.
 
         Other processes assume that the first lease began when the call opened, which saves a write. Pass `is_delayed`
         if the tool starts later than that, so that the lease is written to the log.
         """
         # A slot reserves a thread for a sync tool. The request's reservation passes to the attempt.
         self.run.assign_slot(self._prerequisites.admission.hand_over_slot())
-        self._start_attempt(1, free_resources, is_delayed=is_delayed)
+        self._start_attempt(1, resources_to_lock, is_delayed=is_delayed)
 
     async def wait(self, state: CallState) -> RunOutcome:
         """Wait until the log accepts a result or aborts the call, and return that outcome."""
         open_calls = self._services.open_calls
         try:
-            if isinstance(state, Permit):
+            if isinstance(state, Running):
                 state = require_known(await self._driver.wait_for_outcome(self._permit, self._get_deadline_s))
         finally:
             del self._driver  # break the reference cycle, which is costly to garbage-collect
             if self._has_own_attempt and isinstance(state, Committed | Failed):
-                open_calls.runs.pop(self.run.call_id, None)
+                open_calls.executions.pop(self.run.call_id, None)
             elif self._has_own_attempt:
                 # The tool may still be running, and the undo needs its late result, so the run stays registered. Index
                 # the call by what it acts on, so that a duplicate call waits for the undo.
-                self.run.apply(RunEvent.ABORTED)
+                self.run.apply(ExecutionEvent.ABORTED)
                 open_calls.add_target(self.run.call_id, compute_target(self.run.tool, self._tool_call.arguments))
-        assert not isinstance(state, Permit), "the run has ended"
+        assert not isinstance(state, Running), "the run has ended"
         return state
 
     async def join(self) -> RunOutcome:
@@ -114,11 +120,11 @@ class SingleAttempt:
         self._prerequisites.admission.release_slot()
         query = build_state_query(self.run.call_id, self._call_log.source, self._call_log.connection.now_ms())
         state = require_known(await self._history.submit(query, self._call_log.answer_timeout_ms))
-        if isinstance(state, Permit) and state.token != self._permit.token:
+        if isinstance(state, Running) and state.token != self._permit.token:
             # The call was dispatched again, or its id was reused. The recorded attempts are those of the old one.
             self._permit = state
             self._attempt_ledger = None
-        recovery_tasks = self._start_recovery(state) if isinstance(state, Permit) else []
+        recovery_tasks = self._start_recovery(state) if isinstance(state, Running) else []
         try:
             return await self.wait(state)
         finally:
@@ -126,10 +132,10 @@ class SingleAttempt:
 
     @property
     def has_run_tool(self) -> bool:
-        return self.run.phase not in (RunPhase.PREPARING, RunPhase.NOT_STARTED)
+        return self.run.phase not in (ExecutionPhase.PREPARING, ExecutionPhase.NOT_STARTED)
 
-    def _start_recovery(self, permit: Permit) -> list[asyncio.Task[None]]:
-        if self.run.call_id in self._services.open_calls.runs:
+    def _start_recovery(self, permit: Running) -> list[asyncio.Task[None]]:
+        if self.run.call_id in self._services.open_calls.executions:
             return []  # the tool is running in this very process
         tasks = []
         if self.run.tool.lookup is not None:
@@ -143,7 +149,7 @@ class SingleAttempt:
         """Return when to abort the call. Another request's attempt gets more time if it was paused or is a takeover."""
         if self._has_own_attempt:
             return self.run.deadline_s
-        active_run = self._services.open_calls.runs.get(self.run.call_id, self.run)
+        active_run = self._services.open_calls.executions.get(self.run.call_id, self.run)
         takeover_deadline_s = 0.0 if self._takeover is None else self._takeover.deadline_s
         return max(self._permit.deadline_s + active_run.paused_s, takeover_deadline_s)
 
@@ -152,7 +158,7 @@ class SingleAttempt:
         acquired = await self._takeover.acquire_lease()
         if acquired is None:
             return
-        self._start_attempt(acquired.attempts.started_count, free_resources=[], is_delayed=False)
+        self._start_attempt(acquired.attempts.started_count, resources_to_lock=[], is_delayed=False)
         # This process's background recovery times out calls that no local task follows. The new attempt has a later
         # deadline, so follow the call until `join` cancels this task.
         self._services.open_calls.follow(self.run.call_id)
@@ -163,13 +169,13 @@ class SingleAttempt:
 
     # ---- running an attempt ------------------------------------------------------------------------------------------
 
-    def _start_attempt(self, attempt_number: int, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
+    def _start_attempt(self, attempt_number: int, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
         self._has_own_attempt = True
-        self._services.open_calls.runs[self.run.call_id] = self.run
-        run_attempt = partial(self._run_attempt, free_resources, is_delayed)
+        self._services.open_calls.executions[self.run.call_id] = self.run
+        run_attempt = partial(self._run_attempt, resources_to_lock, is_delayed)
         self._driver.start(self._tool_call, run_attempt, self._permit, attempt_number)
 
-    async def _run_attempt(self, free_resources: list[FreeResource], is_delayed: bool, tool_run: ToolRun) -> bytes:
+    async def _run_attempt(self, resources_to_lock: list[FreeResource], is_delayed: bool, tool_run: ToolRun) -> bytes:
         """Run `_execute` while renewing the lease. `_driver` sends the log whatever this returns or raises."""
         run = self.run
         open_calls = self._services.open_calls
@@ -180,9 +186,9 @@ class SingleAttempt:
         try:
             if lease is not None and is_delayed and not await lease.acquire_first():
                 # Another process has taken over. After this event, `_execute` raises without starting the tool.
-                run.apply(RunEvent.REFUSED)
+                run.apply(ExecutionEvent.REFUSED)
             async with lease or nullcontext():
-                result = await self._execute(RunningCall.of(tool_run, run), free_resources)
+                result = await self._execute(ExecutionContext.of(tool_run, run), resources_to_lock)
             if run.is_late:  # aborted, or past the deadline
                 with tracing.span("late answer", run.tool.name, call_id=run.call_id):
                     return result
@@ -193,27 +199,27 @@ class SingleAttempt:
                 # The caller has cancelled. The first event in the log wins, so the result must not overtake that.
                 await asyncio.shield(run.cancel_task)
 
-    async def _execute(self, call: RunningCall, free_resources: list[FreeResource]) -> bytes:
+    async def _execute(self, call: ExecutionContext, resources_to_lock: list[FreeResource]) -> bytes:
         """Store what an undo would need (the prerequisites), run the tool, and return its result.
 
         NoEffect is a *refusal*: this attempt certainly did nothing. Passing it on closes the call without an undo,
         which is safe only if there was no other attempt. Otherwise it becomes OtherTryInDoubtError.
         """
         try:
-            prior_state = await self._prerequisites.complete(self.run, free_resources)
+            prior_state = await self._prerequisites.complete(self.run, resources_to_lock)
             result = await _execute_with_lookup(self._request, call, prior_state)
         except NoEffect as refusal:
             is_only_attempt = call.attempt <= 1 and await _record_first_refusal(self._attempt_ledger)
             if not is_only_attempt:
-                self.run.apply(RunEvent.RAISED)
+                self.run.apply(ExecutionEvent.RAISED)
                 raise OtherTryInDoubtError from refusal
             await roll_back_nested_calls(self._services, self.run, refusal)
-            self.run.apply(RunEvent.REFUSED)
+            self.run.apply(ExecutionEvent.REFUSED)
             raise
         except BaseException:
-            self.run.apply(RunEvent.RAISED)
+            self.run.apply(ExecutionEvent.RAISED)
             raise
-        self.run.apply(RunEvent.RETURNED)
+        self.run.apply(ExecutionEvent.RETURNED)
         return await replace_if_oversized(self._call_log, self.run.tool, result)
 
 
@@ -225,7 +231,7 @@ async def _record_first_refusal(ledger: AttemptLedger | None) -> bool:
     return attempts.started_count == 1
 
 
-async def _execute_with_lookup(request: Request, call: RunningCall, prior_state: bytes | None) -> bytes:
+async def _execute_with_lookup(request: Request, call: ExecutionContext, prior_state: bytes | None) -> bytes:
     """Run the tool. After an ambiguous error, poll `lookup` for the result, and re-raise if none is found."""
     run = call.run
     is_retry = call.attempt > 1
@@ -235,7 +241,7 @@ async def _execute_with_lookup(request: Request, call: RunningCall, prior_state:
         verdict = classify_attempt(error, is_declared_no_effect=isinstance(error, NoEffect), earlier_in_doubt=is_retry)
         if not verdict.needs_lookup or request.tool.lookup is None or run.is_late:
             raise
-        run.apply(RunEvent.RESULT_LOST)
+        run.apply(ExecutionEvent.RESULT_LOST)
         result = await poll_lookup(
             request.tool,
             build_lookup_effect(call, prior_state, request.labels),
@@ -248,7 +254,7 @@ async def _execute_with_lookup(request: Request, call: RunningCall, prior_state:
         return result
 
 
-async def _complete_by_lookup(log: CallLog, request: Request, permit: Permit, ledger: AttemptLedger | None) -> None:
+async def _complete_by_lookup(log: CallLog, request: Request, permit: Running, ledger: AttemptLedger | None) -> None:
     """Complete another process's open call with what `lookup` finds before the deadline. Ignore log errors."""
     with suppress(EpochfenceError):
         tool_call = await log.fetch_tool_call(permit.call_id, permit.incarnation)

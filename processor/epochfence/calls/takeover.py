@@ -16,7 +16,7 @@ from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnap
 from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, Services
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import ToolExecution
 from epochfence.clients.cluster_retries import retry
 from epochfence.errors import ClusterError
 from epochfence.protocol.events import ToolCall
@@ -31,7 +31,7 @@ class Takeover:
         request: Request,
         prerequisites: Prerequisites,
         tool_call: ToolCall,
-        run: Run,
+        run: ToolExecution,
         ledger: AttemptLedger,
     ) -> None:
         self._services = services
@@ -80,7 +80,7 @@ class Takeover:
             expires_ms = rules.takeover_ms(snapshot.attempts, age_ms=age_ms)
             if expires_ms is None:
                 return None  # an outcome is recorded, or the backend may have forgotten the idempotency key
-            if self._run.call_id in self._services.open_calls.runs:
+            if self._run.call_id in self._services.open_calls.executions:
                 return None  # the tool is running in this very process
             if not self._call_log.has_ledgers:
                 return None  # an upgrade is under way, and the processor cannot store leases yet

@@ -3,15 +3,15 @@
 A `book` call that times out is *in doubt*: it has no result, but its request may still take effect (*land*). So its
 undo is not final until that is ruled out. From the start of the call:
 
-    timeout_ms   the first deadline
-    longest_ms   the latest deadline, after heartbeats or retries
-    quiet_ms     `settle_ms` after the last request has timed out; nothing can land any more
+    timeout_ms        the first deadline
+    max_duration_ms   the latest deadline, after heartbeats or retries
+    effect_window_ms  `settle_ms` after the last request has timed out; nothing can land any more
 
-Arguments and results ("answers" in the public names) are bytes at this layer.
+Arguments and results are bytes at this layer.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Literal, get_args
 
@@ -21,6 +21,7 @@ from epochfence.errors import UsageError
 from epochfence.protocol.conventions.failed_undos import EPOCHS_WITHOUT_UNDO
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.events import MAX_TIMEOUT_MS
+from epochfence.system.attribute_alias import Alias
 
 InDoubt = Literal["undo", "finish"]
 """How to resolve a call in doubt: undo it, or complete it by lookup or retry."""
@@ -68,11 +69,17 @@ class Effect:
     arguments: bytes
     idempotency_key: str
     answer: bytes | None
+    result = Alias[bytes | None]("answer")
     before: bytes | None
     labels: Mapping[str, str]
     is_last: bool
     run: CompensationRun = field(repr=False)
     check_last: PreStartCheck = field(default=_noop_check, repr=False, compare=False)
+    require_still_needed = Alias[PreStartCheck]("check_last")
+
+    def with_pre_start_check(self, check: PreStartCheck) -> "Effect":
+        """Return a copy whose `require_still_needed` is `check`."""
+        return replace(self, check_last=check)
 
 
 @dataclass(frozen=True)
@@ -94,7 +101,7 @@ class Tool:
 
     Getting a result:
 
-    - `in_doubt`: with "finish", a late result is kept, and a lost one is looked up or retried for up to `longest_ms`.
+    - `in_doubt`: with "finish", a late result is kept, and a lost one is looked up or retried within `max_duration_ms`.
     - `lookup`: returns a call's lost result from the backend, or None. Raises NoEffect if the backend refused the call.
     - `idempotent`: a repeated request may restart the tool of an open call whose process seems to have died.
     - `max_attempts`: per call. If None, only time limits them.
@@ -123,7 +130,7 @@ class Tool:
         if not self.name:
             raise UsageError("the name of a tool must not be empty")
         validate_in_doubt(self.in_doubt)
-        if not 1 <= self.timeout_ms <= self.longest_ms <= MAX_TIMEOUT_MS:
+        if not 1 <= self.timeout_ms <= self.max_duration_ms <= MAX_TIMEOUT_MS:
             raise UsageError(f"{self.name}: its timeout must be 1 ms to 30 days, and not longer than its max_timeout")
         if not 0 <= self.settle_ms <= MAX_TIMEOUT_MS:
             raise UsageError(f"{self.name}: its settle must be 0 to 30 days")
@@ -133,25 +140,25 @@ class Tool:
         return self.max_attempts is None or attempts < self.max_attempts
 
     @cached_property
-    def finishes(self) -> bool:
+    def recovers_forward(self) -> bool:
         """Whether a call in doubt is completed instead of undone."""
         return self.in_doubt == "finish"
 
     @cached_property
-    def longest_ms(self) -> int:
+    def max_duration_ms(self) -> int:
         """The time from a call's start to its latest possible deadline."""
         if self.max_timeout_ms is not None:
             return self.max_timeout_ms
-        if self.finishes:
+        if self.recovers_forward:
             return min(2 * (self.timeout_ms + self.settle_ms), MAX_TIMEOUT_MS)
         return self.timeout_ms
 
     @cached_property
-    def quiet_ms(self) -> int:
+    def effect_window_ms(self) -> int:
         """The time from a call's start until none of its backend requests can still take effect."""
         # A retry may start just before the deadline.
-        last_attempt_ms = self.timeout_ms if self.finishes else 0
-        return self.longest_ms + last_attempt_ms + self.settle_ms
+        last_attempt_ms = self.timeout_ms if self.recovers_forward else 0
+        return self.max_duration_ms + last_attempt_ms + self.settle_ms
 
     @cached_property
     def timeout_in_log_ms(self) -> int:
@@ -160,9 +167,9 @@ class Tool:
         It applies to the undo too, which stays open until no request can land. Each expiry uses up one of `max_epochs`,
         so too short a value would send a healthy call to an operator.
         """
-        if self.settle_ms + self.linger_ms <= _SHORT_SETTLE_MS and not self.finishes:
-            return self.longest_ms
-        return min(self.quiet_ms + self.linger_ms, MAX_TIMEOUT_MS)
+        if self.settle_ms + self.linger_ms <= _SHORT_SETTLE_MS and not self.recovers_forward:
+            return self.max_duration_ms
+        return min(self.effect_window_ms + self.linger_ms, MAX_TIMEOUT_MS)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
         """Return a logged call's (timeout, maximum timeout with heartbeats), in ms.
@@ -171,13 +178,18 @@ class Tool:
         """
         if timeout_in_log_ms != self.timeout_in_log_ms:
             return timeout_in_log_ms, timeout_in_log_ms
-        return self.timeout_ms, self.longest_ms
+        return self.timeout_ms, self.max_duration_ms
 
     @cached_property
     def max_epochs(self) -> int:
         """Each timeout starts a new *epoch* of a call. One that runs out of epochs goes to an operator."""
         # Without an undo there is nothing to wait for, unless a late result can still finish the call.
-        return EPOCHS_WITHOUT_UNDO if self.undo is None and not self.finishes else _MAX_EPOCHS
+        return EPOCHS_WITHOUT_UNDO if self.undo is None and not self.recovers_forward else _MAX_EPOCHS
+
+    # Released names.
+    finishes = Alias[bool]("recovers_forward")
+    longest_ms = Alias[int]("max_duration_ms")
+    quiet_ms = Alias[int]("effect_window_ms")
 
 
 def validate_in_doubt(in_doubt: object) -> None:

@@ -33,9 +33,9 @@ from typing import Any
 
 from epochfence.calls.call_log import TRANSACTION
 from epochfence.calls.identity import Key
-from epochfence.calls.request import Ended, Request, Services
+from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.rollback import NotUndone
-from epochfence.calls.run_state import Run, RunningCall
+from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.calls.tools import Tool
 from epochfence.clients import call_ids
 from epochfence.clients.function_runner import AbortedError
@@ -52,21 +52,21 @@ log = Logger()
 
 @dataclass(eq=False)
 class NestedCall:
-    """A call requested in a transaction's block. `task` returns its result, an `Ended`.
+    """A call requested in a transaction's block. `task` returns its result, a `CallResult`.
 
     `roll_back` aborts or undoes the call, and returns the new state.
     """
 
     tool: str
-    task: "asyncio.Task[Ended]"
-    roll_back: Callable[[], Coroutine[Any, Any, Ended | None]]
+    task: "asyncio.Task[CallResult]"
+    roll_back: Callable[[], Coroutine[Any, Any, CallResult | None]]
     is_abandoned: bool = False
     is_left_running: bool = False
     """Whether the block has stopped waiting for the task or thread that awaits this call."""
-    rollback_task: "asyncio.Task[Ended | None] | None" = None
+    rollback_task: "asyncio.Task[CallResult | None] | None" = None
 
     @property
-    def result(self) -> Ended | None:
+    def result(self) -> CallResult | None:
         """The result, or None if the request is still running, was cancelled or raised."""
         if not self.task.done() or self.task.cancelled() or self.task.exception() is not None:
             return None
@@ -77,7 +77,12 @@ class Transaction:
     """One transaction. On the connection's event loop, call `begin`, run the block, then call `end`."""
 
     def __init__(
-        self, services: Services, run: Callable[[Request], Awaitable[Ended]], tool: Tool, name: str, timeout_ms: int
+        self,
+        services: Services,
+        run: Callable[[Request], Awaitable[CallResult]],
+        tool: Tool,
+        name: str,
+        timeout_ms: int,
     ) -> None:
         self._services = services
         self._run_request = run
@@ -85,7 +90,7 @@ class Transaction:
         self._tool = replace(tool, timeout_ms=timeout_ms)
 
         # Set by `begin`.
-        self.outer: Run | None = None
+        self.outer: ToolExecution | None = None
         """The transaction's own call, which the block's calls name as their parent."""
         self.is_repeated = False
         """Whether this replays a committed transaction. Its calls return stored results, and no new call may start."""
@@ -102,7 +107,7 @@ class Transaction:
         self._direct_calls: list[NestedCall] = []
         self._all_calls: list[NestedCall] = []
         """The direct calls plus those of nested transactions."""
-        self._rollback_tasks: list[asyncio.Task[Ended | None]] = []
+        self._rollback_tasks: list[asyncio.Task[CallResult | None]] = []
         self.checks_of_callers: set[Callable[[], None]] = set()
         """A thread is not told when `wait_for(to_thread(book), 1)` expires, so that must be polled.
 
@@ -110,8 +115,8 @@ class Transaction:
         """
 
     async def begin(
-        self, conversation: str | None, outer: Run | None, step: str = "", occurrence: int = 0
-    ) -> Ended | None:
+        self, conversation: str | None, outer: ToolExecution | None, step: str = "", occurrence: int = 0
+    ) -> CallResult | None:
         """Open the transaction. Return None if the block may run, or else the result that prevents it.
 
         The call_id is derived from the name and these arguments, so a retry finds the earlier transaction in the log.
@@ -126,7 +131,7 @@ class Transaction:
         ledger = self._services.call_log.ledger(ledgers.conversation(conversation or self.name))
         await ledger.require_head("a transaction")
         loop = asyncio.get_running_loop()
-        self._tool_started: asyncio.Future[Run] = loop.create_future()
+        self._tool_started: asyncio.Future[ToolExecution] = loop.create_future()
         self._block_exit: asyncio.Future[BaseException | None] = loop.create_future()
         parts = [self._services.agent + self.name]
         if conversation:
@@ -165,19 +170,19 @@ class Transaction:
         self._prepare_replay(call_result.outcome, outer)
         return None
 
-    def _prepare_replay(self, committed: Committed, parent: Run | None) -> None:
+    def _prepare_replay(self, committed: Committed, parent: ToolExecution | None) -> None:
         """Make the committed transaction the parent of the block's calls, so that they find their stored results."""
         self.is_repeated = True
-        self.outer = Run(self._tool, committed.call_id, parent, self._services.record_heartbeat)
+        self.outer = ToolExecution(self._tool, committed.call_id, parent, self._services.record_heartbeat)
         self.outer.mark_opened(committed.incarnation, lineage=None)
-        self.outer.has_ended = True  # rejects new nested calls
+        self.outer.has_transaction_exited = True  # rejects new nested calls
 
-    async def _execute(self, call: RunningCall) -> bytes:
+    async def _execute(self, call: ExecutionContext) -> bytes:
         """Act as the transaction's tool: unblock `begin`, then wait for the block to exit."""
-        self._tool_started.set_result(call.run)
+        self._tool_started.set_result(call.execution)
         error = await self._block_exit
         if error is not None:
-            if call.run.unlogged_arguments:
+            if call.execution.unlogged_arguments:
                 withhold_message(error)  # the message may quote arguments that must stay out of the log
             raise AbortedError(error)
         return b"{}"
@@ -302,7 +307,7 @@ class Transaction:
             raise error
         call_result = call.rollback_task.result() if error is None else None
         # Without a `run`, the success belongs to another request, and this one was not meant to undo it.
-        if call_result is not None and call_result.run is not None and isinstance(call_result.outcome, Committed):
+        if call_result is not None and call_result.execution is not None and isinstance(call_result.outcome, Committed):
             message = "a transaction stopped waiting for a call that succeeded and cannot be undone. Its effect stands"
             log.error(message, call_id=call_result.outcome.call_id, transaction=self.name)
 
@@ -314,11 +319,11 @@ class Transaction:
 
     def _end_block(self, error: BaseException | None) -> None:
         assert self.outer is not None
-        self.outer.has_ended = True  # rejects new nested calls
+        self.outer.has_transaction_exited = True  # rejects new nested calls
         if not self._block_exit.done():
             self._block_exit.set_result(error)
 
-    async def end(self, error: BaseException | None) -> tuple[Ended, NotUndone | None]:
+    async def end(self, error: BaseException | None) -> tuple[CallResult, NotUndone | None]:
         """Commit, or roll back after an error or timeout and wait a bounded time for the undos.
 
         Return the result and the first call that could not be undone, if any.
@@ -346,7 +351,7 @@ class Transaction:
             if not_undone is not None and not_undone.call_id == state.call_id:
                 outcome_type = Escalated
             final_state = outcome_type(state.call_id, state.incarnation, state.epoch, reason=state.reason)
-            return Ended(final_state, call_result.run), not_undone
+            return CallResult(final_state, call_result.execution), not_undone
         return call_result, None
 
 

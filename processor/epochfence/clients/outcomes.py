@@ -59,6 +59,10 @@ class Permit(HasUuid):
         return FenceToken(self.incarnation, self.epoch)
 
 
+Running = Permit
+"""A `Permit` seen as the state of a call, which any process may be running."""
+
+
 @dataclass(frozen=True, slots=True)
 class Committed(_Outcome):
     """The tool succeeded, and `payload` is the call's final result."""

@@ -19,14 +19,14 @@ from epochfence.system.bounded_dict import BoundedDict
 _MAX_ABANDONED = 100_000
 
 
-def new_opening_id(answer_timeout_ms: int, *, finishes: bool = False) -> str:
+def new_opening_id(answer_timeout_ms: int, *, recovers_forward: bool = False) -> str:
     """Return an event_id for a ToolCall whose sender runs the tool itself.
 
-    The id encodes how long the sender waits for the decision. With `finishes`, it also marks the call for forward
-    recovery: if its outcome is in doubt, it is completed instead of undone.
+    The id encodes how long the sender waits for the decision. With `recovers_forward`, it also marks the call for
+    forward recovery: if its outcome is in doubt, it is completed instead of undone.
     """
     reason = format_start_window(answer_timeout_ms)
-    if finishes:
+    if recovers_forward:
         reason += f"\n{FINISH_DETAIL}"
     return new_id(reason)
 

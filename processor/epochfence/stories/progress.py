@@ -20,7 +20,7 @@ class CallProgress:
 
     opened_at_ms: int | None = None
     """None if reading started after the call opened."""
-    is_finishing: bool = False
+    recovers_forward: bool = False
     """Whether the call is known to have `in_doubt="finish"`: a late success is then kept instead of undone."""
     aborted_at_ms: int | None = None
     is_cancelled: bool = False
@@ -55,7 +55,7 @@ class CallProgress:
         self.attempt_seq = decision.seq
         if action is Action.CALL:
             self.opened_at_ms = at_ms
-            self.is_finishing = opens_with_forward_recovery(decision)
+            self.recovers_forward = opens_with_forward_recovery(decision)
             return
         self.aborted_at_ms = self.aborted_at_ms or at_ms
         if is_new_undo_request(decision):
@@ -63,7 +63,7 @@ class CallProgress:
 
     def _apply_result(self, decision: Decision, at_ms: int) -> None:
         self.last_result_at_ms = at_ms
-        self.is_finishing |= parse_finished_by(decision) is not None
+        self.recovers_forward |= parse_finished_by(decision) is not None
         is_late = decision.verdict is Verdict.REJECT and decision.epoch == 1  # epoch 1 is the tool's first dispatch
         had_no_effect = decision.outcome is Outcome.FAILURE
         self.has_failed_late = is_late and had_no_effect and not _has_late_effect_to_undo(decision)

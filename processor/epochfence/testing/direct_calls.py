@@ -13,13 +13,13 @@ from typing import Any, cast
 
 from epochfence.agents.scope.call_sites import CallIdentity, CallSite, StepState, enter_site
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
-from epochfence.calls import RunningCall
+from epochfence.calls.run_state import ExecutionContext
 from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.token import FenceToken
 from epochfence.system.usage_hints import explain_arguments, explain_context
 
 
-class DirectCall(RunningCall):
+class DirectCall(ExecutionContext):
     """The value of `this_call()` for a call that is not logged."""
 
     @classmethod
@@ -66,11 +66,11 @@ class PassThroughFence:
             result = tool.function(*args, **named)
         return self._await_in_call(call, result) if inspect.iscoroutine(result) else result
 
-    async def _await_in_call(self, call: RunningCall, awaitable: Awaitable[Any]) -> Any:
+    async def _await_in_call(self, call: ExecutionContext, awaitable: Awaitable[Any]) -> Any:
         with self.intercept_calls(call):
             return await await_fully(awaitable)
 
-    def intercept_calls(self, call: RunningCall | None = None) -> AbstractContextManager[None]:
+    def intercept_calls(self, call: ExecutionContext | None = None) -> AbstractContextManager[None]:
         """Route fenced calls in this block to this object, and make `this_call()` return `call`."""
         step = StepState(lambda: CallIdentity("test", "direct", uuid.uuid4().hex), deduplicate=False)
         return enter_site(CallSite(self, step, conversation=lambda: None, running_tool=call))

@@ -24,7 +24,9 @@ class Doubt:
             "orphans": Orphans.COMPENSATE,
             "labels": {FINISH_LABEL: "undo"} if finishes else {},
         }
-        archive.say(call(call_id=call_id, event_id=new_opening_id(1_000, finishes=finishes), tool="send_mail", **terms))
+        archive.say(
+            call(call_id=call_id, event_id=new_opening_id(1_000, recovers_forward=finishes), tool="send_mail", **terms)
+        )
 
     def times_out(self, epoch=1, cause=Cause.DEADLINE, why=""):
         self._archive.say(replace(timeout(epoch, cause, **self._names), event_id=new_id(why)))

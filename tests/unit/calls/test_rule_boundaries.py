@@ -89,8 +89,13 @@ def test_no_attempt_changes_an_ended_call(ending):
 
 
 def test_leases_and_pauses_have_bounds():
-    assert [lease_duration_ms(ms, finishes=True) for ms in (1_999, 2_001)] == [2_000, 2_001]
-    assert [lease_duration_ms(ms, finishes=False) for ms in (396, 404, 15_996, 16_004)] == [100, 101, 3_999, 4_000]
+    assert [lease_duration_ms(ms, recovers_forward=True) for ms in (1_999, 2_001)] == [2_000, 2_001]
+    assert [lease_duration_ms(ms, recovers_forward=False) for ms in (396, 404, 15_996, 16_004)] == [
+        100,
+        101,
+        3_999,
+        4_000,
+    ]
     tools = [Tool("book", None, ms - 500, 500) for ms in (990, 1_010, 49_990, 50_010)]
     assert [compute_backoff_ms(tool, 99) for tool in tools] == [100, 101, 4_999, 5_000]
     assert [rules.reserved_until_ms(options, 7) for options in (IDEMPOTENT, PLAIN, LOOKUP)] == [2_007, 0, 0]

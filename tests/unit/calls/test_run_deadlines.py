@@ -7,14 +7,14 @@ import pytest
 from epochfence.calls import OuterCallEndedError, Tool
 from epochfence.calls.identity import build_run_id
 from epochfence.calls.nested_calls import is_caused_by
-from epochfence.calls.run_state import Run, RunEvent, RunPhase
+from epochfence.calls.run_state import ExecutionEvent, ExecutionPhase, ToolExecution
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Cancelled, Committed
 from tests.support.logs.scripted_calls import FAILS, REFUSES, Reply, about, now, scenario
 
 
 def open_run(outer=None, record=lambda _: None, **options):
-    run = Run(Tool("book", None, 10_000, **options), "a", outer, record)
+    run = ToolExecution(Tool("book", None, 10_000, **options), "a", outer, record)
     run.mark_opened(1, None)
     return run
 
@@ -51,8 +51,8 @@ async def test_no_call_opens_within_a_run_that_is_over_at_any_depth(fleet, depth
 async def test_a_run_stays_given_up_whatever_its_tool_does(fleet, events, phase):
     run = open_run()
     for event in events.split():
-        run.apply(RunEvent[event])
-    assert (run.phase, run.is_late) == (RunPhase[phase], "ABORTED" in events)
+        run.apply(ExecutionEvent[event])
+    assert (run.phase, run.is_late) == (ExecutionPhase[phase], "ABORTED" in events)
 
 
 @pytest.mark.parametrize(

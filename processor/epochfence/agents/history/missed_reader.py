@@ -38,12 +38,12 @@ from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.call_sites import CallSite
 from epochfence.agents.tool_options import FencedTool
-from epochfence.calls import Calls
 from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.conversation_updates import read_pending_records
 from epochfence.calls.conversations import ConversationUpdates, attach_parent_undo, count_seen_entries, fetch_calls
 from epochfence.calls.exclusive_runs import ExclusiveRun, drop_superseded_requests
 from epochfence.calls.rollback import find_first_requests
+from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Kept
 from epochfence.protocol.conventions import ledgers
@@ -56,7 +56,7 @@ _Entries = Sequence[LedgerRecord[ledgers.ConversationEntry]]
 class MissedCallsReader:
     """Use it only on the fence's event loop."""
 
-    runtime: Calls
+    runtime: CallRuntime
     tools: Mapping[str, FencedTool]  # by name in the log
     site: CallSite | None  # what encloses the agent; it has `model_calls` if this is a sub-agent
     agent: str
@@ -225,7 +225,7 @@ class MissedCallsReader:
             taken_back       successful       rolled back, or being rolled back
         """
         parent_run = None if self.site is None else self.site.parent_run
-        return await self.runtime.unseen(
+        return await self.runtime.fetch_updates(
             conversation, bookmark, lambda fields: is_missing(RequestView(fields)), parent_run, head, run
         )
 
@@ -246,8 +246,8 @@ class MissedCallsReader:
 
     async def _report(self, conversation: str, unseen: ConversationUpdates, parent_path: CallPath = ()) -> Missed:
         """Format the unseen calls, and record in the ledger that they were reported."""
-        unseen.lost = [await self.runtime.add_facts(logged) for logged in unseen.lost]  # details of an abort
-        unseen.new_outcomes = [await self.runtime.add_facts(logged) for logged in unseen.new_outcomes]
+        unseen.lost = [await self.runtime.add_advice_inputs(logged) for logged in unseen.lost]  # details of an abort
+        unseen.new_outcomes = [await self.runtime.add_advice_inputs(logged) for logged in unseen.new_outcomes]
         calls = [to_missed_call(logged, len(parent_path), self.tools.get(logged.call.tool)) for logged in unseen.lost]
         drafts = draft_updates(unseen, len(parent_path))
         paths = await self._fetch_paths(conversation, {draft.logged.call.call_id for draft in drafts})
@@ -255,7 +255,7 @@ class MissedCallsReader:
         updated_ids = {update.call_id for update in updates}
         completed = [logged for logged in unseen.new_outcomes if logged.call.call_id in updated_ids]
         in_effect = [logged for logged in completed if isinstance(logged.state, Committed | Kept)]
-        await self.runtime.record_told(conversation, [*unseen.lost, *in_effect])
+        await self.runtime.record_reported(conversation, [*unseen.lost, *in_effect])
         # A notice is always shown. A correction is shown only if the history has its mark, such as "(call 1a2b3c4d)".
         notices = [update.note for update in updates if update.audience is Audience.EVERY]
         corrections = {update.mark: update.note for update in updates if update.audience is not Audience.EVERY}

@@ -17,9 +17,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from epochfence.calls import Calls, Ended
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.runtime import Started
+from epochfence.calls.request import CallResult
+from epochfence.calls.runtime import CallRuntime, Started
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import OutcomeReported
@@ -41,10 +41,10 @@ class StepOutcomes:
         self.cancelled_model_calls: dict[str, None] = BoundedDict(_MAX_TRACKED)
         """Hashed ids of calls for which the history may hold a placeholder, such as "Stopped"."""
 
-    async def wait(self, runtime: Calls, started: Started) -> Ended:
+    async def wait(self, runtime: CallRuntime, started: Started) -> CallResult:
         """Wait for a call's result, and record whether its caller got it."""
         request = started.call.request
-        if request.conversation is None or not RequestView(request.note).is_step_call:  # `note` is its metadata
+        if request.conversation is None or not RequestView(request.metadata).is_step_call:
             return await self._wait_for_model_call(runtime, started)
         step = request.identity.step
         self._waiters_by_step[step] += 1
@@ -58,12 +58,12 @@ class StepOutcomes:
             if not self._waiters_by_step[step]:
                 del self._waiters_by_step[step]
         if isinstance(call_result.outcome, Committed):
-            self._returned[request.conversation, call_result.outcome.call_id] = request.note
+            self._returned[request.conversation, call_result.outcome.call_id] = request.metadata
         return call_result
 
-    async def _wait_for_model_call(self, runtime: Calls, started: Started) -> Ended:
+    async def _wait_for_model_call(self, runtime: CallRuntime, started: Started) -> CallResult:
         """Wait for a call made through a framework, and record a cancellation under the model's tool call."""
-        enclosing_calls = RequestView(started.call.request.note).path
+        enclosing_calls = RequestView(started.call.request.metadata).path
         if not enclosing_calls:
             return await runtime.wait(started)
         outermost_id = enclosing_calls[0].site_id

@@ -37,8 +37,9 @@ from epochfence.agents.tool_errors.stored_errors import format_error_for_model
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
 from epochfence.agents.values.answers import serialize_result
 from epochfence.agents.values.serialization import decode_bytes
-from epochfence.calls import Ended, RunningCall
 from epochfence.calls.call_log import parse_json_object
+from epochfence.calls.request import CallResult
+from epochfence.calls.run_state import ExecutionContext
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.errors import EpochfenceError, UsageError
@@ -65,7 +66,7 @@ class FrameworkExecution:
         self.tool = tool
         self._call = call
         self._interrupt_types = interrupt_types
-        self._running: RunningCall | None = None
+        self._running: ExecutionContext | None = None
         self._raised_undeclared_error = False
         self._is_closed = False
         self._function_exits: list[futures.Future[None]] = []  # one for each start
@@ -82,10 +83,10 @@ class FrameworkExecution:
     def _has_returned(self) -> bool:
         return self.returned is not UNSET
 
-    def build_body(self, execute: Callable[[], Any]) -> Callable[[RunningCall], Any]:
+    def build_body(self, execute: Callable[[], Any]) -> Callable[[ExecutionContext], Any]:
         """The wrapper also waits for a function that the framework left running."""
 
-        async def async_body(running: RunningCall) -> Any:
+        async def async_body(running: ExecutionContext) -> Any:
             with self._framework_scope(running):
                 try:
                     response = await execute()
@@ -93,7 +94,7 @@ class FrameworkExecution:
                     await self._wait_for_function()
             return self._build_payload(response)
 
-        def sync_body(running: RunningCall) -> Any:
+        def sync_body(running: ExecutionContext) -> Any:
             with self._framework_scope(running):
                 try:
                     response = execute()
@@ -104,7 +105,7 @@ class FrameworkExecution:
         return async_body if inspect.iscoroutinefunction(execute) else sync_body
 
     @contextmanager
-    def _framework_scope(self, running: RunningCall) -> Iterator[None]:
+    def _framework_scope(self, running: ExecutionContext) -> Iterator[None]:
         self._running, token = running, PENDING_EXECUTION.set(self)
         try:
             yield
@@ -234,7 +235,7 @@ class FrameworkExecution:
         self._call.invocation.error = error
         return self._call.invocation.build_refusal(error)
 
-    def get_response(self, call_result: Ended) -> Any:
+    def get_response(self, call_result: CallResult) -> Any:
         """Return the framework's stored response, or raise the tool's interrupt or NotDone."""
         assert self._call is not None
         self._call.results.warn_if_key_conflict()
@@ -244,7 +245,7 @@ class FrameworkExecution:
             return payload["answer"]
         if "returned" in payload:
             return decode_bytes(payload["returned"], payload.get("shape"))
-        is_duplicate = call_result.run is None
+        is_duplicate = call_result.execution is None
         cause = deserialize_error(payload, self.tool.no_effect) if is_duplicate else self.error
         if "asks" in payload and cause is not None:
             raise cause
@@ -310,7 +311,7 @@ class LegacyRunMixin(ABC):
 
     def cancellation_of(self, call_id: str) -> "futures.Future[None] | None":
         """Return a future that resolves once the call's cancellation is logged, or None if none is pending."""
-        run = self._bridge.runtime.unfinished.runs.get(call_id)
+        run = self._bridge.runtime.open_calls.executions.get(call_id)
         if run is None or (cancelling := run.cancel_task) is None or cancelling.done():
             return None
 

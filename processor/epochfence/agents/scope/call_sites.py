@@ -31,7 +31,7 @@ from epochfence.agents.tool_options import FencedTool, FenceInterface
 from epochfence.calls.call_log import TRANSACTION, parse_call_kind
 from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.calls.identity import StepSlots
-from epochfence.calls.run_state import Run, RunningCall
+from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.calls.transactions import Transaction
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError, require_callable
@@ -142,12 +142,12 @@ class StepState:
         """Raises UsageError if the step has no identity."""
         if fence not in self._slots:
             first = self._identity()
-            first_id = replace(first, ordinal=0).call_id if first.ordinal else first.call_id
+            base_id = replace(first, ordinal=0).call_id if first.ordinal else first.call_id
 
             def slot_id(slot: int) -> str:
-                return replace(first, ordinal=slot).call_id if slot else first_id
+                return replace(first, ordinal=slot).call_id if slot else base_id
 
-            self._slots.setdefault(fence, StepSlots(slot_id, short_hash(first_id), merges_duplicates=self.deduplicate))
+            self._slots.setdefault(fence, StepSlots(slot_id, short_hash(base_id), merges_duplicates=self.deduplicate))
         return self._slots[fence]
 
 
@@ -200,9 +200,9 @@ class CallSite(NamedTuple):
     is_model_call: bool = False  # not inherited
 
     # Set by a fenced tool or a transaction, which is the parent of the calls inside it.
-    parent_run: Run | None = None  # the parent's execution. Not to be confused with an agent run
+    parent_run: ToolExecution | None = None  # the parent's execution. Not to be confused with an agent run
     parent_fence: FenceInterface | None = None
-    running_tool: RunningCall | None = None
+    running_tool: ExecutionContext | None = None
     tool_depth: int = 0  # how many of `model_calls` enclose `running_tool`
     salt: str = ""  # mixed into nested calls' ids if the parent was undone and runs again
     transaction: Transaction | None = None  # None if the parent is a tool
@@ -464,11 +464,11 @@ def create_model_call_site(fence: FenceInterface, call: ModelCall) -> CallSite:
 
 
 def create_tool_site(
-    fence: FenceInterface, call: RunningCall, name: str, parent_site: CallSite | None, *, is_rerun: bool
+    fence: FenceInterface, call: ExecutionContext, name: str, parent_site: CallSite | None, *, is_rerun: bool
 ) -> CallSite:
     """Create the site for a fenced tool's body. `is_rerun`: an earlier run made the same nested calls."""
     conversation = None if parent_site is None else parent_site.conversation()
-    site = _create_nested_site(fence, call.run, name, conversation, parent_site, is_rerun=is_rerun)
+    site = _create_nested_site(fence, call.execution, name, conversation, parent_site, is_rerun=is_rerun)
     return site._replace(running_tool=call, tool_depth=len(site.model_calls), transaction=None, blocks=())
 
 
@@ -481,7 +481,13 @@ def create_transaction_site(fence: FenceInterface, transaction: Transaction, par
 
 
 def _create_nested_site(
-    fence: FenceInterface, run: Run, name: str, conversation: str | None, parent: CallSite | None, *, is_rerun: bool
+    fence: FenceInterface,
+    run: ToolExecution,
+    name: str,
+    conversation: str | None,
+    parent: CallSite | None,
+    *,
+    is_rerun: bool,
 ) -> CallSite:
     # A tool that asks for user input resumes as a new call. Both share a `lineage`, so its nested calls keep their ids.
     step = StepState(lambda: CallIdentity(run.lineage.call_id, name, "inside"), deduplicate=False)
@@ -518,7 +524,7 @@ def current_model_call() -> ModelCall | None:
     return None
 
 
-def this_call() -> RunningCall:
+def this_call() -> ExecutionContext:
     """Return the running call from inside a fenced tool. Send its `idempotency_key` and `token` with each request.
 
     `this_call().heartbeat()` restarts the timeout, if the tool has a `max_timeout`.

@@ -97,7 +97,11 @@ def _may_be_tool_thread(bridge: RuntimeBridge, tool: FencedTool) -> bool:
     """Guess whether another running tool started this thread without passing on its context."""
     if not threading.current_thread().name.startswith(_DEFAULT_THREAD_PREFIXES):
         return False
-    runs = [run for run in list(bridge.runtime.unfinished.runs.values()) if parse_call_kind(run.call_id) != TRANSACTION]
+    runs = [
+        run
+        for run in list(bridge.runtime.open_calls.executions.values())
+        if parse_call_kind(run.call_id) != TRANSACTION
+    ]
     return any(run.is_running and run.tool.name.rpartition("/")[2] != tool.name for run in runs)  # logged as agent/tool
 
 

@@ -23,8 +23,9 @@ from epochfence.agents.scope.awaiters import get_running_future
 from epochfence.agents.scope.block_coverage import Block, find_block_frame
 from epochfence.agents.scope.host_warnings import COVERS_READER_HINT, UndeclaredScope
 from epochfence.agents.tool_options import FenceInterface
-from epochfence.calls import BusyError, Ended, NotUndone, OuterCallEndedError
+from epochfence.calls import BusyError, NotUndone, OuterCallEndedError
 from epochfence.calls.advice.rules import AdviceInputs
+from epochfence.calls.request import CallResult
 from epochfence.calls.transactions import Transaction
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
 from epochfence.errors import UsageError
@@ -158,7 +159,9 @@ class TransactionBlock:
                 f"An earlier run of {self._label} was committed. Its calls remain in effect, and were not undone."
             )
 
-    def _report_outcome(self, call_result: Ended, not_undone: NotUndone | None, error: BaseException | None) -> None:
+    def _report_outcome(
+        self, call_result: CallResult, not_undone: NotUndone | None, error: BaseException | None
+    ) -> None:
         if error is None:
             self._raise_unless_committed(call_result)
             assert self._open_block is not None
@@ -178,7 +181,7 @@ class TransactionBlock:
             raise unavailable
         error.add_note(f"The calls of {self._label} will be undone when the log is available again.")
 
-    def _raise_unless_committed(self, call_result: Ended) -> None:
+    def _raise_unless_committed(self, call_result: CallResult) -> None:
         if isinstance(call_result.outcome, Failed):
             raise build_no_effect_error(self._label, call_result.outcome, "it did not begin")
         if not isinstance(call_result.outcome, Committed):
@@ -247,7 +250,9 @@ class _UsageChecks:
             )
 
 
-def _describe_rollback(label: str, transaction: Transaction, call_result: Ended, not_undone: NotUndone | None) -> str:
+def _describe_rollback(
+    label: str, transaction: Transaction, call_result: CallResult, not_undone: NotUndone | None
+) -> str:
     if isinstance(call_result.outcome, Escalated):
         reason = "" if not_undone is None else not_undone.reason
         return f"An operator must resolve {label}: {reason}"

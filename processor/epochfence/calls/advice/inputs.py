@@ -4,7 +4,7 @@ If `book` times out, a retry is safe only if the booking will be undone (`load_c
 recognized as a duplicate (`load_request_inputs`).
 
 `run` is the in-memory state of the tool's execution. If another request started the tool, it is None, and the facts
-come from the log. A tool that `finishes` is retried or looked up after a failure, instead of being undone.
+come from the log. A tool that `recovers_forward` is retried or looked up after a failure, instead of being undone.
 """
 
 from collections.abc import Mapping
@@ -14,7 +14,7 @@ from epochfence.calls.advice.rules import AbortedState, AdviceInputs, ErrorSumma
 from epochfence.calls.call_log import CallLog, OpenedState, has_no_effect, parse_call_kind, to_call_ref
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.calls.request import Request, Services
-from epochfence.calls.run_state import Run, RunPhase
+from epochfence.calls.run_state import ExecutionPhase, ToolExecution
 from epochfence.calls.tools import Tool
 from epochfence.calls.used_keys import has_earlier_effect
 from epochfence.clients.outcomes import Cancelled, Escalated, UnderWay
@@ -26,7 +26,7 @@ from epochfence.protocol.conventions.relations import KEY_LABEL, RESUMED_FROM_LA
 
 
 async def load_request_inputs(
-    services: Services, request: Request, state: AbortedState, run: Run | None
+    services: Services, request: Request, state: AbortedState, run: ToolExecution | None
 ) -> AdviceInputs:
     inputs = await load_call_inputs(services, request.tool, state, run)
     if run is None:
@@ -35,17 +35,19 @@ async def load_request_inputs(
     if has_deduplication_key:
         return replace(inputs, deduplicates_repeats=True, reruns_if_no_effect=request.tool.lookup is not None)
     # Without a key, a duplicate must have the same conversation and parent call, and a retry may get a new parent.
-    has_parent = request.outer is not None
-    is_deduplicated = request.tool.finishes and request.conversation is not None and not has_parent
+    has_parent = request.parent is not None
+    is_deduplicated = request.tool.recovers_forward and request.conversation is not None and not has_parent
     return replace(inputs, deduplicates_repeats=is_deduplicated, is_standalone=run is not None and _is_standalone(run))
 
 
-async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, run: Run | None = None) -> AdviceInputs:
+async def load_call_inputs(
+    services: Services, tool: Tool, state: AbortedState, run: ToolExecution | None = None
+) -> AdviceInputs:
     if state.reason == TAKEN_BACK:  # it succeeded and was rolled back
         return AdviceInputs()
     call_log = services.call_log
     attempts = Attempts()
-    if tool.finishes:
+    if tool.recovers_forward:
         attempts = await call_log.ledger(attempts_ledger(to_call_ref(state))).fetch_newest_entry() or attempts
     try:
         can_undo = await _can_undo(services, tool, state, run)
@@ -55,7 +57,7 @@ async def load_call_inputs(services: Services, tool: Tool, state: AbortedState, 
     return AdviceInputs(
         can_undo=can_undo,
         lookup_found_nothing=lookup_found_nothing,
-        has_used_all_attempts=tool.finishes and not tool.has_attempt_after(attempts.started_count),
+        has_used_all_attempts=tool.recovers_forward and not tool.has_attempt_after(attempts.started_count),
         is_rolled_back=attempts.outcome is AttemptOutcome.ROLLED_BACK,
         lands_within_ms=_compute_max_effect_delay_ms(tool, state),
         wait_timeout_ms=services.wait_timeout_ms,
@@ -74,21 +76,21 @@ def _compute_max_effect_delay_ms(tool: Tool, state: AbortedState) -> int:
     return tool.timeout_ms + tool.settle_ms
 
 
-def _is_standalone(run: Run) -> bool:
+def _is_standalone(run: ToolExecution) -> bool:
     """Whether the call has one attempt and no nested calls, so that `run` knows all that it did."""
-    may_retry_elsewhere = run.tool.finishes or run.tool.idempotent
+    may_retry_elsewhere = run.tool.recovers_forward or run.tool.idempotent
     inherits_nested_calls = run.lineage.call_id != run.call_id
     return not (may_retry_elsewhere or inherits_nested_calls or run.has_nested_requests)
 
 
-async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: Run | None) -> bool:
+async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: ToolExecution | None) -> bool:
     """Whether the call and its nested calls can be undone without an operator.
 
     Each needs an undo function, and the call's deduplication key must have no earlier effect. If the payment "order-42"
     expires from the log and is requested again, the backend sees one id, so undoing the second could refund the first.
     """
     if run is not None and _is_standalone(run):
-        return run.phase is RunPhase.NOT_STARTED or (tool.undo is not None and not run.key_has_earlier_effect)
+        return run.phase is ExecutionPhase.NOT_STARTED or (tool.undo is not None and not run.key_has_earlier_effect)
     if tool.undo is None:
         return False
     state_determines_advice = has_no_effect(state) or isinstance(state, Escalated | UnderWay)

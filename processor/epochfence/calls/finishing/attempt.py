@@ -30,7 +30,7 @@ from epochfence.calls.finishing.retry_rules import FailedAttempt, FailureAction,
 from epochfence.calls.lookup_polling import poll_lookup
 from epochfence.calls.nested_calls import InnerCallsStandError, is_caused_by, roll_back_nested_calls
 from epochfence.calls.request import Request, Services
-from epochfence.calls.run_state import RunEvent, RunningCall, build_lookup_effect
+from epochfence.calls.run_state import ExecutionContext, ExecutionEvent, build_lookup_effect
 from epochfence.clients import function_runner, tracing
 from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt, may_appear_later, may_be_lagging_read
 from epochfence.clients.bodies import NoBodyError
@@ -80,7 +80,7 @@ class FinishingAttempt:
         services: Services,
         request: Request,
         call: OpenedCall,
-        running: RunningCall,
+        running: ExecutionContext,
         *,
         is_retry: bool,
         before: bytes | None,
@@ -91,7 +91,7 @@ class FinishingAttempt:
         self._call = call
         self._running = running
         self._is_earlier_attempt_in_doubt = is_retry
-        self._lease = AttemptLease(call.call_log, call.ledger, running.run)
+        self._lease = AttemptLease(call.call_log, call.ledger, running.execution)
         self._before_state = before
 
         # Updated by `_run_tool`.
@@ -215,7 +215,7 @@ class FinishingAttempt:
 
     async def _report_result(self, result: bytes) -> None:
         run = self._running.run
-        run.apply(RunEvent.RETURNED)
+        run.apply(ExecutionEvent.RETURNED)
         if self._is_found_by_lookup:
             await self._call.send_success(result, FinishedBy.LOOKUP)
         elif self._running.attempt > 1:
@@ -265,7 +265,7 @@ class FinishingAttempt:
         return await retry(partial(self._call.ledger.update, transition))
 
 
-async def report_refusal(services: Services, call: OpenedCall, running: RunningCall, no_effect: NoEffect) -> None:
+async def report_refusal(services: Services, call: OpenedCall, running: ExecutionContext, no_effect: NoEffect) -> None:
     """Fail a call whose current attempt raised NoEffect and whose earlier attempts had no effect.
 
     Update the ledger first, because another caller may have just started a new attempt.
@@ -277,9 +277,9 @@ async def report_refusal(services: Services, call: OpenedCall, running: RunningC
     if has_late_result or has_newer_attempt:
         return
     try:
-        await retry(partial(roll_back_nested_calls, services, running.run, no_effect))
+        await retry(partial(roll_back_nested_calls, services, running.execution, no_effect))
     except InnerCallsStandError as error:  # a nested call's effect remains
         await call.send_unknown(warn_unknown_outcome("a tool", running.tool, running.call_id, error))
         return
-    running.run.apply(RunEvent.REFUSED)
+    running.execution.apply(ExecutionEvent.REFUSED)
     await call.send_refusal(no_effect.payload)

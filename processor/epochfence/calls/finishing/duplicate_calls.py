@@ -11,7 +11,7 @@ the conversation's *ledger* (its numbered list of requested, abandoned and repor
     `_find_latest_abandoned`  A is abandoned, or its process dies, and the model retries it as B      B gets A's
     `_find_any_abandoned`     A and B run concurrently, only A is abandoned, and it is retried as C   C gets A's
 
-A call that reruns gets a new call_id and a new request in the ledger. All its runs share one `first_id`.
+A call that reruns gets a new call_id and a new request in the ledger. All its runs share one `base_id`.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, effect_may_remain
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.tools import Tool
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, KeptAnswer, Permit
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, KeptAnswer, Running
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
@@ -51,7 +51,7 @@ class DuplicateDetector:
     async def find_original(
         self, conversation: str, head: LedgerHead, request: CallRequested, tool: Tool, replaces: str | None
     ) -> str | None:
-        """Return the `first_id` of the call that `request` duplicates, or None if it is a new call.
+        """Return the `base_id` of the call that `request` duplicates, or None if it is a new call.
 
         `head` is the end of the ledger, including the entry for `request` if that has been written. If `request` is a
         rerun, `replaces` is its previous run, which left no effect.
@@ -62,7 +62,7 @@ class DuplicateDetector:
             or await self._find_latest_abandoned(index, request, tool)
             or await self._find_any_abandoned(index, request, tool)
         )
-        return None if original is None else original.first_id
+        return None if original is None else original.base_id
 
     async def _find_later_retry(
         self, index: DuplicateIndex, request: CallRequested, tool: Tool, undone_run_id: str | None
@@ -169,7 +169,7 @@ class DuplicateDetector:
         state = None
         async with aclosing(self._call_log.watch_states(call_id, until_s)) as states:
             async for state in states:
-                if not _is_in_flight(state) or call_id in self._open_calls.runs:
+                if not _is_in_flight(state) or call_id in self._open_calls.executions:
                     break
         return state
 
@@ -187,7 +187,7 @@ class DuplicateDetector:
 
 
 def _is_in_flight(state: CallState | None) -> bool:
-    return isinstance(state, Permit)
+    return isinstance(state, Running)
 
 
 def _failed_before_start(state: CallState | None) -> bool:

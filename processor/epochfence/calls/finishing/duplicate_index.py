@@ -6,7 +6,7 @@ It is built from the conversation's *ledger*, a numbered list in the log. Three 
 - `InterimReported`: the call is *abandoned*, which means that its caller left without the outcome.
 - `OutcomeReported`: the model has since been given that outcome.
 
-A call that is retried or rerun has several requests. They share one `first_id`, and the first one fixes its position.
+A call that is retried or rerun has several requests. They share one `base_id`, and the first one fixes its position.
 """
 
 from collections.abc import Iterator
@@ -34,7 +34,7 @@ class DuplicateIndex:
     """call_id -> number of the first ledger entry that marks the call as abandoned."""
     reported: set[str] = field(default_factory=set)
     first_positions: dict[tuple[_MatchKey, str], int] = field(default_factory=dict)
-    """(key, first_id) -> position of that call's first request in `requests_by_key[key]`."""
+    """(key, base_id) -> position of that call's first request in `requests_by_key[key]`."""
     succeeded: set[str] = field(default_factory=set)
     """Calls that this process has seen succeed on time since their latest request."""
     key_by_call_id: dict[str, _MatchKey | None] = field(default_factory=dict)
@@ -59,7 +59,7 @@ class DuplicateIndex:
             self.key_by_call_id[request.call_id] = None
         if request.request_digest is not None:
             duplicates = self.requests_by_key.setdefault(key, [])
-            self.first_positions.setdefault((key, request.first_id), len(duplicates))
+            self.first_positions.setdefault((key, request.base_id), len(duplicates))
             duplicates.append(record)
             self.succeeded.discard(request.call_id)  # if the call has expired from the log, this request reopens it
 
@@ -67,7 +67,7 @@ class DuplicateIndex:
         """Yield the duplicates that precede this call's first request, newest first."""
         key = _to_match_key(request)
         duplicates = self.requests_by_key.get(key, [])
-        end = self.first_positions.get((key, request.first_id), len(duplicates))
+        end = self.first_positions.get((key, request.base_id), len(duplicates))
         return (duplicates[i] for i in reversed(range(end)))
 
     def abandoned_before(self, request: CallRequested) -> list[RequestRecord]:
@@ -79,17 +79,17 @@ class DuplicateIndex:
             unreported = {call_id for call_id in unreported if self._was_abandoned_before(call_id, first)}
         return [earlier for earlier in self.duplicates_before(request) if earlier.entry.call_id in unreported]
 
-    def directly_follows_abandoned(self, request: CallRequested, first_id: str) -> bool:
-        """Whether the duplicate just before `request` is `first_id`, and was already abandoned at that point."""
+    def directly_follows_abandoned(self, request: CallRequested, base_id: str) -> bool:
+        """Whether the duplicate just before `request` is `base_id`, and was already abandoned at that point."""
         earlier = next(self.duplicates_before(request), None)
         first = self._find_first_request(request)
-        if earlier is None or first is None or earlier.entry.first_id != first_id:
+        if earlier is None or first is None or earlier.entry.base_id != base_id:
             return False
         return self._was_abandoned_before(earlier.entry.call_id, first)
 
     def _find_first_request(self, request: CallRequested) -> RequestRecord | None:
         key = _to_match_key(request)
-        position = self.first_positions.get((key, request.first_id))
+        position = self.first_positions.get((key, request.base_id))
         return None if position is None else self.requests_by_key[key][position]
 
     def _was_abandoned_before(self, call_id: str, record: RequestRecord) -> bool:
@@ -100,4 +100,4 @@ class DuplicateIndex:
         abandoned_number = self.abandoned.get(abandoned_id, self.entry_count)
         duplicates = self.requests_by_key.get(_to_match_key(request), [])
         later = (record for record in reversed(duplicates) if record.number > abandoned_number)
-        return [record for record in later if record.entry.first_id != request.first_id]
+        return [record for record in later if record.entry.base_id != request.base_id]

@@ -5,14 +5,14 @@ from collections.abc import Coroutine
 from typing import Any
 
 from epochfence.calls.request import Services
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import ToolExecution
 from epochfence.system.asyncio_compat import TimeLimit, timeout_at
 
 
 class InterruptibleWait:
     """One wait at a time. It is interrupted by `wake`, or when an attempt of the call finishes in this process."""
 
-    def __init__(self, services: Services, run: Run) -> None:
+    def __init__(self, services: Services, run: ToolExecution) -> None:
         self._services = services
         self._run = run
         self._loop = asyncio.get_running_loop()
@@ -20,7 +20,7 @@ class InterruptibleWait:
 
     async def wait_for(self, coroutine: Coroutine[Any, Any, Any], until_s: float) -> Any:
         """Return the coroutine's result, or None if `until_s` (event loop time) passes or the wait is interrupted."""
-        running = self._services.open_calls.runs.get(self._run.call_id)
+        running = self._services.open_calls.executions.get(self._run.call_id)
         task = None if running is None or not running.is_running else running.task
         if task is not None:
             task.add_done_callback(self.wake)

@@ -9,11 +9,11 @@ attempt count and the lease's expiry (`Attempts`). Once it also stores an `outco
 3. Before the attempt resends its request, as after a rate limit, it calls `extend_for_request`.
 
 Normally a call is undone at its deadline, so another replica must be able to take over before then. A call that
-`finishes` is retried instead, even after its deadline, so it can afford a longer lease. With a timeout of 8 s:
+`recovers_forward` is retried instead, even after its deadline, so it can afford a longer lease. With a timeout of 8 s:
 
                  lease   first renewal
     normal       2 s     after 1 s
-    `finishes`   8 s     at the deadline, which is in time because others wait `rules.LEASE_MARGIN_MS` longer
+    `recovers_forward`   8 s     at the deadline, which is in time because others wait `rules.LEASE_MARGIN_MS` longer
 
 `_ms` timestamps use the log's clock, and `_s` timestamps use the event loop's.
 """
@@ -25,7 +25,7 @@ from typing import NamedTuple
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import ToolExecution
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.system.lazy_timer import LazyTimer
@@ -37,8 +37,8 @@ _LEASES_PER_TIMEOUT = 4
 _AGE_TO_LEASE_RATIO = 8
 
 
-def lease_duration_ms(timeout_ms: int, *, finishes: bool) -> int:
-    if finishes:
+def lease_duration_ms(timeout_ms: int, *, recovers_forward: bool) -> int:
+    if recovers_forward:
         return max(timeout_ms, _MIN_FINISHING_LEASE_MS)
     return min(max(timeout_ms // _LEASES_PER_TIMEOUT, _MIN_TAKEOVER_LEASE_MS), _MAX_TAKEOVER_LEASE_MS)
 
@@ -53,11 +53,11 @@ class _LeaseRequest(NamedTuple):
 
 
 class AttemptLease:
-    def __init__(self, call_log: CallLog, ledger: AttemptLedger, run: Run) -> None:
+    def __init__(self, call_log: CallLog, ledger: AttemptLedger, run: ToolExecution) -> None:
         self._call_log = call_log
         self._ledger = ledger
         self._run = run
-        self._duration_ms = lease_duration_ms(run.tool.timeout_ms, finishes=ledger.finishes)
+        self._duration_ms = lease_duration_ms(run.tool.timeout_ms, recovers_forward=ledger.recovers_forward)
         self._first_renewal_timer: LazyTimer | None = None
         self._renewal_task: asyncio.Task[None] | None = None
 
@@ -68,7 +68,7 @@ class AttemptLease:
     async def extend_for_request(self, attempt_number: int) -> bool:
         """Restart the attempt's timeout before it resends. Return False if another process has taken over."""
         request = self._new_request()
-        self._run.restart_timeout(max_timeout_s=self._run.tool.longest_ms / 1000)
+        self._run.restart_timeout(max_timeout_s=self._run.tool.max_duration_ms / 1000)
         attempts = await self._renew(self._duration_ms)
         return _is_current(attempts, attempt_number) and self._is_confirmed_in_time(request)
 
@@ -76,7 +76,7 @@ class AttemptLease:
         """Claim the attempt that follows `snapshot` and restart the timeout. Return None if the tool must not run."""
         tool = self._run.tool
         request = self._new_request()
-        self._run.restart_timeout(max_timeout_s=tool.longest_ms / 1000)
+        self._run.restart_timeout(max_timeout_s=tool.max_duration_ms / 1000)
         started = rules.start_attempt(snapshot.attempts, request.expires_ms, tool.settle_ms)
         updated = self._with_landing_time(started, self._duration_ms)
         if not await self._ledger.compare_and_set(snapshot, updated):
@@ -98,7 +98,7 @@ class AttemptLease:
         return not has_expired and waited_ms < max(self._duration_ms, self._run.tool.timeout_ms)
 
     async def __aenter__(self) -> None:
-        if self._ledger.finishes:
+        if self._ledger.recovers_forward:
             due_s = self._run.deadline_s
         else:
             due_s = asyncio.get_running_loop().time() + self._duration_ms / 1000 / 2
@@ -138,9 +138,9 @@ class AttemptLease:
     def _with_landing_time(self, attempts: Attempts, duration_ms: int) -> Attempts:
         """Record until when the tool's request can still *land* (take effect): `settle_ms` after its deadline.
 
-        A call that `finishes` need not: its lease covers the whole timeout, so others count from the lease's expiry.
+        Forward recovery need not: its lease covers the whole timeout, so others count from the lease's expiry.
         """
-        if self._ledger.finishes:
+        if self._ledger.recovers_forward:
             return attempts
         remaining_s = self._run.latest_deadline_s(duration_ms / 1000) - asyncio.get_running_loop().time()
         deadline_ms = self._call_log.now_ms() + round(remaining_s * 1000)

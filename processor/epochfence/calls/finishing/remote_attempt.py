@@ -13,11 +13,11 @@ from epochfence.calls.call_log import CallLog, to_call_ref
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.finishing.opened_call import OpenedCall
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Tool
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect
-from epochfence.clients.outcomes import Escalated, Kept, Permit
+from epochfence.clients.outcomes import Escalated, Kept, Running
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.protocol.conventions.finishing import FinishedBy
@@ -27,14 +27,14 @@ from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
 
 
-async def release_dead_attempt(call_log: CallLog, tool: Tool, permit: Permit) -> None:
+async def release_dead_attempt(call_log: CallLog, tool: Tool, permit: Running) -> None:
     """Release the lease of an attempt whose process has exited, so that the call's recovery starts at once."""
     lands_until_ms = call_log.now_ms() + tool.timeout_ms + tool.settle_ms  # its request may take effect until then
     ledger = AttemptLedger(call_log, to_call_ref(permit), Attempts())
     await ledger.update(partial(rules.end_attempt, attempt_number=1, lands_until_ms=lands_until_ms))
 
 
-async def report_late_outcome(call_log: CallLog, run: Run, tool_result: Awaitable[bytes]) -> None:
+async def report_late_outcome(call_log: CallLog, run: ToolExecution, tool_result: Awaitable[bytes]) -> None:
     """Wait for a late result or NoEffect error and report it. Either one closes an escalated call."""
     outcome: bytes | NoEffect | None = None
     # After any other error the outcome is still unknown, so there is nothing to report.

@@ -7,7 +7,7 @@ charge. After a backoff, attempt 2 resends the request with the same key, and th
 2. Once an attempt has failed or is overdue, `_run_loop` asks `rules.next_step` what is safe: `_wait_for_change`,
    `_run_lookup` or `_try_start_attempt`. A result goes to the log, and the log's decision on it ends the loop.
 3. If time or options run out, `_fence_if_open` *fences* the call: it times it out in the log, so that its state is no
-   longer `Permit` (open). `Reconciler` then keeps, undoes or escalates it. Until it has, a new caller may still retry.
+   longer `Running`. `Reconciler` then keeps, undoes or escalates it. Until it has, a new caller may still retry.
 
 Several processes may run this loop for one call. They share a record of its attempts, the *ledger*, which they update
 by compare-and-set. Each attempt holds an expiring *lease* there, which tells the others that it is running.
@@ -33,10 +33,16 @@ from epochfence.calls.finishing.rules import FinishingAction, FinishingInputs
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
-from epochfence.calls.run_state import Run, RunEvent, RunningCall, RunPhase, build_lookup_effect
+from epochfence.calls.run_state import (
+    ExecutionContext,
+    ExecutionEvent,
+    ExecutionPhase,
+    ToolExecution,
+    build_lookup_effect,
+)
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.function_runner import NoEffect
-from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed, Permit, UnderWay
+from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed, Running, UnderWay
 from epochfence.clients.planner_call import poll_decision
 from epochfence.clients.round_trip import build_state_query, new_id
 from epochfence.clients.token import FenceToken
@@ -65,7 +71,7 @@ class RetryLoop:
         request: Request,
         prerequisites: Prerequisites,
         tool_call: ToolCall,
-        run: Run,
+        run: ToolExecution,
         history: CallHistory,
     ) -> None:
         ref = CallRef(run.call_id, run.incarnation)
@@ -81,7 +87,7 @@ class RetryLoop:
         self.run = run
         self._history = history
         self._loop = asyncio.get_running_loop()
-        self._base_deadline_s = self._loop.time() + call.tool.longest_ms / 1000
+        self._base_deadline_s = self._loop.time() + call.tool.max_duration_ms / 1000
         self._lookups = LookupRunner(call.call_log, call.tool)
 
         # What is known of the call, from any process.
@@ -99,11 +105,11 @@ class RetryLoop:
         self._retry_slot: ThreadSlot | None = None  # reserves one of the limited threads for a due retry
         self._waiter = InterruptibleWait(services, run)
 
-    def start_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
+    def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
         """Start the tool of a call that this caller opened. Opening implies a lease, unless the start `is_delayed`."""
         self._may_have_started = True
         slot = self._prerequisites.admission.hand_over_slot()
-        self._spawn_attempt(self._run_first_attempt(free_resources, is_delayed=is_delayed), slot)
+        self._spawn_attempt(self._run_first_attempt(resources_to_lock, is_delayed=is_delayed), slot)
 
     async def join(self) -> RunOutcome:
         """Wait for a call that another request opened.
@@ -160,11 +166,11 @@ class RetryLoop:
     async def _run_loop(self, state: CallState) -> RunOutcome:
         while True:
             state = await self._apply_pending_decisions(state)
-            if not isinstance(state, Permit) and _is_final(state):
+            if not isinstance(state, Running) and _is_final(state):
                 self._wants_retries = False
-                self.run.is_closed = True  # the caller has seen the final outcome
+                self.run.has_final_outcome = True  # the caller has seen the final outcome
                 return state
-            if isinstance(state, Permit) and self._is_attempt_on_time:
+            if isinstance(state, Running) and self._is_attempt_on_time:
                 state = await self._wait_for_change(state, self.run.deadline_s)
                 continue
             inputs = await self._load_inputs(state)
@@ -255,7 +261,7 @@ class RetryLoop:
         """Load the inputs for `rules.next_step`. Skip the log while the call is open and our attempt is running."""
         open_calls, call_id = self._services.open_calls, self.run.call_id
         was_running = open_calls.is_tool_running(call_id)
-        if not (self._is_attempt_running and isinstance(state, Permit)):
+        if not (self._is_attempt_running and isinstance(state, Running)):
             await self._read_ledgers()
         if was_running and not open_calls.is_tool_running(call_id):
             # The attempt finished during the first read, which may therefore be stale.
@@ -263,7 +269,7 @@ class RetryLoop:
         inputs = FinishingInputs(
             self._snapshot.attempts,
             self._call.call_log.now_ms(),
-            has_result=self._has_result or self.run.phase is RunPhase.SUCCEEDED,
+            has_result=self._has_result or self.run.phase is ExecutionPhase.SUCCEEDED,
             is_running_locally=open_calls.is_tool_running(call_id),
             can_retry=self._can_start_another_attempt(state),
             opened_ms=self._tool_call.occurred_at_ms,
@@ -327,7 +333,7 @@ class RetryLoop:
         if acquired is not None:
             self._overlaps_other_attempt |= self._call.call_log.now_ms() < rules.lease_end_ms(self._snapshot.attempts)
             self._snapshot = acquired
-            self.run.apply(RunEvent.PREPARED)
+            self.run.apply(ExecutionEvent.PREPARED)
             self._retry_slot = None
             self._spawn_attempt(self._run_attempt(acquired.attempts.started_count, is_retry=is_retry), slot)
 
@@ -342,7 +348,7 @@ class RetryLoop:
 
     async def _fence_if_open(self, state: CallState) -> RunOutcome:
         """Fence the call, citing the latest attempt's error if there is one, and return its new state."""
-        if not isinstance(state, Permit):
+        if not isinstance(state, Running):
             return state
         call_log = self._call.call_log
         now_ms = call_log.connection.now_ms()
@@ -355,7 +361,7 @@ class RetryLoop:
             cause = Cause.CANCELLED if is_rolled_back else Cause.DEADLINE
             event = Timeout(new_id(), state.call_id, _FIRST_EPOCH, state.incarnation, cause, call_log.source, now_ms)
         state = require_known(await self._history.submit(event, call_log.answer_timeout_ms))
-        assert not isinstance(state, Permit), "an event of the live epoch has ended it"
+        assert not isinstance(state, Running), "an event of the live epoch has ended it"
         return state
 
     # ---- attempts ----------------------------------------------------------------------------------------------------
@@ -371,13 +377,13 @@ class RetryLoop:
         self.run.task = self._services.spawn(attempt if slot is None else run_in_slot())
         self._services.open_calls.track_attempt(self.run)
 
-    async def _run_first_attempt(self, free_resources: list[FreeResource], *, is_delayed: bool) -> None:
+    async def _run_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
         """Store the prerequisites, such as resource claims, and run the tool for the first time."""
         if is_delayed and not await AttemptLease(self._call.call_log, self._call.ledger, self.run).acquire_first():
-            self.run.apply(RunEvent.ABORTED)
+            self.run.apply(ExecutionEvent.ABORTED)
             return
         try:
-            self._before_state = await self._prerequisites.complete(self.run, free_resources)
+            self._before_state = await self._prerequisites.complete(self.run, resources_to_lock)
         except NoEffect as not_started:
             await report_refusal(self._services, self._call, self._build_running_call(attempt_number=1), not_started)
         else:
@@ -405,13 +411,13 @@ class RetryLoop:
         if action is FailureAction.STOP_WAITING and not awaits_other_attempt:
             self.stop_waiting()
 
-    def _build_running_call(self, attempt_number: int) -> RunningCall:
+    def _build_running_call(self, attempt_number: int) -> ExecutionContext:
         """Build the argument for the tool. All attempts share one idempotency key."""
         tool_call, ref = self._tool_call, self._call.ref
         key = tool_call.idempotency_key or str(ref)
         token = FenceToken(ref.incarnation, _FIRST_EPOCH)
         deadline_s = self.run.deadline_s
-        return RunningCall(
+        return ExecutionContext(
             ref.call_id, tool_call.tool, tool_call.arguments, token, key, new_id(), deadline_s, attempt_number, self.run
         )
 

@@ -12,7 +12,7 @@ from epochfence.calls.call_log import (
 )
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, lease_end_ms
-from epochfence.clients.outcomes import Compensating, Permit
+from epochfence.clients.outcomes import Compensating, Running
 from epochfence.protocol.conventions.attempts import AttemptOutcome
 
 
@@ -22,6 +22,6 @@ async def fetch_time_to_succeed_ms(call_log: CallLog, state: OpenedState, opened
     attempts, _ = await AttemptLedger(call_log, to_call_ref(state), initial).read()
     result_due_ms = max(lease_end_ms(attempts), attempts.lands_until_ms + LEASE_MARGIN_MS)
     remaining_ms = result_due_ms - call_log.now_ms()
-    is_open_or_timed_out = isinstance(state, Permit | Compensating)
+    is_open_or_timed_out = isinstance(state, Running | Compensating)
     is_result_wanted = attempts.outcome in (None, AttemptOutcome.KEPT)
     return remaining_ms if is_open_or_timed_out and is_result_wanted else 0

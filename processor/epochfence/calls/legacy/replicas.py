@@ -21,7 +21,7 @@ from epochfence.calls.call_log import CallLog, parse_call_kind
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.legacy.undo_barrier import has_undo_barrier
 from epochfence.calls.open_calls import OpenCalls, UnfinishedCall, compute_target
-from epochfence.calls.run_state import Run, RunPhase
+from epochfence.calls.run_state import ExecutionPhase, ToolExecution
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError
@@ -68,10 +68,10 @@ class LegacyReplicaMonitor:
         call = self._open_calls.calls.get(committed.decision.call_id)
         if call is None:
             return None
-        local_run = self._open_calls.runs.get(call.call_id)
+        local_run = self._open_calls.executions.get(call.call_id)
         if local_run is not None and _has_ended_without_result(local_run) and _is_closed_early(call, committed):
             return self._request_another_undo(call, local_run)
-        is_effect_wanted = call.is_finishing and not call.is_cancelled
+        is_effect_wanted = call.recovers_forward and not call.is_cancelled
         if is_effect_wanted and self._is_recent(committed):
             return self._report_if_old_undo(call)
         return None
@@ -79,7 +79,7 @@ class LegacyReplicaMonitor:
     def _is_recent(self, committed: CommittedDecision) -> bool:
         return self._call_log.now_ms() - committed.timestamp_ms < _REPORT_WINDOW_MS
 
-    async def _request_another_undo(self, call: UnfinishedCall, run: Run) -> None:
+    async def _request_another_undo(self, call: UnfinishedCall, run: ToolExecution) -> None:
         """After the settle time, report a late UNKNOWN result, to which the processor responds with another undo."""
         log.error(
             "another replica has closed a call before its requests could land. This replica asks for the undo again",
@@ -152,8 +152,8 @@ def _get_undo_dispatch(call: UnfinishedCall) -> Dispatch | None:
     return None if call.undo_decision is None else call.undo_decision.decision.dispatch
 
 
-def _has_ended_without_result(run: Run) -> bool:
-    return run.phase is RunPhase.IN_DOUBT
+def _has_ended_without_result(run: ToolExecution) -> bool:
+    return run.phase is ExecutionPhase.IN_DOUBT
 
 
 def _is_closed_early(call: UnfinishedCall, closing: CommittedDecision) -> bool:
@@ -175,7 +175,7 @@ def _must_wait_for_final_undo(call: UnfinishedCall) -> bool:
 
 def _final_undo_due_ms(call: UnfinishedCall) -> int:
     """Return the settle time after the tool's latest possible deadline, or after its last result if that is later."""
-    # Until the abort, each heartbeat could restart the timeout, up to `longest_ms` in total.
-    timeout_ms, longest_ms = call.timeouts_ms
-    deadline_ms = min((call.opened_at_ms or 0) + longest_ms, (call.aborted_at_ms or 0) + timeout_ms)
+    # Until the abort, each heartbeat could restart the timeout, up to `max_duration_ms` in total.
+    timeout_ms, max_duration_ms = call.timeouts_ms
+    deadline_ms = min((call.opened_at_ms or 0) + max_duration_ms, (call.aborted_at_ms or 0) + timeout_ms)
     return max(deadline_ms, call.last_result_at_ms or 0) + call.tool.settle_ms

@@ -72,7 +72,7 @@ class Backlog:
         if not is_agent_tool or (is_block and state is not State.NEEDS_A_PERSON):
             return None
         open_call = self._open_calls.calls.get(decision.call_id)
-        return CallView(decision.call_id, is_finishing=open_call is not None and open_call.is_finishing)
+        return CallView(decision.call_id, is_finishing=open_call is not None and open_call.recovers_forward)
 
 
 def _describe_transition(view: CallView, decision: Decision) -> BacklogChange | None:

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from epochfence.calls.lifecycle import Call
 from epochfence.calls.request import RunOutcome
-from epochfence.calls.run_state import RunningCall
+from epochfence.calls.run_state import ExecutionContext
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Failed, Kept, UnderWay
 
 OUTCOMES = ("done", "failed", "given_up", "in_doubt", "kept", "escalated", "cancelled", "error")
@@ -38,13 +38,13 @@ RECORDERS: list[Callable[[Measurement], None]] = []
 class Stopwatch:
     """Times a request from now on. The request must run its tool through `execute`."""
 
-    def __init__(self, execute: Callable[[RunningCall], Awaitable[bytes]]) -> None:
+    def __init__(self, execute: Callable[[ExecutionContext], Awaitable[bytes]]) -> None:
         self._execute = execute
         self._started_s = time.perf_counter()
         self._attempts = 0
         self._tool_duration_s: float | None = None
 
-    async def execute(self, running: RunningCall) -> bytes:
+    async def execute(self, running: ExecutionContext) -> bytes:
         self._attempts += 1
         started_s = time.perf_counter()
         result = await self._execute(running)

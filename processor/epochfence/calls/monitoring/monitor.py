@@ -13,7 +13,7 @@ from functools import partial
 from epochfence.calls.monitoring.backlog import Backlog, BacklogChange
 from epochfence.calls.monitoring.log_probe import LogProbe
 from epochfence.calls.recovery import SLOW_CLOSE_S
-from epochfence.calls.runtime import Calls
+from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.round_trip import cancel_and_wait
@@ -50,8 +50,8 @@ class Health:
 class Monitor:
     """Monitors one fence. `agent` is the prefix of its tool names in the log."""
 
-    def __init__(self, runtime: Calls, agent: str) -> None:
-        self.backlog = Backlog(runtime.unfinished)  # the calls that are in doubt, being undone or escalated
+    def __init__(self, runtime: CallRuntime, agent: str) -> None:
+        self.backlog = Backlog(runtime.open_calls)  # the calls that are in doubt, being undone or escalated
         self._runtime = runtime
         self._agent = agent
         self._recovery = runtime.recovery
@@ -106,7 +106,7 @@ class Monitor:
         if change is None:
             return
         # Do not log the historical decisions that are replayed at startup, except for this process's own calls.
-        should_log = self._recovery.caught_up.is_set() or decision.call_id in self._runtime.unfinished.runs
+        should_log = self._recovery.caught_up.is_set() or decision.call_id in self._runtime.open_calls.executions
         if should_log:
             self._log_change(change, decision)
 
@@ -131,7 +131,7 @@ class Monitor:
 
     async def _read_full_backlog(self) -> Backlog:
         connection = self._runtime.log.connection
-        backlog = Backlog(self._runtime.unfinished)
+        backlog = Backlog(self._runtime.open_calls)
         start_offsets = await as_log_reader(connection).archived_to()
         open_work = await as_log_reader(connection).open_work(start_offsets, self._agent)
         for committed in open_work.decisions:
@@ -150,7 +150,7 @@ class Monitor:
             return
         message = "the fence closes, and waits for its open work"
         running_ids = {call_id for _, call_id in self._runtime.running()}
-        aborted_ids = {run.call_id for run in self._runtime.unfinished.runs.values() if run.is_aborted}
+        aborted_ids = {run.call_id for run in self._runtime.open_calls.executions.values() if run.is_aborted}
         if running_ids - aborted_ids or (running_ids and is_overdue):
             log.warning(message, **work)
         elif not is_overdue:

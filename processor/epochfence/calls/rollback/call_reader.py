@@ -98,10 +98,10 @@ class CallReader:
 
     async def _read_next_run(self, suspended: LoadedCall) -> LoadedCall | MissingCall:
         """Read the next run with the same key, which may belong to another conversation."""
-        first_id, run_number = suspended.call.labels[KEY_LABEL], int(suspended.call.labels[KEY_RUN_LABEL]) + 1
-        while _failed_before_start(await self._call_log.fetch_state(build_run_id(first_id, run_number))):
+        base_id, run_number = suspended.call.labels[KEY_LABEL], int(suspended.call.labels[KEY_RUN_LABEL]) + 1
+        while _failed_before_start(await self._call_log.fetch_state(build_run_id(base_id, run_number))):
             run_number += 1
-        return await self.read_call(CallListing(build_run_id(first_id, run_number)))
+        return await self.read_call(CallListing(build_run_id(base_id, run_number)))
 
 
 def _is_suspended(state: CallState) -> bool:

@@ -56,12 +56,12 @@ from epochfence.calls.rollback.retention import mark_undo_opened, record_nested_
 from epochfence.calls.rollback.undo_progress import fetch_undo_lease, wait_for_pickup, wait_for_undo
 from epochfence.calls.rollback.undo_targets import SuccessfulCall, build_undo_call, is_id_reused, read_undo_target
 from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_limits_s, find_possibly_older_calls
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.operator import NothingToResolveError, Operator
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Permit
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Running
 from epochfence.clients.planner import Terms
 from epochfence.clients.round_trip import CallConflictError, cancel_and_wait, new_id
 from epochfence.errors import UsageError
@@ -321,7 +321,7 @@ class RollbackExecutor:
         is_leaf = self._is_proven_leaf(step.loaded, execution.loader)
         self._targets_by_undo_id[undo.call_id] = SuccessfulCall(success, call, may_have_nested_calls=not is_leaf)
         state = await self.open_without_runner(undo, history)
-        if not isinstance(state, Permit | Cancelled) and not await call_log.is_undo_of(state, success):
+        if not isinstance(state, Running | Cancelled) and not await call_log.is_undo_of(state, success):
             raise _ReusedIdError(undo.call_id)
         if not call_log.expires_by_time:
             return await self.cancel(state, history)
@@ -354,7 +354,7 @@ class RollbackExecutor:
 
     async def cancel(self, state: CallState, history: CallHistory) -> CallState:
         """Cancel a call opened by `open_without_runner`, unless another process already has."""
-        return await self._send_timeout(state, Cause.CANCELLED, history) if isinstance(state, Permit) else state
+        return await self._send_timeout(state, Cause.CANCELLED, history) if isinstance(state, Running) else state
 
     async def _send_timeout(self, state: OpenedState, cause: Cause, history: CallHistory) -> CallState:
         """End the call's current attempt (epoch), and return the resulting state."""
@@ -364,7 +364,7 @@ class RollbackExecutor:
 
     # ---- single and shared calls -------------------------------------------------------------------------------------
 
-    async def acquire_hold(self, success: Committed, conversation: str | None, parent: Run | None) -> bool:
+    async def acquire_hold(self, success: Committed, conversation: str | None, parent: ToolExecution | None) -> bool:
         """Record that `parent` reuses the result of a call. Return False if a rollback has made that result unusable.
 
         Requests with the same `key=` value share one *keyed* call: two trips may need the same `buy_visa`. Each parent
@@ -378,11 +378,11 @@ class RollbackExecutor:
 
     async def find_latest_run_id(self, call_id: str) -> str:
         """Return the call_id of the latest run. A call that failed without an effect may rerun under a derived id."""
-        first_id = call_id
+        base_id = call_id
         run_number = 1
         state = await self._call_log.fetch_state(call_id)
         while isinstance(state, Failed):
-            state = await self._call_log.fetch_state(build_run_id(first_id, run_number))
+            state = await self._call_log.fetch_state(build_run_id(base_id, run_number))
             if state is not None:
                 call_id = state.call_id
             run_number += 1
@@ -455,7 +455,7 @@ class RollbackExecutor:
 
     # ---- hooks for running calls and compensations -------------------------------------------------------------------
 
-    async def record_nested_outcome(self, parent: Run, tool: str, state: CallState) -> None:
+    async def record_nested_outcome(self, parent: ToolExecution, tool: str, state: CallState) -> None:
         """Record a nested call's outcome with its parent, so that an undo can find it after the call expires."""
         await record_nested_outcome(self._call_log, parent, tool, state)
 

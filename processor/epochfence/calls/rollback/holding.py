@@ -25,7 +25,7 @@ from epochfence.calls.call_log import CallLog, to_call_ref
 from epochfence.calls.resources import BusyError
 from epochfence.calls.rollback.plan_types import LoadedCall
 from epochfence.calls.rollback.retention import to_outcome_pointer
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import ToolExecution
 from epochfence.clients.outcomes import Committed
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import holds, ledgers
@@ -54,7 +54,7 @@ def override_holds(current: HoldState) -> ForcedUndo | None:
 
 
 async def record_reuse(
-    call_log: CallLog, success: Committed, conversation: str | None, parent: Run | None
+    call_log: CallLog, success: Committed, conversation: str | None, parent: ToolExecution | None
 ) -> HoldState:
     """Record that a request reuses the result of `success`, and find out whether the result is withheld.
 
@@ -74,7 +74,7 @@ async def record_reuse(
     return holds.fold((record.entry for record in entries), parent_id=None)
 
 
-async def _register_with_parent(call_log: CallLog, success: Committed, parent: Run) -> Holder | None:
+async def _register_with_parent(call_log: CallLog, success: Committed, parent: ToolExecution) -> Holder | None:
     """Add the reused call to `parent`'s list of nested calls, and return `parent` as a holder.
 
     The parent's undo closes that list and releases its hold on each call in it. A hold that is not listed would be
@@ -84,7 +84,7 @@ async def _register_with_parent(call_log: CallLog, success: Committed, parent: R
     call = await call_log.fetch_tool_call(success.call_id, success.incarnation)
     entry = NestedCallEntry(success.call_id, call.tool, parent.lineage.call_id)
     # Keep the entry at least as long as the parent's backend requests can still take effect.
-    head = await call_log.ledger(ledgers.nested_calls(list_id)).append(entry, keep_ms=parent.tool.quiet_ms)
+    head = await call_log.ledger(ledgers.nested_calls(list_id)).append(entry, keep_ms=parent.tool.effect_window_ms)
     if head is None or not head.accepted:
         return None
     parent.nested_call_ids.append(success.call_id)

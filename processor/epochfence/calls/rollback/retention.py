@@ -34,7 +34,7 @@ from typing import Any, TypeVar
 
 from epochfence.calls.call_log import CallLog, CallState, TypedLedger, has_no_effect, is_settled, to_call_ref
 from epochfence.calls.rollback.plan_types import LoadedCall, MissingCall, PlanInputs, RollbackScope, ScopeKind
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import ToolExecution
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed
@@ -71,7 +71,7 @@ def to_outcome_pointer(state: CallState) -> int | None:
     return NOTHING_TO_UNDO
 
 
-async def record_nested_outcome(call_log: CallLog, parent: Run, tool: str, state: CallState) -> None:
+async def record_nested_outcome(call_log: CallLog, parent: ToolExecution, tool: str, state: CallState) -> None:
     """Save a nested call's pointer as it completes, since it may expire while its parent is still running.
 
     The pointer goes into the parent's ledger of nested calls. This is best effort:

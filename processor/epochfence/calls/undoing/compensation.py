@@ -35,7 +35,7 @@ from epochfence.calls.request import Services
 from epochfence.calls.resource_conflicts import ResourceConflicts
 from epochfence.calls.rollback import Rollbacks
 from epochfence.calls.rollback.wait_limits import RollbackParent
-from epochfence.calls.run_state import RunEvent, RunPhase
+from epochfence.calls.run_state import ExecutionEvent, ExecutionPhase
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.effect_lookup import EffectLookup
@@ -102,7 +102,7 @@ class CompensationRunner:
 
 
 def _has_result(effect: Effect) -> bool:
-    return effect.answer is not None
+    return effect.result is not None
 
 
 async def _require_current_epoch(recovery: CallRecovery, dispatch: CompensationRun) -> None:
@@ -133,7 +133,7 @@ class CompensationAttempt:
         self._target = target
         self._undoes_success = is_undo(dispatch.call_id)
         self._has_resources = CLAIMS_LABEL in target.labels
-        self._effect = replace(target.effect, check_last=partial(_require_current_epoch, recovery, dispatch))
+        self._effect = target.effect.with_pre_start_check(partial(_require_current_epoch, recovery, dispatch))
         self._lookup = EffectLookup(self._call_log, tool)
 
         # Filled in by steps 1, 2 and 3 respectively.
@@ -148,11 +148,11 @@ class CompensationAttempt:
         if uses_forward_recovery(self._target.labels):
             self._tool_attempts = await self._try_to_keep_effect()
         elif self._tool.idempotent:
-            ledger = AttemptLedger(self._call_log, self._target.ref, Attempts(), finishes=False)
+            ledger = AttemptLedger(self._call_log, self._target.ref, Attempts(), recovers_forward=False)
             self._tool_attempts = await ledger.set_outcome(AttemptOutcome.UNKNOWN)  # no retry can start after this
-        tool_run = self._services.open_calls.runs.get(self._dispatch.call_id)
+        tool_run = self._services.open_calls.executions.get(self._dispatch.call_id)
         if tool_run is not None:
-            tool_run.apply(RunEvent.ABORTED)
+            tool_run.apply(ExecutionEvent.ABORTED)
         if self._has_resources:
             self._start_entry = await self._close_start_ledger()
         if self._start_entry is not None:
@@ -185,7 +185,7 @@ class CompensationAttempt:
     async def _claim_resources(self, start: StartEntry) -> None:
         undo_ref = CallRef(self._dispatch.call_id, self._dispatch.token.incarnation)
         await ResourceConflicts(self._services.call_log).claim_for_undo(
-            self._services.resources, undo_ref, self._target.ref, start.claims, self._tool.quiet_ms
+            self._services.resources, undo_ref, self._target.ref, start.claims, self._tool.effect_window_ms
         )
         await _require_current_epoch(self._recovery, self._dispatch)
 
@@ -225,18 +225,18 @@ class CompensationAttempt:
     def _may_have_started(self) -> bool:
         if self._has_resources and self._start_entry is None:
             return False
-        return self._get_local_phase() is not RunPhase.NOT_STARTED
+        return self._get_local_phase() is not ExecutionPhase.NOT_STARTED
 
-    def _get_local_phase(self) -> RunPhase | None:
+    def _get_local_phase(self) -> ExecutionPhase | None:
         """Return the tool's phase if this process ran its only attempt, otherwise None."""
-        tool_run = self._services.open_calls.runs.get(self._dispatch.call_id)
+        tool_run = self._services.open_calls.executions.get(self._dispatch.call_id)
         has_several_attempts = self._tool_attempts is not None and self._tool_attempts.started_count > 1
         return None if tool_run is None or has_several_attempts else tool_run.phase
 
     def _may_have_expired(self) -> bool:
-        """Ledgers last for the log's retention plus `quiet_ms`, the longest that a call can take to have an effect."""
+        """Ledgers last for the log's retention plus `effect_window_ms`."""
         age_ms = self._call_log.now_ms() - self._target.occurred_ms
-        return age_ms > self._call_log.guaranteed_retention_ms + self._tool.quiet_ms
+        return age_ms > self._call_log.guaranteed_retention_ms + self._tool.effect_window_ms
 
     async def _roll_back_nested_calls(self, local_call_ids: list[str]) -> PersonNeeded | None:
         """Undo the nested calls. Return the error to escalate with if one of them cannot be undone."""
@@ -297,7 +297,7 @@ class CompensationAttempt:
             tool_ended_ms=call.last_result_at_ms,
             has_result=_has_result(self._effect),
             settles_after_result=tool.settles_after_answer and not self._undoes_success,
-            had_no_effect=call.had_no_effect or self._get_local_phase() is RunPhase.NO_EFFECT,
+            had_no_effect=call.had_no_effect or self._get_local_phase() is ExecutionPhase.NO_EFFECT,
             is_effect_found=self._lookup.is_effect_found,
             next_lookup_ms=self._lookup.next_poll_ms,
             completed_stage=completed_stage,
@@ -379,7 +379,7 @@ class CompensationAttempt:
                 return
             await final_check()
             try:
-                await tool.undo(replace(effect, check_last=final_check))
+                await tool.undo(effect.with_pre_start_check(final_check))
             except PersonNeeded:
                 if is_last:  # otherwise the final stage may still succeed
                     raise

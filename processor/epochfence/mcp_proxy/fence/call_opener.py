@@ -18,10 +18,13 @@ from dataclasses import replace
 from functools import partial
 from weakref import WeakValueDictionary
 
-from epochfence.calls import BusyError, Calls, Ended, Identity, Request, RunningCall
+from epochfence.calls import BusyError, Identity, Request
 from epochfence.calls.call_log import CallState
 from epochfence.calls.finishing.remote_attempt import report_late_outcome
 from epochfence.calls.key_conflicts import KeyConflictError
+from epochfence.calls.request import CallResult
+from epochfence.calls.run_state import ExecutionContext
+from epochfence.calls.runtime import CallRuntime
 from epochfence.clients import Committed
 from epochfence.clients.ledgers import LedgersUnavailableError
 from epochfence.mcp_proxy.config import ServerConfig
@@ -65,7 +68,7 @@ class CallOpener:
 
     def __init__(
         self,
-        runtime: Calls,
+        runtime: CallRuntime,
         body_store: BodyStore,
         undoer: McpUndoer,
         daemon_name: str,
@@ -81,7 +84,7 @@ class CallOpener:
         self._request_names = (f"{process_name}-{number}" for number in itertools.count())
         self._last_session_by_account: WeakValueDictionary[str, Session] = WeakValueDictionary()
 
-    async def run(self, call: ProxiedCall, tool: PausingTool, server: ServerConfig) -> Ended:
+    async def run(self, call: ProxiedCall, tool: PausingTool, server: ServerConfig) -> CallResult:
         """Run a call and return its result. Raises PerhapsRepeatedError and the runtime's errors."""
         body = self._build_body(call)
         self._register_with_undoer(call, request_name=body["request"])
@@ -108,7 +111,7 @@ class CallOpener:
 
     async def _submit_keyed(
         self, key: object, call: ProxiedCall, tool: PausingTool, body: CallValues, server: ServerConfig
-    ) -> Ended:
+    ) -> CallResult:
         self._last_session_by_account[call.session.account.name] = call.session
         is_account_active = partial(self._is_account_active, server)
         schema = call.session.tools.get(call.name, ListedTool(call.name)).input_schema
@@ -120,7 +123,7 @@ class CallOpener:
         except KeyConflictError as error:
             await self._handle_duplicate_key(call, identity, error.earlier)
             raise
-        is_earlier_calls_result = call_result.run is None
+        is_earlier_calls_result = call_result.execution is None
         if isinstance(call_result.outcome, Committed) and is_earlier_calls_result:
             await self._handle_duplicate_key(call, identity, call_result.outcome)
         return call_result
@@ -152,7 +155,7 @@ class CallOpener:
             return False
         return not response.never_ran
 
-    async def _submit(self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: CallValues) -> Ended:
+    async def _submit(self, identity: Identity, call: ProxiedCall, tool: PausingTool, body: CallValues) -> CallResult:
         request = await self._prepare_request(identity, call, tool, body)
         try:
             return await self._run_when_free(call, request)
@@ -169,7 +172,7 @@ class CallOpener:
         request = Request(tool, await self._encode_body(call, body), partial(self._execute, call), identity)
         request.resources = call.resources
         # Calls with the same undo request must not overlap: undoing one would remove the other's effect.
-        request.alone_on = [digest for digest in (undo_digest, legacy_digest) if digest is not None]
+        request.exclusive_targets = [digest for digest in (undo_digest, legacy_digest) if digest is not None]
         call.undo_digests = [] if undo_digest is None else [undo_digest]
         if call.tool.before is not None:
             request.before = partial(
@@ -177,7 +180,7 @@ class CallOpener:
             )
         return request
 
-    async def _run_when_free(self, call: ProxiedCall, request: Request) -> Ended:
+    async def _run_when_free(self, call: ProxiedCall, request: Request) -> CallResult:
         """Retry for as long as earlier calls block the request. `ProxyFence` enforces the timeout."""
         while True:
             started = self._runtime.start(request)
@@ -195,7 +198,7 @@ class CallOpener:
         call.bodies.append(encoded)
         return encoded
 
-    async def _execute(self, call: ProxiedCall, running: RunningCall) -> bytes:
+    async def _execute(self, call: ProxiedCall, running: ExecutionContext) -> bytes:
         """Run the tool. `in_doubt` says whether a call without a response is undone, or finished by lookup or retry."""
         if call.tool.in_doubt == "undo":
             return await self._run_tool(call, running)
@@ -205,16 +208,16 @@ class CallOpener:
             return await tool_task
         return await self._handle_cancellation(running, tool_task)
 
-    async def _handle_cancellation(self, running: RunningCall, tool_task: asyncio.Task[bytes]) -> bytes:
+    async def _handle_cancellation(self, running: ExecutionContext, tool_task: asyncio.Task[bytes]) -> bytes:
         """The client has cancelled, and the proxy has stopped waiting. The server may still respond."""
-        is_switched_to_undo = not running.run.tool.finishes  # by `_legacy_submit`
+        is_switched_to_undo = not running.execution.tool.recovers_forward  # by `_legacy_submit`
         if is_switched_to_undo:
-            self._runtime.give_up(running.call_id)
+            self._runtime.abort(running.call_id)
             return await tool_task
-        self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, running.run, tool_task))
+        self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, running.execution, tool_task))
         raise ToolError  # tells the runtime that the outcome is unknown
 
-    async def _run_tool(self, call: ProxiedCall, running: RunningCall) -> bytes:
+    async def _run_tool(self, call: ProxiedCall, running: ExecutionContext) -> bytes:
         """Call the server, and link any spilled body files to the call so that they expire with it."""
         try:
             await self._body_store.add_references(running.call_id, *call.bodies)
@@ -225,11 +228,13 @@ class CallOpener:
             if call.is_sent:
                 self._on_tool_done(call)
 
-    async def _legacy_submit(self, call: ProxiedCall, request: Request, tool: PausingTool, body: CallValues) -> Ended:
+    async def _legacy_submit(
+        self, call: ProxiedCall, request: Request, tool: PausingTool, body: CallValues
+    ) -> CallResult:
         """Submit to a log that is not fully upgraded, and cannot yet store locks or a separate old state."""
         request.tool = replace(tool, in_doubt="undo")
         request.resources = call.resources = []
         request.before = None
         # Once nothing blocks the call, the runtime rebuilds the body with the old state in it.
-        request.last_arguments = partial(self._encode_with_old_state, call, body, expansion_factor=1)
+        request.refresh_arguments = partial(self._encode_with_old_state, call, body, expansion_factor=1)
         return await self._run_when_free(call, request)

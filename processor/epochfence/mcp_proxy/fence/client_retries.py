@@ -21,9 +21,9 @@ import asyncio
 from collections.abc import Iterable
 from functools import partial
 
-from epochfence.calls import Ended
 from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
 from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
+from epochfence.calls.request import CallResult
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Logger
 from epochfence.mcp_proxy.fence import model_messages, result_notices
@@ -165,7 +165,7 @@ class FinishingCoordinator:
         call.send_reply(reply)
         self.recipients.record_sent(delivery, call.session, call.request["id"])
 
-    async def supervise(self, call: FinishingCall, runtime_task: asyncio.Future[Ended]) -> None:
+    async def supervise(self, call: FinishingCall, runtime_task: asyncio.Future[CallResult]) -> None:
         """Wait for `runtime_task`, which runs the call, and reply. Its errors propagate only if nothing was sent."""
         self.recipients.record_write(call.session, call.delivery.digest, self.running)
         self.running[call.delivery] = call
@@ -201,7 +201,7 @@ class FinishingCoordinator:
         if _was_sent_to_server(call) and call.delivery in self.running and not call.has_task_handle:
             self.deliveries.mark_pending(call.delivery)
 
-    def _record_outcome(self, call: FinishingCall, call_result: Ended | None) -> bytes | str:
+    def _record_outcome(self, call: FinishingCall, call_result: CallResult | None) -> bytes | str:
         """Set the delivery's outcome, and return the matching reply.
 
         It comes from the log, the server's response, or the tool's *lookup*, which asks the backend for the effect.
@@ -284,7 +284,7 @@ class FinishingCoordinator:
         return model_messages.format_in_doubt_outcome(is_idempotent=is_idempotent)
 
 
-async def _wait_for_decision(call: FinishingCall, runtime_task: asyncio.Future[Ended]) -> Ended | None:
+async def _wait_for_decision(call: FinishingCall, runtime_task: asyncio.Future[CallResult]) -> CallResult | None:
     """Return the log's decision once the tool has finished, or None if none arrives. Waits briefly for a lookup."""
     needs_lookup = call.tool.lookup is not None and not (call.has_succeeded or call.had_no_effect)
     if needs_lookup and call.runtime_call is not None:

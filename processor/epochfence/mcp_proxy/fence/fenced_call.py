@@ -18,10 +18,11 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
-from epochfence.calls import Ended, Identity, RunningCall
+from epochfence.calls import Identity
 from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.calls.lifecycle import Call
-from epochfence.calls.run_state import Run
+from epochfence.calls.request import CallResult
+from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.clients import Cancelled, Committed, Failed, NoEffect
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import model_messages, server_errors
@@ -81,7 +82,7 @@ class ProxiedCall(ABC):
         # Set by `read_old_state` and `execute`.
         self.is_reading_old_state = False
         self._old_state: CallValues = {}
-        self.run: Run | None = None
+        self.run: ToolExecution | None = None
         self.response: ServerResponse | None = None
         self.payload: bytes | None = None
         """The result or refusal, encoded for the log."""
@@ -103,7 +104,7 @@ class ProxiedCall(ABC):
         return SecretMasker(self.server, self.tool, self.session.tools.get(self.name), self.arguments)
 
     @abstractmethod
-    async def _call_server(self, run: Run) -> ServerResponse:
+    async def _call_server(self, run: ToolExecution) -> ServerResponse:
         """Send the request, and return the server's final response. Raises ServerGoneError."""
 
     @abstractmethod
@@ -120,17 +121,17 @@ class ProxiedCall(ABC):
         self.is_reading_old_state = False
         return dict(self.secrets.mask(self._old_state))
 
-    async def execute(self, body_store: BodyStore, running: RunningCall) -> bytes:
+    async def execute(self, body_store: BodyStore, running: ExecutionContext) -> bytes:
         """Run the tool, and return its result encoded for the log.
 
         Raises NoEffect if the tool did nothing, and ToolError or ServerGoneError if its effect is in doubt.
         """
         if self.reply.done():  # the client has cancelled the call, or was told that nothing was done
             raise NoEffect
-        self.run = running.run
+        self.run = running.execution
         self.request_state.is_started = self.request_state.is_awaited = True
         try:
-            self.response = await self._call_server(running.run)
+            self.response = await self._call_server(running.execution)
         finally:
             self.has_tool_finished = True
             self._stop_waiting_for_server()
@@ -211,7 +212,7 @@ class ProxiedCall(ABC):
             return f"{model_messages.format_not_started(self.name, reason)} {advice}".rstrip()
         return model_messages.format_not_started_with_key(self.name, reason)
 
-    def build_reply(self, call_result: Ended, read_body: ReadBody) -> bytes | str:
+    def build_reply(self, call_result: CallResult, read_body: ReadBody) -> bytes | str:
         outcome = call_result.outcome
         if isinstance(outcome, Committed):  # the log accepted a success
             if self.has_succeeded:
@@ -220,7 +221,7 @@ class ProxiedCall(ABC):
             return self.encode_response({"result": read_body(outcome.payload)})
         if self.had_no_effect:
             return self.encode_server_response()
-        is_duplicate = call_result.run is None
+        is_duplicate = call_result.execution is None
         may_have_run = self.is_sent or is_duplicate
         if isinstance(outcome, Failed | Cancelled) or not may_have_run:
             return model_messages.format_not_started(self.name, "it was given up before it began")

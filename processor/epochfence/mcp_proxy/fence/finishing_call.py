@@ -15,10 +15,9 @@ from contextlib import contextmanager
 from functools import cached_property
 from weakref import ref
 
-from epochfence.calls import RunningCall
 from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.calls.finishing.deliveries import Delivery
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import cancellations, server_errors
@@ -86,7 +85,7 @@ class FinishingCall(ProxiedCall):
     def delivery(self) -> Delivery:
         """Tracks whether this call's outcome has reached the client."""
         return Delivery(
-            self.identity.first_id,
+            self.identity.base_id,
             f"{self.server.name}/{self.name}",
             self.received_at_s,
             digest=self.digests[0],
@@ -104,10 +103,10 @@ class FinishingCall(ProxiedCall):
             self.reply.set_result(None)
             await self.session.forward_to_server(self.request, self.line)
 
-    async def execute(self, body_store: BodyStore, running: RunningCall) -> bytes:
+    async def execute(self, body_store: BodyStore, running: ExecutionContext) -> bytes:
         """Run the tool once the client's earlier calls have been sent."""
-        if _legacy_undoes_on_timeout(running.run):
-            running.run.extend_deadline(FINISH_TIMEOUT_S)
+        if _legacy_undoes_on_timeout(running.execution):
+            running.execution.extend_deadline(FINISH_TIMEOUT_S)
         try:
             if self.before_sending is not None:
                 await self.before_sending(running.call_id)
@@ -117,7 +116,7 @@ class FinishingCall(ProxiedCall):
         self.ticket.release()
         return await super().execute(body_store, running)
 
-    async def _call_server(self, run: Run) -> ServerResponse:
+    async def _call_server(self, run: ToolExecution) -> ServerResponse:
         assert self.runtime_call is not None
         # Disable the runtime's retries: only the model may resend a request.
         self.runtime_call.detach_finishing_call()
@@ -146,7 +145,7 @@ class FinishingCall(ProxiedCall):
         has_moved_on = self.is_cancelled or self.was_reported_pending or bool(self.repeats)
         return has_moved_on or not self.session.presence.is_reading(self.request["id"])
 
-    def _mark_result_as_late(self, run: Run) -> None:
+    def _mark_result_as_late(self, run: ToolExecution) -> None:
         """Move the restarted deadline into the past, so that reports show the result as late. It is still kept."""
         run.extend_deadline(-self.tool.timeout_s - 1)
 
@@ -271,6 +270,6 @@ class FinishingCall(ProxiedCall):
         self._cancellation_timer = loop.call_later(_POLL_INTERVAL_S, self._poll_cancellation)
 
 
-def _legacy_undoes_on_timeout(run: Run) -> bool:
+def _legacy_undoes_on_timeout(run: ToolExecution) -> bool:
     """During an upgrade, the log may support only `in_doubt = "undo"`. A distant deadline then holds off the undo."""
-    return not run.tool.finishes
+    return not run.tool.recovers_forward

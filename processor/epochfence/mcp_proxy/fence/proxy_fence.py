@@ -1,4 +1,4 @@
-"""Connects the MCP proxy's client sessions to the call runtime (`Calls`) and its log.
+"""Connects the MCP proxy's client sessions to the call runtime and its log.
 
 Suppose a client stops waiting for `create_issue`, but the server creates the issue anyway. With `in_doubt = "undo"`,
 the proxy removes it. With "finish", the issue stays and the proxy delivers the result later: in reply to a *repeat* (an
@@ -20,10 +20,11 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from epochfence.calls import Calls, Ended
 from epochfence.calls.advice.texts import RETRY_WHEN_FREE
 from epochfence.calls.key_conflicts import KeyConflictError
 from epochfence.calls.open_calls import UnfinishedCall, hash_target
+from epochfence.calls.request import CallResult
+from epochfence.calls.runtime import CallRuntime
 from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.round_trip import cancel_and_wait
@@ -89,7 +90,7 @@ class ProxyFence(SessionFence):
 
     # Replaced on each connection to the log, before `_ready` is set.
     _body_store: BodyStore  # encodes bodies (arguments and results) for the log, spilling large ones to files
-    _runtime: Calls
+    _runtime: CallRuntime
     _opener: CallOpener
 
     def __init__(
@@ -150,7 +151,7 @@ class ProxyFence(SessionFence):
                 self._undoer = McpUndoer(self._daemon_name, body_store, legacy_journal, self._get_undo_session)
             self._tools.update(self.config)
             journal = FileJournal(self._files.directory / "undone.sqlite")
-            runtime_context = Calls.open(
+            runtime_context = CallRuntime.open(
                 connection,
                 self._tools.by_name.values(),
                 name=self._daemon_name,
@@ -170,14 +171,14 @@ class ProxyFence(SessionFence):
         deliveries = self._finishing.deliveries
         cleanup_tasks = RunningTasks()
         try:
-            await self._runtime.until_log_is_read()
+            await self._runtime.wait_until_caught_up()
             await takeover.abort_lost_calls(self._runtime, deliveries, legacy_journal, self._read_body)
             await import_undelivered_calls(self._runtime, deliveries, self._files, server_name)
             self._ready.set()
             self.apply_config(self.config)  # it may have changed during recovery
             log.info("the fence is held", server=server_name)
             if any(tool.key is not None for tool in self.config.tools.values()):
-                await self._runtime.say_how_long_keys_last()
+                await self._runtime.warn_if_short_retention()
             cleanup_tasks.spawn(self._run_body_cleanup())
             await self._write_status_until_stopped()
         finally:
@@ -190,7 +191,7 @@ class ProxyFence(SessionFence):
 
     def _is_unfinished(self, call_id: str) -> bool:
         """A successful call is rolled back by a second call, `to_undo_id(call_id)`, so that one counts too."""
-        return any(related_id in self._runtime.unfinished.calls for related_id in (call_id, to_undo_id(call_id)))
+        return any(related_id in self._runtime.open_calls.calls for related_id in (call_id, to_undo_id(call_id)))
 
     async def _run_body_cleanup(self) -> None:
         """Periodically delete the spilled bodies of calls that have expired from the log."""
@@ -232,7 +233,7 @@ class ProxyFence(SessionFence):
             wait_reason_by_id[call_id] = wait_reason_by_id[to_undo_id(call_id)] = waiting.reason
         cutoff_ms = self._runtime.log.now_ms() - _STATUS_INTERVAL_S * 1000
         outstanding = []
-        for call in self._runtime.unfinished.calls.values():
+        for call in self._runtime.open_calls.calls.values():
             if call.aborted_at_ms is not None or (call.opened_at_ms or 0) < cutoff_ms:
                 since_ms = call.opened_at_ms or call.aborted_at_ms or 0
                 wait_reason = wait_reason_by_id.get(call.call_id)
@@ -253,7 +254,7 @@ class ProxyFence(SessionFence):
             return False
         if not self._ready.is_set():
             return True
-        return self._runtime.is_idle and not any(map(self._has_active_undo, self._runtime.unfinished))
+        return self._runtime.is_idle and not any(map(self._has_active_undo, self._runtime.open_calls))
 
     def _has_active_undo(self, call: UnfinishedCall) -> bool:
         """Whether the daemon must stay alive for this call's undo.
@@ -295,7 +296,7 @@ class ProxyFence(SessionFence):
             return True
         if self._order.has_unsent_calls(session):
             return True  # it must not overtake them
-        if not self.config.finishes:
+        if not self.config.recovers_forward:
             return False  # no tool has in_doubt = "finish", so there are no repeats to detect
         if session not in self._prepared_sessions:
             return True  # the first call runs `_prepare_session`
@@ -360,7 +361,7 @@ class ProxyFence(SessionFence):
     async def _handle_call(self, call: ProxiedCall) -> None:
         """Run a call and reply to its client, converting exceptions into messages for the model."""
         try:
-            if self.config.finishes:
+            if self.config.recovers_forward:
                 await self._prepare_session(call.session, call.name)
             if (reason := find_key_problem(call)) is not None:
                 call.send_reply(model_messages.format_not_started(call.name, reason))
@@ -424,7 +425,7 @@ class ProxyFence(SessionFence):
             if not call.is_sent:
                 runtime_task.cancel()
 
-    async def _run_in_runtime(self, call: ProxiedCall) -> Ended:
+    async def _run_in_runtime(self, call: ProxiedCall) -> CallResult:
         await self._ready.wait()
         self._in_flight.add(call)
         return await self._opener.run(call, self._tools.register_if_new(self.config, call), self.config.server)
@@ -483,7 +484,7 @@ class ProxyFence(SessionFence):
         tool = self._tools.by_name[f"{self.config.server.name}/{call.name}"]
         for target in [*call.undo_digests, tool.target(call.bodies[0])]:  # the first body is the arguments
             if target is not None:
-                call_ids += self._runtime.unfinished.find_by_target(hash_target(tool, target))
+                call_ids += self._runtime.open_calls.find_by_target(hash_target(tool, target))
         return call_ids
 
     def _find_running_conflicts(self, call: ProxiedCall) -> list[ProxiedCall]:

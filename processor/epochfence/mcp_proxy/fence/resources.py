@@ -7,9 +7,10 @@ runtime serializes calls that share one.
 from collections.abc import Iterable
 from typing import Any
 
-from epochfence.calls import Calls
 from epochfence.calls.call_log import is_settled
-from epochfence.clients import Escalated, Permit
+from epochfence.calls.runtime import CallRuntime
+from epochfence.clients import Escalated
+from epochfence.clients.outcomes import Running
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.runtime_mapping import hash_normalized
 from epochfence.mcp_proxy.json_paths import fill_template
@@ -42,7 +43,7 @@ def _expand_templates(templates: list[str], request: dict[str, Any]) -> list[Any
     return values
 
 
-async def fetch_latest_claimants(runtime: Calls, resources: Iterable[str]) -> list[str]:
+async def fetch_latest_claimants(runtime: CallRuntime, resources: Iterable[str]) -> list[str]:
     """Return the id of the last call to claim each resource. Raises ClusterError."""
     call_ids = []
     for name in resources:
@@ -52,18 +53,18 @@ async def fetch_latest_claimants(runtime: Calls, resources: Iterable[str]) -> li
     return call_ids
 
 
-async def explain_blocker(runtime: Calls, candidate_ids: Iterable[str]) -> str:
+async def explain_blocker(runtime: CallRuntime, candidate_ids: Iterable[str]) -> str:
     """Query the log, and describe the first candidate that is still unfinished. Raises ClusterError."""
     for call_id in candidate_ids:
         state = await runtime.log.fetch_state(call_id)
         if is_settled(state):  # finished in the log, but its request may still be running in this process
-            if not runtime.unfinished.is_tool_running(call_id):
+            if not runtime.open_calls.is_tool_running(call_id):
                 continue
             status = "hangs, and blocks the object until its server answers or ends"
         elif isinstance(state, Escalated):
             resolve_hint = f"`{format_command('resolve', call_id, '--keep')}` (`--done` if the call's effect is gone)"
             status = f"is flagged for an operator, who can free the object with {resolve_hint}"
         else:
-            status = "is running" if isinstance(state, Permit) else "is being undone or checked"
+            status = "is running" if isinstance(state, Running) else "is being undone or checked"
         return f"{BLOCKED_MESSAGE}: the call {call_id} {status}"
     return f"{UNKNOWN_BLOCKER}. `epochfence mcp status` shows the calls that are not over"

@@ -2,35 +2,34 @@
 
 from functools import partial
 
-from epochfence.calls import Calls
 from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.calls.finishing.remote_attempt import release_dead_attempt
-from epochfence.clients import Permit
+from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.cluster_retries import retry
+from epochfence.clients.outcomes import Running
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 from epochfence.mcp_proxy.legacy.stored_state import LegacyCallJournal
 from epochfence.mcp_proxy.legacy.undelivered_calls import import_open_call
 
 
 async def abort_lost_calls(
-    runtime: Calls, deliveries: DeliveryTracker, legacy_journal: LegacyCallJournal, read_body: ReadBody
+    runtime: CallRuntime, deliveries: DeliveryTracker, legacy_journal: LegacyCallJournal, read_body: ReadBody
 ) -> None:
     """Abort calls whose responses were lost with the previous daemon.
 
     Calls with `in_doubt = "finish"` are also added to `deliveries`, so that their clients are notified.
     """
     # A restarted daemon keeps its name, so its predecessor's calls appear as its own.
-    own_calls = (call for call in runtime.unfinished if call.runner == runtime.log.source)
+    own_calls = (call for call in runtime.open_calls if call.runner == runtime.log.source)
     lost_by_id = {call.call_id: call for call in own_calls if not call.aborted_at_ms}
-    for call_id in {*lost_by_id, *legacy_journal.unfinished} - runtime.unfinished.runs.keys():
+    for call_id in {*lost_by_id, *legacy_journal.unfinished} - runtime.open_calls.executions.keys():
         state = await retry(partial(runtime.log.fetch_state, call_id))
-        # `Permit` means that the log still considers the call to be running.
-        if not isinstance(state, Permit):
+        if not isinstance(state, Running):
             continue
         call = lost_by_id.get(call_id)
-        if call is not None and call.is_finishing:
+        if call is not None and call.recovers_forward:
             await deliveries.adopt(call_id)
             await release_dead_attempt(runtime.log, call.tool, state)
-        elif call is not None and call.tool.finishes and call.tool.undo is None:  # opened by release 0.4.0
+        elif call is not None and call.tool.recovers_forward and call.tool.undo is None:  # opened by release 0.4.0
             await import_open_call(runtime, deliveries, state, read_body)
         await runtime.log.planner.give_up(state)

@@ -14,12 +14,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from epochfence.calls import Calls
 from epochfence.calls.advice.rules import AbortedState, Advice, AdviceInputs
 from epochfence.calls.advice.texts import ADVICE, describe_rollback
 from epochfence.calls.call_log import CallLog, CallState, has_no_effect
-from epochfence.calls.run_state import Run
-from epochfence.clients import Committed, Escalated, Failed, Permit
+from epochfence.calls.run_state import ToolExecution
+from epochfence.calls.runtime import CallRuntime
+from epochfence.clients import Committed, Escalated, Failed
+from epochfence.clients.outcomes import Running
 from epochfence.errors import ClusterError
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence import model_messages
@@ -40,7 +41,7 @@ _STORED_TASK_FIELDS = ("createdAt", "lastUpdatedAt", "ttlMs", "pollIntervalMs")
 _RECORD_TIMEOUT_S = 10.0
 
 
-async def record_task(call_log: CallLog, server: ServerConfig, run: Run, task: ServerTask) -> bool:
+async def record_task(call_log: CallLog, server: ServerConfig, run: ToolExecution, task: ServerTask) -> bool:
     """Link a task to its call. If this returns False, withhold the task handle: it would be lost in a restart."""
     account = task.session.account
     state = {name: task.state[name] for name in _STORED_TASK_FIELDS if name in task.state}
@@ -67,7 +68,7 @@ class RecoveredTask:
 
 
 async def recover_task(
-    runtime: Calls, server: ServerConfig, session: Session, task_id: str, read_body: ReadBody
+    runtime: CallRuntime, server: ServerConfig, session: Session, task_id: str, read_body: ReadBody
 ) -> RecoveredTask | None:
     """Reconstruct a task from its call, or return None if the poll should be forwarded to the server.
 
@@ -105,10 +106,10 @@ async def recover_task(
     if has_expired:
         call_state = undo_state = None
 
-    is_running = isinstance(call_state, Permit)
+    is_running = isinstance(call_state, Running)
     if is_running:
         running_task = server_task if server_task.get("status") in RUNNING_STATUSES else task | {"status": "working"}
-        return RecoveredTask(running_task, abort=lambda: runtime.give_up(call_id))
+        return RecoveredTask(running_task, abort=lambda: runtime.abort(call_id))
     if isinstance(call_state, Committed) and undo_state is None:
         if not certainly_own:
             # The stored result may be another user's. Forwarding is safe here, because the success still holds.

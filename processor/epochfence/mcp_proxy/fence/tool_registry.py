@@ -1,4 +1,4 @@
-"""Turn the proxy's config into the tool definitions that the call runtime (`Calls`) needs to recover and undo calls.
+"""Turn the proxy's config into the tool definitions that the call runtime needs to recover and undo calls.
 
 A tool that the config does not name gets the default settings at its first call. Its name is saved in a file, so that a
 restarted daemon knows the tool before any client calls it again.
@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from epochfence.calls import Calls
+from epochfence.calls.runtime import CallRuntime
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.fence import runtime_mapping, unconfigured_tools
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
@@ -23,7 +23,7 @@ class ToolRegistry:
     def __init__(
         self,
         files: DaemonFiles,
-        get_runtime: Callable[[], Calls],
+        get_runtime: Callable[[], CallRuntime],
         get_undoer: Callable[[], McpUndoer | None],
         read_body: Callable[[bytes | None], dict[str, Any]],
     ) -> None:

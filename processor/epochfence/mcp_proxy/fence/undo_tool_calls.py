@@ -15,7 +15,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from epochfence.calls import Calls, Effect, PersonNeeded
+from epochfence.calls import Effect, PersonNeeded
+from epochfence.calls.runtime import CallRuntime
 from epochfence.calls.tools import CannotUndoNow
 from epochfence.clients import NotCompensated
 from epochfence.errors import EpochfenceError
@@ -99,7 +100,7 @@ class McpUndoer:
         client's credentials (`environment`).
         """
         values = self._body_store.decode(effect.arguments) | self._body_store.decode(effect.before)
-        return values if effect.answer is None else values | {"result": self._body_store.decode(effect.answer)}
+        return values if effect.result is None else values | {"result": self._body_store.decode(effect.result)}
 
     def _find_request_state(self, values: CallValues) -> LocalRequestState | None:
         return self.request_states.get(values.get("request", ""))
@@ -113,7 +114,7 @@ class McpUndoer:
 
     # ---- credentials and sessions ------------------------------------------------------------------------------------
 
-    async def can_undo(self, runtime: Calls, server: ServerConfig, effect: Effect, call_id: str) -> bool:
+    async def can_undo(self, runtime: CallRuntime, server: ServerConfig, effect: Effect, call_id: str) -> bool:
         """Whether this daemon can send the undo now. It cannot while:
 
         - another daemon made the call, and its timeout in the log (at least half an hour) has not expired. That daemon
@@ -126,7 +127,7 @@ class McpUndoer:
         """
         values = self._load_values(effect)
         waiting = self.waiting.get(effect.call_id)
-        call = runtime.unfinished.calls[call_id]  # in a rollback, the separate undo call rather than `effect.call_id`
+        call = runtime.open_calls.calls[call_id]  # in a rollback, the separate undo call rather than `effect.call_id`
         now_ms = runtime.log.now_ms()
         takeover_at_ms = (call.opened_at_ms or call.aborted_at_ms or 0) + call.timeout_in_log_ms
         if values.get("by") != self._daemon_name and now_ms < takeover_at_ms:
@@ -195,7 +196,7 @@ class McpUndoer:
             session = await self._get_session(effect, values)
             if is_write:
                 # Starting the server can take a minute, so confirm that the undo is still allowed.
-                await effect.check_last()
+                await effect.require_still_needed()
             async with timeout(_RESPONSE_TIMEOUT_S):
                 response = await call_tool_and_wait(session, *request)
         except (NoClientError, SignInNeededError) as error:

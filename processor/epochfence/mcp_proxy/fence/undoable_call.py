@@ -22,8 +22,8 @@ import secrets
 from collections.abc import Callable
 from functools import partial
 
-from epochfence.calls import Calls
-from epochfence.calls.run_state import Run
+from epochfence.calls.run_state import ToolExecution
+from epochfence.calls.runtime import CallRuntime
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import model_messages
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ProxiedCall
@@ -45,7 +45,7 @@ class UndoableCall(ProxiedCall):
         line: bytes,
         tool: ToolConfig,
         server: ServerConfig,
-        get_runtime: Callable[[], Calls],
+        get_runtime: Callable[[], CallRuntime],
     ) -> None:
         super().__init__(session, request, line, tool, server)
         self._get_runtime = get_runtime
@@ -56,7 +56,7 @@ class UndoableCall(ProxiedCall):
         self._input_timer: asyncio.TimerHandle | None = None
         self._decision_timer: asyncio.TimerHandle | None = None
 
-    async def _call_server(self, run: Run) -> ServerResponse:
+    async def _call_server(self, run: ToolExecution) -> ServerResponse:
         """Start the deadline, send the request, and wait for the final response. Raises ServerGoneError."""
         run.restart_timeout(max_timeout_s=self.tool.max_timeout_s or self.tool.timeout_s)
         self._extend_deadline_for_input(run, asyncio.get_running_loop().time(), USER_INPUT_TIMEOUT_S)
@@ -70,7 +70,7 @@ class UndoableCall(ProxiedCall):
                 self._input_timer.cancel()
             self.session.on_progress.pop(token, None)
 
-    def _extend_deadline_for_input(self, run: Run, last_poll_s: float, budget_s: float) -> None:
+    def _extend_deadline_for_input(self, run: ToolExecution, last_poll_s: float, budget_s: float) -> None:
         """Periodically extend the deadline by the time that the server spent waiting for client or user input."""
         if run.is_aborted:
             return
@@ -82,7 +82,7 @@ class UndoableCall(ProxiedCall):
         interval_s = min(self.tool.timeout_s / 4, _POLL_INTERVAL_S)
         self._input_timer = loop.call_later(interval_s, self._extend_deadline_for_input, run, loop.time(), budget_s)
 
-    def _enforce_decision_timeout(self, run: Run) -> None:
+    def _enforce_decision_timeout(self, run: ToolExecution) -> None:
         """Report an unknown outcome if the log has not decided within `DECISION_TIMEOUT_S` of the deadline."""
         loop = asyncio.get_running_loop()
         remaining_s = run.deadline_s + DECISION_TIMEOUT_S - loop.time()
@@ -92,7 +92,7 @@ class UndoableCall(ProxiedCall):
             # Check again just after that time, because the deadline may have moved by then.
             self._decision_timer = loop.call_later(remaining_s + 0.01, self._enforce_decision_timeout, run)
 
-    def _listen_for_progress(self, run: Run) -> object:
+    def _listen_for_progress(self, run: ToolExecution) -> object:
         """Let progress notifications extend the deadline if `max_timeout_s` is set. Return the progress token.
 
         Servers report progress only for requests with a token, so one is added if the client sent none.
@@ -107,7 +107,7 @@ class UndoableCall(ProxiedCall):
         self.session.on_progress[token] = lambda _: run.heartbeat()
         return token
 
-    async def _follow_task(self, handle: ServerResponse, run: Run) -> ServerResponse:
+    async def _follow_task(self, handle: ServerResponse, run: ToolExecution) -> ServerResponse:
         """Poll for the result, after the server has responded with the handle of an MCP task (a background job).
 
         The client gets the handle too, and polls the proxy. But first the log must link the task to this call, or a
@@ -139,7 +139,7 @@ class UndoableCall(ProxiedCall):
         if not self.reply.done():
             self.reply.set_result(None)  # send the client nothing
         if self.run is not None:  # the request was sent
-            self._get_runtime().give_up(self.run.call_id)
+            self._get_runtime().abort(self.run.call_id)
 
     def send_reply(self, reply: bytes | str) -> None:
         """Report the outcome once: as the response, or as the task's result if the client has a task handle."""

@@ -122,7 +122,7 @@ class CallRequested(RequestMetadata):
     """Identifies duplicate requests. Set if the call has no deduplication key and is completed after a timeout."""
 
     @property
-    def first_id(self) -> str:
+    def base_id(self) -> str:
         return self.rerun_of or self.call_id
 
     def to_fields(self) -> dict[str, Any]:
@@ -477,9 +477,9 @@ class NewestRun(MappedEntry):
     number: Annotated[int, JsonKey("run", parse=int)]
 
 
-def key_runs(first_id: str) -> Ledger[NewestRun]:
-    """Return the ledger of a key's runs. `first_id` is the call_id of the first run."""
-    return Ledger(KEY_PREFIX + first_id, NewestRun.from_fields)
+def key_runs(base_id: str) -> Ledger[NewestRun]:
+    """Return the ledger of a key's runs. `base_id` is the call_id of the first run."""
+    return Ledger(KEY_PREFIX + base_id, NewestRun.from_fields)
 
 
 @dataclass(frozen=True, slots=True)

@@ -97,7 +97,7 @@ class ProbedCall(PassThroughFence):
             trusts_own_status=self._runtime_tool.trusts_own_status,
         )
         is_in_doubt = verdict is AttemptVerdict.IN_DOUBT
-        retries_in_doubt = self._runtime_tool.finishes
+        retries_in_doubt = self._runtime_tool.recovers_forward
         return is_in_doubt and retries_in_doubt and self._runtime_tool.has_attempt_after(attempts)
 
     async def prepare(self) -> None:

@@ -158,7 +158,7 @@ def test_an_entry_that_has_none_of_the_types_is_skipped(ledger, fields):
 
 
 def test_a_later_run_has_the_first_id_of_the_first_run():
-    assert CallRequested("c", "t", "").first_id == CallRequested("d", "t", "", rerun_of="c").first_id == "c"
+    assert CallRequested("c", "t", "").base_id == CallRequested("d", "t", "", rerun_of="c").base_id == "c"
 
 
 def test_a_long_name_is_cut_between_characters_and_stays_distinct():
