@@ -10,8 +10,8 @@ import pytest
 
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence.accounts import identify_account
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.servers import Handshake
-from epochfence.mcp_proxy.transport.session import Account
 from tests.support.mcp_peers import mcp_server
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.mcp_peers.oauth_provider import Provider
@@ -95,10 +95,13 @@ def test_a_new_token_is_the_same_account_if_it_names_its_user_and_else_may_be() 
     provider = Provider()
     provider.issuer = "https://issuer.example"
     ada, again, bob = (account(SHOP_TOKEN=provider.token_of(user)) for user in ("ada", "ada", "bob"))
-    assert (ada == again, ada.stable_name == bob.stable_name) == (True, False)
+    assert (ada == again, ada.identity_digest == bob.identity_digest) == (True, False)
     old, new = (account(API_KEY=secret, DB_URL=f"postgres://ada:{secret}@host/shop") for secret in ("old", "new"))
-    assert (old.name == new.name, old.stable_name == new.stable_name) == (False, True)
-    assert old.stable_name != account(API_KEY="old", DB_URL="postgres://bob:old@host/shop").stable_name
+    assert (old.credentials_digest == new.credentials_digest, old.identity_digest == new.identity_digest) == (
+        False,
+        True,
+    )
+    assert old.identity_digest != account(API_KEY="old", DB_URL="postgres://bob:old@host/shop").identity_digest
 
 
 def test_a_person_takes_a_success_back_in_its_own_account(shop: Fence) -> None:

@@ -39,7 +39,7 @@ class CallInRange:
         decision = decided.decision
         view = self.view
         is_first_in_range = view.status is None
-        view.take(decision)
+        view.apply(decision)
         if decision.dispatch is not None:
             self.epoch_start_ms[decision.dispatch.epoch] = decision.input.timestamp_ms
         if decision.verdict is Verdict.COMMIT and decision.event is EventType.COMPENSATION:
@@ -53,7 +53,9 @@ class CallInRange:
         self.escalated_since = _update_wait_start(view.status is Status.ESCALATED, self.escalated_since, now)
         # The view knows of a reported effect only from the decision that reports it, so that is in the range.
         exactly_now = WaitStart(decided.timestamp_ms, may_predate_range=False)
-        self.reported_since = _update_wait_start(view.reported_in_epoch is not None, self.reported_since, exactly_now)
+        self.reported_since = _update_wait_start(
+            view.unhandled_effect_epoch is not None, self.reported_since, exactly_now
+        )
 
     @property
     def is_settled(self) -> bool:

@@ -1,6 +1,6 @@
 """Tracks the calls that currently need an operator, such as a booking whose undo keeps failing.
 
-`watch`, `resolve` and the console show a summary (`Story`) of each. To avoid reading the whole log, `EscalatedCalls`:
+`watch`, `resolve` and the console show a summary of each. To avoid reading the whole log, `EscalatedCalls`:
 
 1. Starts from the latest snapshot of unfinished calls or, failing that, from the epoch table, the compacted topic with
    each call's state (`_load_partition`).
@@ -22,7 +22,8 @@ from epochfence.log.interface import Bounds, LiveHistory, LogRecord, SearchableH
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.stories import State, Story, state_after, state_of_record
+from epochfence.stories import State, state_after, state_of_record
+from epochfence.stories.story import CallSummary
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, is_ledger_row
 from epochfence.wire.errors import DecodeError
 
@@ -59,13 +60,13 @@ class EscalatedCalls:
 
     def __init__(self, log: LogSource) -> None:
         self._log = log
-        self._summaries: dict[str, Story] = {}
+        self._summaries: dict[str, CallSummary] = {}
         self._calls_to_load: dict[str, int] = {}
         """call_id -> the timestamp of one of its decisions, which limits how far back the log is searched."""
         self._tailer = DecisionTailer(log, {partition: self._load_partition(partition) for partition in log.partitions})
 
     @property
-    def summaries(self) -> list[Story]:
+    def summaries(self) -> list[CallSummary]:
         return sorted(self._summaries.values(), key=lambda summary: summary.changed_at_ms)
 
     def _load_partition(self, partition: int) -> int:
@@ -109,7 +110,7 @@ class EscalatedCalls:
                 self._summaries[_get_id_to_resolve(summary)] = summary
         self._calls_to_load.clear()
 
-    def read_summaries(self, call_ids: Collection[str], since_ms: int) -> list[Story]:
+    def read_summaries(self, call_ids: Collection[str], since_ms: int) -> list[CallSummary]:
         """Read current summaries of these calls, escalated or not, if they have a decision since `since_ms`."""
         return read_summaries(self._log, call_ids, max(0, since_ms - MAX_CLOCK_SKEW_MS))
 
@@ -127,7 +128,7 @@ class EscalatedCalls:
         elif summary.is_about(decision):
             # Copy before mutating: another thread may be rendering it.
             summary = self._summaries[decision.call_id] = replace(summary)
-            summary.take(decision)
+            summary.apply(decision)
             is_escalated = summary.state is State.NEEDS_A_PERSON
         else:
             is_escalated = False  # a later call has reused the id
@@ -135,13 +136,13 @@ class EscalatedCalls:
             del self._summaries[decision.call_id]
 
 
-def _get_id_to_resolve(summary: Story) -> str:
+def _get_id_to_resolve(summary: CallSummary) -> str:
     """A success is rolled back by a second call. Both share one summary, and the operator resolves the second."""
     return summary.undo_call_id or summary.call_id
 
 
-def _with_latest_undo_failure(summary: Story, decision: Decision) -> Story:
-    attempt = Story.of(decision.call_id, [decision])
+def _with_latest_undo_failure(summary: CallSummary, decision: Decision) -> CallSummary:
+    attempt = CallSummary.from_decisions(decision.call_id, [decision])
     if attempt.undo_failed_at_ms is not None:
         summary = replace(summary, undo_failed_at_ms=attempt.undo_failed_at_ms)
     # Calls are grouped by their latest error, which must match what `resolve --cause` sees.

@@ -100,8 +100,8 @@ class OutcomeFilter(NamedTuple):
         return (
             (self.tool is None or matches_tool_name(view.tool, self.tool))
             and self.state in (None, view.state)
-            and (view.is_unchecked or not self.unanswered)
-            and (view.is_finished or not self.finished)
+            and (view.is_outcome_unverified or not self.unanswered)
+            and (view.is_recovered or not self.finished)
             and (view.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON) or not self.unresolved)
         )
 
@@ -156,7 +156,7 @@ class CallIndex:
             # incarnation that no other call has.
             self._rekey_previous(key, _NEVER_OPENED - decision.seq)
         view = self._pop_or_load_view(key, decision) or CallView(decision.call_id)
-        view.take(decision)
+        view.apply(decision)
         if not view.has_state:  # no decision in the range has changed its state yet
             return
         if view.status is Status.INFLIGHT:
@@ -294,8 +294,20 @@ def _is_first_of_call(decision: Decision) -> bool:
 
 def _to_columns(view: CallView) -> tuple[object, ...]:
     """Return the non-key columns of a row in `others`."""
-    columns = view.tool, view.state, format_group_reason(view), view.is_unchecked, view.is_finished, view.began_ms
-    return *columns, is_undo(view.call_id), to_undo_id(view.call_id) if view.is_success else None, pickle.dumps(view)
+    columns = (
+        view.tool,
+        view.state,
+        format_group_reason(view),
+        view.is_outcome_unverified,
+        view.is_recovered,
+        view.began_ms,
+    )
+    return (
+        *columns,
+        is_undo(view.call_id),
+        to_undo_id(view.call_id) if view.has_accepted_success else None,
+        pickle.dumps(view),
+    )
 
 
 @contextmanager

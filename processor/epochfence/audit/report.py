@@ -29,10 +29,10 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Status, Verdict
 from epochfence.simulation.last_writer import LastWriter
-from epochfence.stories import Story
 from epochfence.stories.call_view import CallView
 from epochfence.stories.repeated_undos import RepeatedUndoDetector
 from epochfence.stories.states import State
+from epochfence.stories.story import CallSummary
 from epochfence.wire.codec import build_event_decoders
 from epochfence.wire.routing import key_of, partition_for_key
 from epochfence.wire.schemas import INPUT_TOPICS
@@ -317,7 +317,7 @@ class Report:
     file_name: str | None = None
     """Set if the log is a SQLite file."""
     has_all_partitions: bool = False
-    escalated_before: list[Story] = field(default_factory=list)
+    escalated_before: list[CallSummary] = field(default_factory=list)
     """Calls still escalated from before the range. Filled in by `add_earlier_escalations`."""
 
     @property
@@ -627,7 +627,7 @@ class _PartitionTally:
             self._count_last_state(call)
             self._append_if_waiting(call, call.unsettled_since, report.unsettled)
             self._append_if_waiting(call, call.escalated_since, report.escalated)
-            reported = report.flagged if call.view.is_only_flagged else report.reported
+            reported = report.flagged if call.view.needs_manual_undo else report.reported
             self._append_if_waiting(call, call.reported_since, reported)
         report.orphaned_effects += self._orphans.values()
         report.double_compensations += self._double_compensations.values()
@@ -665,7 +665,7 @@ class _PartitionTally:
         if call.view.status is not None:
             self._report.standing[call.view.status] += 1
         self._report.epochs_per_call[call.view.live_epoch] += 1
-        if call.view.was_not_final:
+        if call.view.succeeded_after_undo:
             self.non_final_undos.append((call.view.tool or None, call.compensation_offset))
 
     def _count_commit(self, view: CallView, open_to_commit_ms: int) -> None:

@@ -5,7 +5,7 @@ To find "order 4711", `find_calls` takes three steps:
 1. Scan the events' ids, labels, arguments, results and errors. Matches go into a temporary SQLite index, so memory use
    does not grow with the log.
 2. Pick the newest candidates from the index.
-3. Read their summaries (`Story`), and filter these by tool and state.
+3. Read their summaries, and filter these by tool and state.
 """
 
 from collections.abc import Collection, Iterator
@@ -24,9 +24,9 @@ from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.conventions.relations import RESERVED_LABELS
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.ledgers import is_ledger_request
-from epochfence.stories import Story
 from epochfence.stories.bodies import decode_call_arguments, format_body
 from epochfence.stories.sentences import matches_tool_name, short_tool_name
+from epochfence.stories.story import CallSummary
 from epochfence.text.printable import printable
 from epochfence.wire.call_uuid import derive_call_uuid
 from epochfence.wire.codec import build_event_decoders
@@ -40,7 +40,7 @@ _NO_FILTER = OutcomeFilter()
 
 
 class SearchResult(NamedTuple):
-    summaries: list[Story]
+    summaries: list[CallSummary]
     """The newest matching calls, ordered by start time."""
     total: int
     partial_matches: int = 0
@@ -114,7 +114,9 @@ def _pick_newest_matches(
     return _Candidates(newest, total, partial_matches)
 
 
-def _read_filtered_summaries(log: LogSource, calls: list[tuple[str, int]], call_filter: OutcomeFilter) -> list[Story]:
+def _read_filtered_summaries(
+    log: LogSource, calls: list[tuple[str, int]], call_filter: OutcomeFilter
+) -> list[CallSummary]:
     since_ms = max(0, min((timestamp_ms for _, timestamp_ms in calls), default=0) - MAX_CLOCK_SKEW_MS)
     return list(filter(call_filter.matches, read_summaries(log, [call_id for call_id, _ in calls], since_ms)))
 

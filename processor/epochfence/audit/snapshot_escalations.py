@@ -17,8 +17,9 @@ from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.snapshots import LocatedSnapshot, fetch_snapshot_work
 from epochfence.protocol.conventions.relations import is_undo, parse_success_seq
 from epochfence.protocol.decisions import Decision
-from epochfence.stories import State, Story
+from epochfence.stories import State
 from epochfence.stories.call_view import CallView
+from epochfence.stories.story import CallSummary
 from epochfence.wire.routing import partition_for_key
 
 
@@ -28,7 +29,7 @@ class SnapshotEscalations(NamedTuple):
     `calls_to_reload` has the id and a timestamp of each that could not be summarized. The caller must scan for those.
     """
 
-    summaries: list[Story]
+    summaries: list[CallSummary]
     calls_to_reload: dict[str, int]
     next_offset: int
 
@@ -57,8 +58,8 @@ def _summarize_calls(
     partition: int,
     located: LocatedSnapshot,
     calls: list[list[CommittedDecision]],
-) -> dict[str, Story]:
-    """Return a summary (`Story`) by call_id, leaving out the calls whose history cannot be fetched."""
+) -> dict[str, CallSummary]:
+    """Return a summary by call_id, leaving out the calls whose history cannot be fetched."""
     decisions: list[Decision] = []
     for call_decisions in calls:
         with suppress(EpochfenceError):
@@ -91,7 +92,8 @@ def _group_escalated_calls(decisions: list[CommittedDecision]) -> list[list[Comm
     return [
         call_decisions
         for call_id, call_decisions in by_call.items()
-        if CallView.of(call_id, (committed.decision for committed in call_decisions)).state is State.NEEDS_A_PERSON
+        if CallView.from_decisions(call_id, (committed.decision for committed in call_decisions)).state
+        is State.NEEDS_A_PERSON
     ]
 
 
@@ -102,16 +104,16 @@ def _fetch_full_history(point_lookup: PointLookup, call_decisions: list[Committe
     return [committed.decision for committed in earlier + call_decisions]
 
 
-def _merge_with_undo_target(log: ClusterSource, point_lookup: PointLookup, undo: Story) -> Story | None:
+def _merge_with_undo_target(log: ClusterSource, point_lookup: PointLookup, undo: CallSummary) -> CallSummary | None:
     """A success is rolled back by a separate undo call. Merge the two. Return None if the success is not found."""
     seq = parse_success_seq(undo.labels)
-    if not seq or undo.undoes is None:
+    if not seq or undo.undo_target_id is None:
         return None
-    partition = partition_for_key(undo.undoes.encode(), log.facts.partition_count)
+    partition = partition_for_key(undo.undo_target_id.encode(), log.facts.partition_count)
     with suppress(EpochfenceError):
         committed = point_lookup.fetch_decision(partition, seq)
-        if committed.decision.call_id == undo.undoes and committed.decision.incarnation is not None:
+        if committed.decision.call_id == undo.undo_target_id and committed.decision.incarnation is not None:
             decisions = _fetch_full_history(point_lookup, [committed])
             target = build_summaries(fetch_input_events(log, partition, decisions))[-1]
-            return target.with_undo(undo) if target.is_success else None
+            return target.with_undo(undo) if target.has_accepted_success else None
     return None

@@ -1,7 +1,7 @@
 """Answer "what happened to this call?" for the audit commands, from the log alone, even after the call has expired.
 
 Say a booking succeeded on Monday and was rolled back on Tuesday. The log has two calls, the booking and a separate
-*undo call*, each with several decisions. The operator wants one summary (a `Story`): "undone". `read_summaries` builds
+*undo call*, each with several decisions. The operator wants one summary: "undone". `read_summaries` builds
 it:
 
 1. `_read_unmerged` reads the decisions of both calls, and `build_summaries` folds them into one summary each.
@@ -27,7 +27,8 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
 from epochfence.replay.sealed_runs import decode_logged_decision
-from epochfence.stories import State, Story
+from epochfence.stories import State
+from epochfence.stories.story import CallSummary
 from epochfence.wire.codec import OutputDecoder, build_event_decoders
 from epochfence.wire.routing import key_of, partition_for_key
 
@@ -38,7 +39,7 @@ _MAX_NESTING_DEPTH = 4
 
 def read_summaries(
     log: LogSource, call_ids: Collection[str], since_ms: int | None = None, last_seqs: Mapping[int, int] | None = None
-) -> list[Story]:
+) -> list[CallSummary]:
     """Read the summaries of these calls, ordered by start time. A call's id or its undo call's id both select it.
 
     `since_ms` selects only calls with a decision since then, but their full history is still read. `last_seqs` cuts the
@@ -50,32 +51,38 @@ def read_summaries(
     return _load_parent_states(log, _merge_with_undo_targets(log, summaries))
 
 
-def _merge_with_undo_targets(log: LogSource, selected: list[Story]) -> list[Story]:
+def _merge_with_undo_targets(log: LogSource, selected: list[CallSummary]) -> list[CallSummary]:
     """Like `merge_undos`, but first read the calls that are rolled back by a selected undo call and are missing.
 
     A search since Tuesday, for example, selects the undo call without its target, Monday's booking.
     """
     selected_keys = {(summary.call_id, summary.incarnation) for summary in selected}
 
-    def is_selected(summary: Story) -> bool:
+    def is_selected(summary: CallSummary) -> bool:
         return (summary.call_id, summary.incarnation) in selected_keys
 
     # Merging absorbs each undo call whose target is present. Those that remain name their target in `undoes`.
-    missing_target_ids = {summary.undoes for summary in merge_undos(selected) if summary.undoes is not None}
+    missing_target_ids = {
+        summary.undo_target_id for summary in merge_undos(selected) if summary.undo_target_id is not None
+    }
     candidates = _read_unmerged(log, missing_target_ids, since_ms=None)
     merged = merge_undos(selected + [summary for summary in candidates if not is_selected(summary)])
     # The candidates include every incarnation of those ids. Only the real targets have gained an `undo_call_id`.
     return [summary for summary in merged if summary.undo_call_id or is_selected(summary)]
 
 
-def _load_parent_states(log: LogSource, summaries: list[Story]) -> list[Story]:
-    """Set `outer_state` on each successful call that has an ancestor being undone or waiting for an operator.
+def _load_parent_states(log: LogSource, summaries: list[CallSummary]) -> list[CallSummary]:
+    """Set `parent_state` on each successful call that has an ancestor being undone or waiting for an operator.
 
-    Such a call's own decisions say only "done", which would hide that it may be about to be undone. `Story.outer` is
-    the parent's id. Each iteration reads one level of ancestors for all summaries at once.
+    Such a call's own decisions say only "done", which would hide that it may be about to be undone.
+    Each iteration reads one level of ancestors for all summaries at once.
     """
-    pending = [(summary, summary.outer) for summary in summaries if summary.is_success and summary.outer is not None]
-    ancestors: list[Story] = []
+    pending = [
+        (summary, summary.parent_id)
+        for summary in summaries
+        if summary.has_accepted_success and summary.parent_id is not None
+    ]
+    ancestors: list[CallSummary] = []
     fetched_ids: set[str] = set()
     for _ in range(_MAX_NESTING_DEPTH):
         if not pending:
@@ -84,7 +91,7 @@ def _load_parent_states(log: LogSource, summaries: list[Story]) -> list[Story]:
         new_ids = {call_id for _, parent in pending for call_id in (parent, to_undo_id(parent))} - fetched_ids
         fetched_ids |= new_ids
         ancestors += _read_unmerged(log, new_ids, since_ms)
-        by_id: dict[str, list[Story]] = {}
+        by_id: dict[str, list[CallSummary]] = {}
         for summary in merge_undos(ancestors):
             by_id.setdefault(summary.call_id, []).append(summary)
         next_level = []
@@ -93,16 +100,16 @@ def _load_parent_states(log: LogSource, summaries: list[Story]) -> list[Story]:
             if parent is None:
                 continue
             if parent.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON):
-                summary.outer_state = parent.state
-            elif parent.is_success and parent.outer is not None:
-                next_level.append((summary, parent.outer))
+                summary.parent_state = parent.state
+            elif parent.has_accepted_success and parent.parent_id is not None:
+                next_level.append((summary, parent.parent_id))
         pending = next_level
     return summaries
 
 
-def merge_undos(summaries: Iterable[Story]) -> list[Story]:
+def merge_undos(summaries: Iterable[CallSummary]) -> list[CallSummary]:
     """Merge each undo call into the successful call that it rolls back, and sort by start time."""
-    by_undo_id: dict[str, list[Story]] = {}
+    by_undo_id: dict[str, list[CallSummary]] = {}
     unmatched_undos = []
     # Undo calls sort last, so that all possible targets are indexed before the first one is looked up.
     for summary in sorted(summaries, key=lambda summary: (is_undo(summary.call_id), summary.began_ms)):
@@ -111,15 +118,15 @@ def merge_undos(summaries: Iterable[Story]) -> list[Story]:
             continue
         calls = by_undo_id.get(summary.call_id, [])
         target = _find_undo_target(summary, calls)
-        if target is not None and target.is_success:
+        if target is not None and target.has_accepted_success:
             calls[calls.index(target)] = target.with_undo(summary)
         else:
             unmatched_undos.append(summary)
     merged = chain(*by_undo_id.values(), unmatched_undos)
-    return sorted(merged, key=lambda summary: (summary.began_ms, summary.outer is not None))
+    return sorted(merged, key=lambda summary: (summary.began_ms, summary.parent_id is not None))
 
 
-def _find_undo_target(undo: Story, calls: Sequence[Story]) -> Story | None:
+def _find_undo_target(undo: CallSummary, calls: Sequence[CallSummary]) -> CallSummary | None:
     """Pick the incarnation that an undo call rolls back. If its labels do not name one, go by its start time."""
     target_label = parse_undo_order(undo.labels)
     if target_label is None:
@@ -127,7 +134,7 @@ def _find_undo_target(undo: Story, calls: Sequence[Story]) -> Story | None:
     return next((call for call in calls if call.incarnation == target_label.incarnation), None)
 
 
-def _find_incarnation_at(timestamp_ms: int, oldest_first: Sequence[Story]) -> Story | None:
+def _find_incarnation_at(timestamp_ms: int, oldest_first: Sequence[CallSummary]) -> CallSummary | None:
     """Return the incarnation that was current at `timestamp_ms`, allowing for clock skew."""
     started = [call for call in oldest_first if call.began_ms <= timestamp_ms]
     if started:
@@ -135,29 +142,29 @@ def _find_incarnation_at(timestamp_ms: int, oldest_first: Sequence[Story]) -> St
     return next((call for call in oldest_first if call.began_ms <= timestamp_ms + MAX_CLOCK_SKEW_MS), None)
 
 
-def build_summaries(decisions_and_events: Iterable[tuple[Decision, Event | None]]) -> list[Story]:
+def build_summaries(decisions_and_events: Iterable[tuple[Decision, Event | None]]) -> list[CallSummary]:
     """Build one summary per incarnation from a partition's decisions."""
-    summaries: list[Story] = []
-    latest_by_id: dict[str, Story] = {}
+    summaries: list[CallSummary] = []
+    latest_by_id: dict[str, CallSummary] = {}
     for decision, event in decisions_and_events:
         if decision.status is None:  # the decision carries no call state
             continue
         summary = latest_by_id.get(decision.call_id)
         if summary is None or not summary.is_continued_by(decision):
-            summary = latest_by_id[decision.call_id] = Story(decision.call_id)
+            summary = latest_by_id[decision.call_id] = CallSummary(decision.call_id)
             summaries.append(summary)
-        summary.take(decision, event)  # applies the decision
+        summary.apply(decision, event)
     return summaries
 
 
 def _read_unmerged(
     log: LogSource, call_ids: Collection[str], since_ms: int | None, last_seqs: Mapping[int, int] | None = None
-) -> list[Story]:
+) -> list[CallSummary]:
     """Read the summaries of exactly these ids, without merging undo calls. For the limits, see `read_summaries`."""
     keys_by_partition: dict[int, set[bytes]] = {}
     for key in map(str.encode, call_ids):
         keys_by_partition.setdefault(partition_for_key(key, log.facts.partition_count), set()).add(key)
-    summaries: list[Story] = []
+    summaries: list[CallSummary] = []
     for partition in keys_by_partition.keys() & log.partitions.keys():
         decisions = _read_full_histories(log, partition, keys_by_partition[partition], since_ms)
         if last_seqs is not None:
@@ -225,7 +232,7 @@ def _needs_event(decision: Decision) -> bool:
     return decision.verdict is Verdict.OPEN or decision.outcome is Outcome.FAILED
 
 
-def read_conversation(log: LogSource, conversation: str, within: TimeRange) -> list[Story]:
+def read_conversation(log: LogSource, conversation: str, within: TimeRange) -> list[CallSummary]:
     """Read the summaries of a conversation's calls that opened in the range. Raises like `read_summaries`.
 
     This scans `tool-calls` for their ids first. A ToolCall names its conversation in a label or as part of its call id.
@@ -259,7 +266,7 @@ def read_conversation(log: LogSource, conversation: str, within: TimeRange) -> l
     return _filter_incarnations(offsets, summaries)
 
 
-def _filter_incarnations(offsets: dict[str, list[int]], summaries: list[Story]) -> list[Story]:
+def _filter_incarnations(offsets: dict[str, list[int]], summaries: list[CallSummary]) -> list[CallSummary]:
     """Keep only the incarnations to which the conversation's ToolCalls, at `offsets`, belong.
 
     Reading by call_id also finds uses of the id in other conversations or at other times. If an id was opened at

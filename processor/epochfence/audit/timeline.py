@@ -26,7 +26,7 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Cause, EventType
 from epochfence.replay.sealed_runs import decode_logged_decision
-from epochfence.stories import Story
+from epochfence.stories.story import CallSummary
 from epochfence.wire.codec import OutputDecoder, build_event_decoders
 from epochfence.wire.jsonl import to_json
 from epochfence.wire.routing import partition_for_key
@@ -130,7 +130,7 @@ class Timeline:
     """Describes a missing decision after the last moment, which may have been about this call."""
     decided: tuple[Decision, ...] = ()
     """All decisions read for this call_id, including state queries."""
-    story: Story | None = None
+    story: CallSummary | None = None
     """The summary of the latest incarnation, or None if no decision shows its state."""
 
     @property
@@ -264,7 +264,7 @@ def read_timelines(
     return _load_rollback_states(log, timelines) if within.until_ms is None else timelines
 
 
-def _summarize_latest_incarnation(moments: Iterable[Moment]) -> Story | None:
+def _summarize_latest_incarnation(moments: Iterable[Moment]) -> CallSummary | None:
     summaries = build_summaries((moment.decision, moment.event) for moment in moments)
     return summaries[-1] if summaries and summaries[-1].has_state else None
 
@@ -275,10 +275,12 @@ def _load_rollback_states(log: LogSource, timelines: dict[str, Timeline]) -> dic
     A rollback is logged under another call_id, so the call's own decisions do not show it.
     """
     summaries = {call_id: timeline.story for call_id, timeline in timelines.items()}
-    succeeded = {call_id: summary for call_id, summary in summaries.items() if summary and summary.is_success}
+    succeeded = {call_id: summary for call_id, summary in summaries.items() if summary and summary.has_accepted_success}
     since_ms = max(0, min((summary.changed_at_ms for summary in succeeded.values()), default=0) - MAX_CLOCK_SKEW_MS)
     # Without a parent (`outer`), only its own undo call can roll a call back. Either id yields the call's summary.
-    ids_to_read = [to_undo_id(call_id) if summary.outer is None else call_id for call_id, summary in succeeded.items()]
+    ids_to_read = [
+        to_undo_id(call_id) if summary.parent_id is None else call_id for call_id, summary in succeeded.items()
+    ]
     for summary in read_summaries(log, ids_to_read, since_ms):
         if summary.call_id in succeeded and summary.incarnation == succeeded[summary.call_id].incarnation:
             timelines[summary.call_id] = replace(timelines[summary.call_id], story=summary)

@@ -1,4 +1,4 @@
-"""Terminal rendering of call summaries (`Story`) for `audit find`, `audit conversation` and `audit timeline`."""
+"""Terminal rendering of call summaries for `audit find`, `audit conversation` and `audit timeline`."""
 
 import sys
 from collections.abc import Iterable, Iterator
@@ -11,9 +11,9 @@ from epochfence.audit.render.sections import FieldKind, iter_summary_fields
 from epochfence.cli._line_printer import LinePrinter, format_utc_time, no_wrap, truncate
 from epochfence.cli._streams import print_json
 from epochfence.cli._styles import STATE_STYLES
-from epochfence.stories import Story
 from epochfence.stories.bodies import format_body
 from epochfence.stories.commands import suggest_commands
+from epochfence.stories.story import CallSummary
 from epochfence.text.printable import printable
 
 _LABEL_WIDTH = 13
@@ -22,7 +22,7 @@ _DETAILED_BODY_WIDTH = 2_000
 
 
 def print_summaries(
-    summaries: Iterable[Story], log_options: str, *, as_json: bool, show_conversation: bool = True
+    summaries: Iterable[CallSummary], log_options: str, *, as_json: bool, show_conversation: bool = True
 ) -> None:
     """Print a paragraph, or a line of JSON, for each call."""
     printer = LinePrinter()
@@ -39,7 +39,7 @@ def print_summaries(
             printer.print_text(line)
 
 
-def render_fields(summary: Story, *, show_conversation: bool = True, detailed: bool = False) -> Iterator[Text]:
+def render_fields(summary: CallSummary, *, show_conversation: bool = True, detailed: bool = False) -> Iterator[Text]:
     """Yield the conversation, labels, arguments and result. `detailed` adds the tool and key, and truncates less."""
     max_width = _DETAILED_BODY_WIDTH if detailed else _BRIEF_BODY_WIDTH
     for name, value, kind in iter_summary_fields(summary, detailed=detailed, conversation=show_conversation):
@@ -48,7 +48,7 @@ def render_fields(summary: Story, *, show_conversation: bool = True, detailed: b
             yield _render_field(name, text)
 
 
-def render_suggested_commands(summary: Story) -> Iterator[Text]:
+def render_suggested_commands(summary: CallSummary) -> Iterator[Text]:
     for suggestion in suggest_commands(summary):
         yield Text(f"  {suggestion.when}:")
         yield no_wrap(f"    {suggestion.command}")

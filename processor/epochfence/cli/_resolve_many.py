@@ -35,10 +35,11 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
-from epochfence.stories import State, Story, state_after
+from epochfence.stories import State, state_after
 from epochfence.stories.causes import describe_escalation
 from epochfence.stories.commands import format_tool_option, shell_quote
 from epochfence.stories.resolutions import describe_resolution
+from epochfence.stories.story import CallSummary
 from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import encode_decision_line
@@ -144,7 +145,7 @@ def _describe_outcome(decision: Decision) -> str:
     if state in (State.UNDONE, State.KEPT):
         return describe_resolution(decision)
     outcome = "still being undone" if state is State.BEING_UNDONE else str(state or "not resolved")
-    error = Story.of(decision.call_id, [decision]).undo_error
+    error = CallSummary.from_decisions(decision.call_id, [decision]).undo_error
     return f"{outcome}. The undo failed: {error}" if error else outcome
 
 
@@ -313,11 +314,11 @@ def _print_calls(
             printer.print_text(line)
 
 
-def _describe_effects(summaries: Sequence[Story]) -> Iterator[str]:
+def _describe_effects(summaries: Sequence[CallSummary]) -> Iterator[str]:
     """Warn --done users of possible effects. Unlike a `CallRecord`, a summary tells a late success from an error."""
     succeeded = sum(summary.tool_outcome is Outcome.SUCCESS for summary in summaries)
     if succeeded:
         yield f"the tool has reported a success for {succeeded:,} of them: `epochfence audit find` shows which"
-    in_doubt = sum(not summary.is_answered for summary in summaries)
+    in_doubt = sum(not summary.has_definite_outcome for summary in summaries)
     if in_doubt:
         yield f"the tool never said whether it had an effect for {in_doubt:,} of them: check the backend"

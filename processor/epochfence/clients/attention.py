@@ -1,7 +1,7 @@
 """Alert the application when a call is *escalated*: left to an operator, for example because its undo keeps failing.
 
-The alert goes to the application log and to the user's `on_attention` callback, which receives the call's summary
-(`Story`). It must arrive at least once, even across a crash. The compensator, which consumes the processor's decisions,
+The alert goes to the application log and to the user's `on_attention` callback, which receives the call's summary.
+It must arrive at least once, even across a crash. The compensator, which consumes the processor's decisions,
 drives `AlertNotifier`:
 
 1. `resume_from` at startup.
@@ -28,15 +28,15 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Action, EventType
-from epochfence.stories import Story
 from epochfence.stories.call_view import CallView
 from epochfence.stories.commands import format_command
 from epochfence.stories.states import State, state_after
+from epochfence.stories.story import CallSummary
 from epochfence.system.asyncio_compat import timeout
 
 log = Logger()
 
-AttentionFunction = Callable[[Story], object]
+AttentionFunction = Callable[[CallSummary], object]
 """A coroutine function, or a plain function, which runs in a thread."""
 
 _HISTORY_TIMEOUT_S = 30.0
@@ -48,7 +48,7 @@ class _WithAllClear:
     on_attention: AttentionFunction
     on_all_clear: AttentionFunction
 
-    async def __call__(self, summary: Story) -> None:
+    async def __call__(self, summary: CallSummary) -> None:
         await call_function(self.on_attention if summary.state.is_open else self.on_all_clear, summary)
 
 
@@ -121,14 +121,14 @@ class AlertNotifier:
         view = self._view_by_call_id.get(decision.call_id)
         if view is None or not view.is_continued_by(decision):  # untracked, or its call_id was reused
             self._apply_untracked(committed)
-        elif view.take(decision):  # applies it, and returns whether the state changed
+        elif view.apply(decision):  # returns whether the state changed
             self._on_state_change(view, committed)
 
     def _apply_untracked(self, committed: CommittedDecision) -> None:
         decision = committed.decision
         state = state_after(decision)  # None if the decision changes nothing
         if state is State.NEEDS_A_PERSON and self._handles_tool(decision.tool or ""):
-            view = self._view_by_call_id[decision.call_id] = CallView.of(decision.call_id, [decision])
+            view = self._view_by_call_id[decision.call_id] = CallView.from_decisions(decision.call_id, [decision])
             self._on_state_change(view, committed)
         elif state is not None and self.needs_finished_calls and self._handles_tool(decision.tool or ""):
             self._clear_alert_from_before_restart(committed, state)
@@ -221,7 +221,7 @@ class AlertNotifier:
     async def _deliver_all_clear(self, committed: CommittedDecision) -> AlertOutcome:
         call_id = committed.decision.call_id
         summary = await fetch_summary(self._connection, committed)
-        was_escalated = call_id in self._owed_all_clear or summary.has_needed_a_person
+        was_escalated = call_id in self._owed_all_clear or summary.was_escalated
         if summary.state.is_open or not was_escalated:
             return AlertOutcome.UNNECESSARY
         if not await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary)):
@@ -231,7 +231,7 @@ class AlertNotifier:
             self._owed_all_clear.discard(call_id)
         return AlertOutcome.DELIVERED
 
-    async def _invoke_callback(self, committed: CommittedDecision, summary: Story | None) -> None:
+    async def _invoke_callback(self, committed: CommittedDecision, summary: CallSummary | None) -> None:
         assert self._callback is not None
         summary = summary or await fetch_summary(self._connection, committed)
         async with timeout(_CALLBACK_TIMEOUT_S):
@@ -248,16 +248,16 @@ def log_options(connection: Connection) -> str:
     return str(getattr(connection, "log_options", ""))
 
 
-async def fetch_summary(connection: Connection, committed: CommittedDecision) -> Story:
+async def fetch_summary(connection: Connection, committed: CommittedDecision) -> CallSummary:
     """Summarize a call up to this decision. The summary is partial if earlier records cannot be read in time."""
-    summary = Story(committed.decision.call_id, log_options=log_options(connection))
+    summary = CallSummary(committed.decision.call_id, log_options=log_options(connection))
     tool_call_offset = committed.decision.incarnation
     with suppress(EpochfenceError, TimeoutError):
         async with timeout(_HISTORY_TIMEOUT_S):
             if tool_call_offset is not None:
-                summary.take_tool_call(await connection.tool_call(committed.partition, tool_call_offset))
+                summary.apply_tool_call(await connection.tool_call(committed.partition, tool_call_offset))
             # The lambda is the stop condition, so all of them are read.
             for earlier in await as_log_reader(connection).decisions_before(committed, lambda _: False):
-                summary.take(earlier.decision)
-    summary.take(committed.decision)
+                summary.apply(earlier.decision)
+    summary.apply(committed.decision)
     return summary

@@ -272,7 +272,9 @@ class CallHistory:
     def _build_view(self, last: CommittedDecision, *extra: CommittedDecision) -> CallView:
         """Summarize the cached decisions and `extra`, up to and including `last`."""
         by_seq = {committed.decision.seq: committed.decision for committed in (*self._cache.values(), *extra, last)}
-        return CallView.of(self._call_id, (by_seq[seq] for seq in sorted(by_seq) if seq <= last.decision.seq))
+        return CallView.from_decisions(
+            self._call_id, (by_seq[seq] for seq in sorted(by_seq) if seq <= last.decision.seq)
+        )
 
     async def _fetch_result_payload(self, committed: CommittedDecision) -> bytes | None:
         """Only the committing decision carries the payload. Later ones refer to it by `commit_seq`."""
@@ -288,7 +290,10 @@ class CallHistory:
             history = await self._fetch_history_or_cached(_dispatches_undo)
         else:
             history = self._get_cached_prefix()
-        return CallView.of(self._call_id, (committed.decision for committed in history)).given_up_why or "unknown"
+        return (
+            CallView.from_decisions(self._call_id, (committed.decision for committed in history)).abort_reason
+            or "unknown"
+        )
 
     async def read_error_detail(self) -> str:
         """Return the detail text of the event that aborted the call, or "" if it is missing or unreadable."""

@@ -213,9 +213,9 @@ FORMER_NAMES = {
         server_of=create_server environment_for=resolve_environment headers_for=resolve_headers
         secret_for=resolve_client_secret""",
     "mcp_proxy.transport.session": """Message=RpcMessage PERSON_S=USER_INPUT_TIMEOUT_S
-        message_in=rpc.parse_message protocol_error=rpc.build_rpc_error FollowedTask=TrackedTask
+        message_in=rpc.parse_message protocol_error=rpc.build_rpc_error FollowedTask=task_registry.TrackedTask
         OURSELVES=rpc.PROXY_CLIENT_INFO OWN_ID=rpc.PROXY_ID_PREFIX ServerAnswer=ServerResponse
-        with_state=with_task_state""",
+        with_state=task_registry.with_task_state""",
     "mcp_proxy.transport.tasks": """RUNNING=RUNNING_STATUSES call_to_the_end=call_tool_and_wait
         is_handle=is_task_handle""",
     "mcp_proxy.transport.token_owners": """Login=StoredLogin NEW_TOKEN=TOKEN_UPDATE_METHOD

@@ -30,7 +30,8 @@ from epochfence.mcp_proxy.pipe import END_MARKER
 from epochfence.mcp_proxy.state_directory import DaemonFiles, get_daemon_files
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, OversizedLine, read_lines
 from epochfence.mcp_proxy.transport.servers import Handshake, ServerProcess, create_server, with_user
-from epochfence.mcp_proxy.transport.session import PassThrough, Session, TrackedTask
+from epochfence.mcp_proxy.transport.session import PassThrough, Session
+from epochfence.mcp_proxy.transport.task_registry import TrackedTask
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.inherited_state import MAX_INHERITED_FDS
 from epochfence.system.locks import try_lock, unlock
@@ -195,8 +196,8 @@ class Daemon:
         session.is_over_http = handshake.over_http
         session.on_tools = warnings.report_server_mismatches
         session.warn = warnings.report_possible_duplicate
-        session.tasks = self._fenced_tasks_by_account.setdefault(account.environment, {})
-        self._undo_sessions.register_client(config.server, account.environment, handshake, session)
+        session.mcp_tasks.fenced_by_id = self._fenced_tasks_by_account.setdefault(account.environment_digest, {})
+        self._undo_sessions.register_client(config.server, account.environment_digest, handshake, session)
         for notice in self._lingering_servers.build_notices(session):
             warn(f"{notice}\n")
         if isinstance(server, ServerProcess):

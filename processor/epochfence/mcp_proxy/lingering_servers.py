@@ -8,8 +8,9 @@ leave the call's effect unknown. The new client then gets a notice explaining wh
 import asyncio
 
 from epochfence.mcp_proxy.fence import result_notices
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.messages import TRANSPORT_ERROR, build_rpc_error, get_object, parse_message, to_line
-from epochfence.mcp_proxy.transport.session import Account, Session
+from epochfence.mcp_proxy.transport.session import Session
 
 
 class LingeringServers:
@@ -27,7 +28,11 @@ class LingeringServers:
 
     async def wait_for_closing(self, account: Account) -> None:
         """Wait for this account's servers that are shutting down. This takes a few seconds at most."""
-        tasks = [task for session, task in self._closing.items() if session.account.stable_name == account.stable_name]
+        tasks = [
+            task
+            for session, task in self._closing.items()
+            if session.account.identity_digest == account.identity_digest
+        ]
         if tasks:
             await asyncio.wait(tasks)
 
@@ -38,9 +43,9 @@ class LingeringServers:
             f"{', '.join(previous.running_tools)} has not answered. It is ended after `linger_s`, a minute by default. "
             f"If it blocks this instance, the user can end it now with `kill -9 -{pid}`. Its effect is then unknown."
             for previous, pid in self.pids.items()
-            if previous.is_disconnected
+            if (not previous.has_client or previous.presence.is_disconnected)
             and previous.last_call_s < session.started_at_s
-            and previous.account.stable_name == session.account.stable_name
+            and previous.account.identity_digest == session.account.identity_digest
             and previous.running_tools
         ]
 

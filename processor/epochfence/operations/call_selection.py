@@ -19,8 +19,8 @@ from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import UsageError
 from epochfence.operations.call_names import CallNameMatcher
 from epochfence.protocol.records import CallRecord
-from epochfence.stories import Story
 from epochfence.stories.causes import has_cause
+from epochfence.stories.story import CallSummary
 from epochfence.wire.routing import key_of, partition_for_key
 
 _TOKEN_PATTERN = re.compile(r"([0-9]{1,12})-([0-9a-f]{1,16}(?:\.[0-9a-f]{1,16})*)-[0-9a-f]{6}")
@@ -42,7 +42,7 @@ class EscalatedCall(NamedTuple):
 
     partition: int
     record: CallRecord
-    summary: Story
+    summary: CallSummary
 
     @property
     def seq(self) -> int:
@@ -105,7 +105,7 @@ def _find_newest_seqs(log: LogSource, calls: list[EscalatedCall]) -> list[int]:
     return seqs
 
 
-def _index_by_record_id(summaries: Iterable[Story]) -> dict[str, Story]:
+def _index_by_record_id(summaries: Iterable[CallSummary]) -> dict[str, CallSummary]:
     return {summary.undo_call_id or summary.call_id: summary for summary in summaries}
 
 
@@ -140,14 +140,14 @@ def _filter_reviewed(
     return [call for call in calls if call.record.call_id not in changed]
 
 
-def _is_unchanged(at_review: Story | None, current: Story, cause: str | None) -> bool:
+def _is_unchanged(at_review: CallSummary | None, current: CallSummary, cause: str | None) -> bool:
     """Return whether the dry run listed the call in its current state, ignoring further failed undo attempts."""
     if at_review is None or (cause is not None and not has_cause(at_review, cause)):
         return False
     return _comparison_key(at_review) == _comparison_key(current)
 
 
-def _comparison_key(summary: Story) -> tuple[object, ...]:
+def _comparison_key(summary: CallSummary) -> tuple[object, ...]:
     return summary.state, summary.changed_at_ms, summary.incarnation, summary.live_epoch, summary.answered_at_ms
 
 

@@ -1,6 +1,6 @@
 """`epochfence watch`: deliver an alert for each escalated call, at least once, to every receiver.
 
-A call is escalated when it needs an operator, and a `Story` is its summary. A receiver prints the alert, runs a command
+A call is escalated when it needs an operator. A receiver prints the alert, runs a command
 or calls a webhook.
 
 On startup, all currently escalated calls are alerted, so nothing is lost while no watcher runs. The optional state file
@@ -21,7 +21,7 @@ from epochfence.errors import UsageError
 from epochfence.operations.watch_receivers import AlertSubject, NotTakenError, Receiver
 from epochfence.operations.watch_rejections import RejectionAlert, RejectionWatcher
 from epochfence.protocol.conventions.relations import to_undo_id
-from epochfence.stories import Story
+from epochfence.stories.story import CallSummary
 from epochfence.system.backoff import backoff_delay
 from epochfence.system.files import replace_file
 
@@ -41,7 +41,7 @@ class _AlertId(NamedTuple):
     call_id: str
 
     @classmethod
-    def from_summary(cls, summary: Story) -> "_AlertId":
+    def from_summary(cls, summary: CallSummary) -> "_AlertId":
         return cls(summary.incarnation, summary.changed_at_ms, summary.call_id)
 
     @classmethod
@@ -82,7 +82,7 @@ class _ReceiverQueue:
         self.next_attempt_at_s = 0.0
 
     def get_pending(
-        self, active: Mapping[_AlertId, AlertSubject], closed: Mapping[_AlertId, Story]
+        self, active: Mapping[_AlertId, AlertSubject], closed: Mapping[_AlertId, CallSummary]
     ) -> dict[_AlertId, AlertSubject]:
         """Return the undelivered messages. All-clears go first, because a new alert may reuse the call id."""
         all_clears = {alert: closed[alert] for alert in self.uncleared.values() if alert in closed}
@@ -121,7 +121,7 @@ class AlertDispatcher:
         self._sends_all_clear = all_clear
         self._saved_state = _AlertState(set(), set()) if state_file is None else _load_state(state_file)
         self._queues = [_ReceiverQueue(receiver, self._saved_state) for receiver in receivers]
-        self._closed: dict[_AlertId, Story] = {}
+        self._closed: dict[_AlertId, CallSummary] = {}
         self._still_open: set[_AlertId] = set()
         """Inactive alerts whose undo was being retried when last checked. Skipped until a new decision arrives."""
         # Fail before sending any alert if the file is not writable.

@@ -1,6 +1,6 @@
 """Alert receivers for `epochfence watch`: a shell command and a webhook.
 
-An alert is about either a call that needs an operator (its summary is a `Story`) or rejected input events. An all-clear
+An alert is about either a call that needs an operator or rejected input events. An all-clear
 follows when an alerted call is closed.
 """
 
@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.operations.watch_rejections import RejectionAlert
-from epochfence.stories import Story
+from epochfence.stories.story import CallSummary
 from epochfence.text.printable import printable
 
 RECEIVER_TIMEOUT_S = 30.0
@@ -29,7 +29,7 @@ _HINT_BY_EXIT_CODE = {
 }
 _STDERR_FD = 2
 
-AlertSubject = Story | RejectionAlert
+AlertSubject = CallSummary | RejectionAlert
 Receiver = Callable[[AlertSubject], None]
 """Delivers one alert, or raises NotTakenError."""
 

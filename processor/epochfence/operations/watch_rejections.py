@@ -12,8 +12,9 @@ from typing import Any
 from epochfence.audit.archive import LogSource
 from epochfence.audit.rejected_inputs import RejectionGroup, add_to_groups, fetch_offset_ranges, read_rejected
 from epochfence.log.interface import Bounds
-from epochfence.stories import State, Story
+from epochfence.stories import State
 from epochfence.stories.rejections import RejectionKind
+from epochfence.stories.story import CallSummary
 from epochfence.system.clock import wall_clock_ms
 
 _HOUR_MS = 3_600_000
@@ -24,11 +25,11 @@ _POLL_INTERVAL_S = 3.0
 
 @dataclass
 class RejectionAlert:
-    """An alert for one kind of rejection. Mimics a call summary (`Story`), so receivers can treat both alike."""
+    """An alert for one kind of rejection. Mimics a call summary, so receivers can treat both alike."""
 
     group: RejectionGroup
     log_options: str = ""  # the CLI options that select this log
-    tool: str = ""  # this and `conversation` exist only to match `Story`
+    tool: str = ""  # this and `conversation` exist only to match `CallSummary`
     conversation: None = None
 
     @property
@@ -61,7 +62,7 @@ class RejectionAlert:
         timestamp_ms = self.group.newest.timestamp_ms
         state = {"outcome": str(State.NEEDS_A_PERSON), "opened_at_ms": timestamp_ms, "changed_at_ms": timestamp_ms}
         shared = {name: getattr(self, name) for name in ("call_id", "tool", "conversation", "cause", "command")}
-        return Story(self.call_id).to_json() | state | shared | self.group.to_json()
+        return CallSummary(self.call_id).to_json() | state | shared | self.group.to_json()
 
 
 class RejectionWatcher:

@@ -1,6 +1,6 @@
 """Derives the state of a tool call from the processor's decisions, and describes it to operators. No I/O.
 
-`Story.of(call_id, decisions).sentence` may read: "book timed out after 5 s and succeeded 2 s later. It is undone."
+A `Story.sentence` may read: "book timed out after 5 s and succeeded 2 s later. It is undone."
 
 - State: `call_data` holds what is known about one call, including one of the seven `states`. `call_view` folds
   decisions into it. `dispatches` and `progress` track the work that clients still have to do.

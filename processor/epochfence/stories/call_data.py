@@ -12,7 +12,7 @@ booking that times out:
 | its undo succeeds       | UNDONE       | `closed_by`                                |
 
 A given-up call can also end as KEPT, with its effect left in place. Either a person (`Closer.PERSON`) chooses that,
-or the agent's runtime (`Closer.FENCE`) accepts a late success, which it does for tools with `in_doubt="finish"`.
+or the agent's runtime (`Closer.AGENT`) accepts a late success, which it does for tools with `in_doubt="finish"`.
 
 A slow booking can also go through after its undo has closed the call. If the processor requests no second undo, it
 only *reports* that effect, and a person must act.
@@ -32,6 +32,7 @@ from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status
 from epochfence.stories.states import State, state_after_rollback
+from epochfence.system.attribute_alias import Alias
 
 
 @dataclass(slots=True)
@@ -57,8 +58,10 @@ class CallData:
     changed_at_ms: int = 0
     """The time of the last change of `state`."""
     given_up_at_ms: int | None = None
+    aborted_at_ms = Alias[int | None]("given_up_at_ms")
     given_up_by: str | None = None
     """`timeout`, `watchdog`, `cancelled`, `operator`, `error`, or `request` for a rollback."""
+    abort_cause = Alias[str | None]("given_up_by")
     tool_outcome: Outcome | None = None
     """SUCCESS or FAILURE if the tool sent an answer, on time or late. UNKNOWN if it raised."""
     answered_at_ms: int | None = None
@@ -70,18 +73,23 @@ class CallData:
     """False if the ToolCall or the process that runs undos says that the tool has no undo."""
     is_reported: bool = False
     """Whether there is a reported effect for which no undo has been requested yet."""
+    has_unhandled_effect = Alias[bool]("is_reported")
     is_only_flagged: bool = False
     """Whether a reported effect must be undone by hand, because the call was decided under the first protocol rules."""
+    needs_manual_undo = Alias[bool]("is_only_flagged")
     resolved_by: str | None = None
     """The unverified name that a person gave with `resolve --done` or `--keep`."""
+    operator_name = Alias[str | None]("resolved_by")
     note: str | None = None
     """That person's comment."""
     undo_call_id: str | None = None
     """The call that rolls back this successful call."""
     holds_up_others: bool = False
     """Whether its undo is part of a sequence (a rollback, or a parent's undo), so that others wait for it."""
+    blocks_other_undos = Alias[bool]("holds_up_others")
     outer_state: State | None = None
     """The state of an enclosing call that is being undone or is escalated, if this call succeeded."""
+    parent_state = Alias[State | None]("outer_state")
     log_options: str = ""
     """The CLI options that select this log, such as `--log file:shop.epochfence`."""
     seq: int = 0
@@ -105,12 +113,12 @@ class CallData:
         return relations.get_conversation(self.call_id, self.labels)
 
     @property
-    def outer(self) -> str | None:
+    def parent_id(self) -> str | None:
         """The id of the parent call, or None."""
         return relations.get_parent_id(self.call_id, self.labels)
 
     @property
-    def undoes(self) -> str | None:
+    def undo_target_id(self) -> str | None:
         """The id of the successful call that this call rolls back, or None."""
         return relations.get_undo_target(self.call_id, self.labels)
 
@@ -124,51 +132,55 @@ class CallData:
     did_not_start: bool = False
     is_finishing: bool = False
     """Whether the runtime is to complete the call after a timeout (`in_doubt="finish"`) instead of undoing it."""
+    uses_forward_recovery = Alias[bool]("is_finishing")
     answer_source: FinishedBy | None = None
     """How a success was obtained after the outcome had been unknown."""
+    recovery_source = Alias[FinishedBy | None]("answer_source")
     is_resent: bool = False
     """Whether the successful attempt was sent because a lookup had found no effect."""
     is_finished: bool = False
     """Whether the runtime accepted that success as the call's answer."""
+    is_recovered = Alias[bool]("is_finished")
     kept_answer_seq: int | None = None
     """If the runtime kept the call, the `seq` of the decision whose `dispatch.evidence` holds the answer."""
 
     @property
-    def has_tool(self) -> bool:
+    def executes_tool(self) -> bool:
         """False for an undo, a transaction and a rollback. They send no request of their own."""
         return not relations.is_undo(self.call_id) and relations.get_block_kind(self.call_id, self.tool) is None
 
     @property
-    def is_answered(self) -> bool:
+    def has_definite_outcome(self) -> bool:
         """Whether the tool sent a definite outcome. If not, its request may have landed after the undo."""
-        return self.tool_outcome in (Outcome.SUCCESS, Outcome.FAILURE) or not self.has_tool
+        return self.tool_outcome in (Outcome.SUCCESS, Outcome.FAILURE) or not self.executes_tool
 
     @property
-    def is_unchecked(self) -> bool:
+    def is_outcome_unverified(self) -> bool:
         """Whether the tool's outcome is unknown and no person has resolved the call."""
-        return not self.is_answered and self.closed_by is not Closer.PERSON
+        return not self.has_definite_outcome and self.closed_by is not Closer.PERSON
 
     @property
-    def is_under_way(self) -> bool:
+    def is_recovering(self) -> bool:
         """Whether the caller has stopped waiting, but the runtime is still waiting for the answer."""
-        return self.state is State.RUNNING and self.status is not Status.INFLIGHT and self.is_finishing
+        return self.state is State.RUNNING and self.status is not Status.INFLIGHT and self.uses_forward_recovery
 
     @property
-    def is_success(self) -> bool:
+    def has_accepted_success(self) -> bool:
         """Whether the call has an answer, and an effect that can be rolled back."""
-        return self.state is State.DONE or self.kept_by is Closer.FENCE
+        return self.state is State.DONE or self.kept_by is Closer.AGENT
 
     @property
-    def finished_by(self) -> FinishedBy | None:
+    def recovered_by(self) -> FinishedBy | None:
         """How `in_doubt="finish"` obtained the answer. None if it has not, or if the tool returned in time."""
-        if not self.is_finished:
+        if not self.is_recovered:
             return None
-        return self.answer_source or FinishedBy.LATE_ANSWER
+        return self.recovery_source or FinishedBy.LATE_ANSWER
 
     # ---- the undo ----------------------------------------------------------------------------------------------------
 
     given_up_why: str | None = None
     """Why the call was first given up, in text that is safe to show to a model."""
+    abort_reason = Alias[str | None]("given_up_why")
     undo_failure: UndoFailure | None = None
     """The kind of the undo's latest failure."""
     undo_failed_at_ms: int | None = field(default=None, metadata={"exclude": True})
@@ -177,6 +189,7 @@ class CallData:
     """Who closed the given-up call: its undo, a person or the runtime. Reset when a new epoch starts."""
     has_needed_a_person: bool = False
     """Whether the call was escalated to a person since it opened, or since a late effect reopened it."""
+    was_escalated = Alias[bool]("has_needed_a_person")
 
     @property
     def kept_by(self) -> Closer | None:
@@ -186,7 +199,7 @@ class CallData:
         return self.closed_by or Closer.PERSON
 
     @property
-    def refusal(self) -> str | None:
+    def undo_refusal(self) -> str | None:
         """The reason, if the undo declared that retrying cannot help now."""
         if self.undo_failure not in (UndoFailure.REFUSED, UndoFailure.INNER_NO_UNDO):
             return None
@@ -201,8 +214,10 @@ class CallData:
 
     reported_in_epoch: int | None = None
     """The live epoch at the latest report. Cleared when an undo in a later epoch succeeds."""
+    unhandled_effect_epoch = Alias[int | None]("reported_in_epoch")
     was_not_final: bool = False
     """Whether a success was reported after an undo had closed the call."""
+    succeeded_after_undo = Alias[bool]("was_not_final")
     has_arguments: bool = False
     lost_arguments: bool = False
     """Whether the processor dropped the arguments, which an undo needs, on closing the call. Its first rules did."""
@@ -235,7 +250,7 @@ class CallData:
         FAILED means that `undo` had no effect or never started, so the success is unchanged. An undo function that
         raises shows as BEING_UNDONE or NEEDS_A_PERSON instead.
         """
-        if not self.is_success or undo.state is State.FAILED:
+        if not self.has_accepted_success or undo.state is State.FAILED:
             return self
         return replace(
             self,
@@ -249,9 +264,20 @@ class CallData:
             undo_failed_at_ms=undo.undo_failed_at_ms,
             has_undo=undo.has_undo,
             closed_by=undo.closed_by,
-            has_needed_a_person=undo.has_needed_a_person,
-            resolved_by=undo.resolved_by,
+            has_needed_a_person=undo.was_escalated,
+            resolved_by=undo.operator_name,
             note=undo.note,
             undo_call_id=undo.call_id,
-            holds_up_others=undo.holds_up_others,
+            holds_up_others=undo.blocks_other_undos,
         )
+
+    # Released names.
+    outer = Alias[str | None]("parent_id")
+    undoes = Alias[str | None]("undo_target_id")
+    has_tool = Alias[bool]("executes_tool")
+    is_answered = Alias[bool]("has_definite_outcome")
+    is_unchecked = Alias[bool]("is_outcome_unverified")
+    is_under_way = Alias[bool]("is_recovering")
+    is_success = Alias[bool]("has_accepted_success")
+    finished_by = Alias[FinishedBy | None]("recovered_by")
+    refusal = Alias[str | None]("undo_refusal")

@@ -9,7 +9,7 @@ results of older epochs are rejected. A rejected result can still matter to a us
     Result SUCCESS, too late  REJECT                   _apply_result         BEING_UNDONE
     Compensation OK           COMMIT                   _apply_compensation   UNDONE
 
-For each decision, `take` first updates the detail fields, which `CallData` declares, and then `state`. So the
+For each decision, `apply` first updates the detail fields, which `CallData` declares, and then `state`. So the
 `_apply_*` methods still see the previous state.
 
 A tool can opt for *finishing*: after a timeout, the agent tries to obtain the result instead of running the undo. Such
@@ -52,19 +52,19 @@ _GIVE_UP_REASON_BY_CAUSE = {
 
 
 class CallView(CallData):
-    """The state of one call. Pass its decisions to `take` in order."""
+    """The state of one call. Pass its decisions to `apply` in order."""
 
     __slots__ = ()
 
     @classmethod
-    def of(cls, call_id: str, decisions: Iterable[Decision]) -> Self:
+    def from_decisions(cls, call_id: str, decisions: Iterable[Decision]) -> Self:
         """Build a view from the decisions about one incarnation (one use of the call id)."""
         view = cls(call_id)
         for decision in decisions:
-            view.take(decision)
+            view.apply(decision)
         return view
 
-    def take(self, decision: Decision, event: Event | None = None) -> bool:
+    def apply(self, decision: Decision, event: Event | None = None) -> bool:
         """Apply the next decision, with its input event if available. Return whether `state` changed."""
         if decision.status is None:  # not about an existing call
             return False
@@ -83,13 +83,13 @@ class CallView(CallData):
             self._apply_dispatch(decision, decision.dispatch)
         return self._transition_to(self._next_state(decision), decision.input.timestamp_ms)
 
-    def take_tool_call(self, call: ToolCall) -> None:
-        """Apply the ToolCall event's metadata. `take` does this if given the event; otherwise call this first."""
+    def apply_tool_call(self, call: ToolCall) -> None:
+        """Apply the ToolCall event's metadata. `apply` does this if given the event; otherwise call this first."""
         order = relations.parse_undo_order(call.labels)
         self.labels = call.labels
-        self.holds_up_others = order is not None and bool(order.group)  # its undo is part of a sequence
+        self.blocks_other_undos = order is not None and bool(order.group)  # its undo is part of a sequence
         self.has_undo = not (failed_undos.is_opened_by_fence(call) and failed_undos.has_no_undo(call))
-        self.is_finishing |= finishing.uses_forward_recovery(call.labels)
+        self.uses_forward_recovery |= finishing.uses_forward_recovery(call.labels)
 
     def _copy_protocol_state(self, decision: Decision) -> None:
         if decision.live_epoch != self.live_epoch:
@@ -105,9 +105,9 @@ class CallView(CallData):
 
     def _apply_opening(self, decision: Decision, event: Event | None) -> None:
         self.opened_at_ms = decision.input.timestamp_ms
-        self.is_finishing |= finishing.opens_with_forward_recovery(decision)
+        self.uses_forward_recovery |= finishing.opens_with_forward_recovery(decision)
         if isinstance(event, ToolCall):
-            self.take_tool_call(event)
+            self.apply_tool_call(event)
 
     def _apply_timeout(self, decision: Decision) -> None:
         """Update `is_finishing`. Clients also send Timeouts to cancel a call or to request a new epoch."""
@@ -116,7 +116,9 @@ class CallView(CallData):
         if resolutions.opens_operator_epoch(decision):
             return  # it only prepares for an operator's OK, which follows
         # The agent requests an epoch to resume finishing when a late result arrives. Anyone else wants the undo.
-        self.is_finishing = reason_codes.parse_event_reason(decision.input.event_id).code == ReasonCode.LATE_RESULT
+        self.uses_forward_recovery = (
+            reason_codes.parse_event_reason(decision.input.event_id).code == ReasonCode.LATE_RESULT
+        )
 
     def _apply_dispatch(self, decision: Decision, dispatch: Dispatch) -> None:
         """Record the processor's command to run the tool or its undo. With the first undo, the call is given up."""
@@ -128,16 +130,16 @@ class CallView(CallData):
             self._store_bodies(dispatch)
         if dispatch.action is not Action.COMPENSATE:
             return
-        self.is_reported = False  # this undo covers any effect from `_apply_reported_effect`
-        self.given_up_why = self.given_up_why or _describe_give_up(decision)
+        self.has_unhandled_effect = False  # this undo covers any effect from `_apply_reported_effect`
+        self.abort_reason = self.abort_reason or _describe_give_up(decision)
         if dispatch.attempt == 1 and decision.verdict is Verdict.FENCE:
-            self.given_up_at_ms = decision.input.timestamp_ms
-            self.given_up_by = _GIVE_UP_SOURCE_BY_CAUSE.get(decision.cause, "operator")
+            self.aborted_at_ms = decision.input.timestamp_ms
+            self.abort_cause = _GIVE_UP_SOURCE_BY_CAUSE.get(decision.cause, "operator")
 
     def _store_bodies(self, dispatch: Dispatch) -> None:
         self.arguments = self.arguments or dispatch.arguments
         newest_result = dispatch.evidence
-        was_recovered_by_finishing = self.answer_source is not None
+        was_recovered_by_finishing = self.recovery_source is not None
         if was_recovered_by_finishing:
             self.answer = newest_result or self.answer  # the stored one may be an earlier attempt's error
         else:
@@ -147,7 +149,7 @@ class CallView(CallData):
 
     def _apply_result(self, decision: Decision, event: Event | None) -> None:
         if decision.reason is Reason.OVERSIZED:
-            self.given_up_why = self.given_up_why or ReasonCode.RESULT_TOO_LARGE.value
+            self.abort_reason = self.abort_reason or ReasonCode.RESULT_TOO_LARGE.value
         is_effect_after_commit = decision.orphaned_effect and decision.status is Status.COMMITTED
         if is_effect_after_commit and decision.dispatch is None:
             self._apply_reported_effect(decision)
@@ -166,9 +168,9 @@ class CallView(CallData):
             self.tool_error = _describe_refusal(payload)
             self.did_not_start = parse_no_effect_reason(payload).kind is NoEffectKind.NOT_STARTED
         else:
-            self.answer_source = finishing.parse_finished_by(decision)
+            self.recovery_source = finishing.parse_finished_by(decision)
             self.is_resent = finishing.is_resent(decision)
-            self.is_finished |= self.answer_source is not None and decision.verdict is Verdict.COMMIT
+            self.is_recovered |= self.recovery_source is not None and decision.verdict is Verdict.COMMIT
 
     def _adds_information(self, result: Decision) -> bool:
         if result.outcome is Outcome.UNKNOWN and self.tool_outcome is Outcome.SUCCESS:
@@ -178,7 +180,7 @@ class CallView(CallData):
         if result.orphaned_effect:
             return True  # the result was rejected, but the tool may have changed something all the same
         # Any other late result, such as a failure, is still better than having no definite outcome.
-        return result.reason is Reason.STALE_EPOCH and not self.is_answered
+        return result.reason is Reason.STALE_EPOCH and not self.has_definite_outcome
 
     def _apply_reported_effect(self, decision: Decision) -> None:
         """Record an effect that the tool reported after the call was closed, and for which no undo was dispatched.
@@ -186,21 +188,21 @@ class CallView(CallData):
         For example, a slow booking goes through after its undo has found nothing to cancel. Either the call has used up
         its epochs, or it was opened with `orphans = REPORT`, which leaves such effects to an operator.
         """
-        self.is_reported = True
+        self.has_unhandled_effect = True
         is_out_of_epochs = decision.unsettled  # the effect awaits an undo, so only the epoch limit prevented a dispatch
         if is_out_of_epochs:
             return
-        self.reported_in_epoch = decision.live_epoch
-        self.is_only_flagged = self.lost_arguments or _legacy_drops_arguments(decision)  # must be undone by hand
+        self.unhandled_effect_epoch = decision.live_epoch
+        self.needs_manual_undo = self.lost_arguments or _legacy_drops_arguments(decision)  # must be undone by hand
         if decision.outcome is Outcome.SUCCESS and decision.committed_by is CommittedBy.COMPENSATION:
-            self.was_not_final = True  # the tool succeeded after its undo
+            self.succeeded_after_undo = True  # the tool succeeded after its undo
 
     # ---- undo results ------------------------------------------------------------------------------------------------
     # A given-up call is closed by a Compensation event with the outcome OK, which has three possible senders:
     #
     #     Closer.UNDO    the undo function, which has removed the effect
     #     Closer.PERSON  an operator, who has removed the effect by hand or chosen to keep it
-    #     Closer.FENCE   the agent, which has finished the call and keeps the effect
+    #     Closer.AGENT   the agent, which has finished the call and keeps the effect
     #
     # They can race. The processor accepts the first OK and rejects the second, but the second sender has still acted.
     # So `_is_redundant_ok` says whether to ignore a rejected OK, and `_closes_call` whether it also sets `closed_by`.
@@ -230,16 +232,16 @@ class CallView(CallData):
 
     def _apply_ok(self, decision: Decision) -> None:
         resolution = parse_resolution(decision)
-        self.resolved_by = resolution.operator_name or None
+        self.operator_name = resolution.operator_name or None
         self.note = resolution.note or None
         if self._closes_call(decision, resolution.closed_by):
             self.closed_by = resolution.closed_by
-        is_sent_by_agent = resolution.closed_by is Closer.FENCE
-        self.is_finishing = self.is_finishing and is_sent_by_agent
-        self.is_finished = is_sent_by_agent
+        is_sent_by_agent = resolution.closed_by is Closer.AGENT
+        self.uses_forward_recovery = self.uses_forward_recovery and is_sent_by_agent
+        self.is_recovered = is_sent_by_agent
         self.kept_answer_seq = finishing.parse_kept_result_seq(decision)
         if self._covers_reported_effect(decision):
-            self.reported_in_epoch = None
+            self.unhandled_effect_epoch = None
 
     def _closes_call(self, ok: Decision, sender: Closer) -> bool:
         """An OK that lost the race still counts if an operator confirms an undo, or an undo removes a kept effect."""
@@ -250,12 +252,12 @@ class CallView(CallData):
     def _covers_reported_effect(self, ok: Decision) -> bool:
         """An undo from before the report does not count, since it may have run before the effect existed."""
         is_accepted_after_commit = ok.verdict is Verdict.SETTLE
-        is_after_report = self.reported_in_epoch is not None and ok.live_epoch > self.reported_in_epoch
+        is_after_report = self.unhandled_effect_epoch is not None and ok.live_epoch > self.unhandled_effect_epoch
         return is_accepted_after_commit and is_after_report
 
     def _apply_undo_failure(self, decision: Decision, payload: bytes | None) -> None:
         failure = failed_undos.classify_undo_failure(reason_codes.parse_event_reason(decision.input.event_id), payload)
-        self.is_finishing = False
+        self.uses_forward_recovery = False
         self.has_undo = failure is not UndoFailure.NO_UNDO
         if self.has_undo:
             self.undo_failure = failure
@@ -270,9 +272,9 @@ class CallView(CallData):
         state = state_after(decision)
         if state is None and self.state is State.KEPT and decision.reason is Reason.DOUBLE_COMPENSATION:
             state = State.UNDONE  # an undo was already running when the call was kept
-        if self.is_reported and state in (State.UNDONE, State.KEPT):
+        if self.has_unhandled_effect and state in (State.UNDONE, State.KEPT):
             return State.NEEDS_A_PERSON  # this undo was dispatched before the effect was reported
-        if self.is_finishing and state is State.BEING_UNDONE:
+        if self.uses_forward_recovery and state is State.BEING_UNDONE:
             return State.RUNNING  # the agent defers the undo while it is finishing the call
         return state
 
@@ -280,13 +282,18 @@ class CallView(CallData):
         if state is None or (state is self.state and self.has_state):
             return False
         if state is State.NEEDS_A_PERSON:
-            self.has_needed_a_person = True
+            self.was_escalated = True
         elif state.is_open and not self.state.is_open:
-            self.has_needed_a_person = False
+            self.was_escalated = False
         self.state = state
         self.changed_at_ms = at_ms
         self.has_state = True
         return True
+
+    # Released names.
+    of = from_decisions
+    take = apply
+    take_tool_call = apply_tool_call
 
 
 def _describe_give_up(decision: Decision) -> str:

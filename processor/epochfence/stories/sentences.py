@@ -50,7 +50,7 @@ _TEXT_BY_RESULT_SOURCE = {
     FinishedBy.ANOTHER_TRY: "another try",
     FinishedBy.LOOKUP: "the answer that its lookup found",
 }
-_KEPT_HEADLINES = {Closer.FENCE: "kept by the fence", Closer.PERSON: "kept by a person"}
+_KEPT_HEADLINES = {Closer.AGENT: "kept by the fence", Closer.PERSON: "kept by a person"}
 _TEXT_BY_ABORT_SOURCE = {
     "timeout": "timed out",
     "watchdog": "ended by the watchdog",
@@ -61,11 +61,11 @@ _TEXT_BY_ABORT_SOURCE = {
 
 
 def _is_rolled_back_success(view: CallView) -> bool:
-    return view.given_up_by == "request" or is_undo(view.call_id)
+    return view.abort_cause == "request" or is_undo(view.call_id)
 
 
 def _has_effect_after_close(view: CallView) -> bool:
-    return view.is_reported
+    return view.has_unhandled_effect
 
 
 def _has_full_history(view: CallView) -> bool:
@@ -102,9 +102,9 @@ def format_headline(view: CallView) -> str:
     """Return the state in a few words, including who kept or finished the call."""
     if view.kept_by is not None:
         return _KEPT_HEADLINES[view.kept_by]
-    if view.state is State.DONE and view.is_finished:
+    if view.state is State.DONE and view.is_recovered:
         return "done, finished by the fence"
-    if view.is_under_way:  # the caller has stopped waiting, but the fence has not
+    if view.is_recovering:  # the caller has stopped waiting, but the fence has not
         return "running, the fence waits for its answer"
     return str(view.state)
 
@@ -136,9 +136,9 @@ def format_group_reason(view: CallView) -> str:
     """Return a short phrase for what went wrong. Long numbers and ids become `#`, so that similar calls match."""
     if view.state is State.RUNNING:
         return ""
-    if view.is_success:
+    if view.has_accepted_success:
         return _summarize_finishing(view)
-    if view.state is State.FAILED and not view.is_answered:
+    if view.state is State.FAILED and not view.has_definite_outcome:
         return "cancelled before it began"
     if view.state is State.FAILED:
         return _LONG_NUMBERS.sub("#", view.tool_error or "no effect")
@@ -148,35 +148,35 @@ def format_group_reason(view: CallView) -> str:
 
 
 def _summarize_finishing(view: CallView) -> str:
-    if view.finished_by is None:
+    if view.recovered_by is None:
         return ""
     verb = "finished" if view.state is State.DONE else "kept"
     return f"{verb} by the fence, with {_describe_result_source(view)}"
 
 
 def _describe_result_source(view: CallView) -> str:
-    assert view.finished_by is not None
-    source = _TEXT_BY_RESULT_SOURCE[view.finished_by]
+    assert view.recovered_by is not None
+    source = _TEXT_BY_RESULT_SOURCE[view.recovered_by]
     return f"{source}, resent after its lookup found nothing" if view.is_resent else source
 
 
 def _summarize_abort(view: CallView) -> str:
     if _is_rolled_back_success(view) or get_block_kind(view.call_id, view.tool) == ROLLBACK:
         return _TEXT_BY_ABORT_SOURCE["request"]
-    if view.given_up_by == "error":
+    if view.abort_cause == "error":
         return view.tool_error or "error"
-    if view.given_up_by not in _TEXT_BY_ABORT_SOURCE:
+    if view.abort_cause not in _TEXT_BY_ABORT_SOURCE:
         return _LATE_NOUN_BY_OUTCOME.get(view.tool_outcome, "given up earlier")
     if view.state in (State.NEEDS_A_PERSON, State.KEPT) and view.tool_outcome in _LATE_VERB_BY_OUTCOME:
-        return f"{_TEXT_BY_ABORT_SOURCE[view.given_up_by]}, then {_LATE_VERB_BY_OUTCOME[view.tool_outcome]}"
-    return _TEXT_BY_ABORT_SOURCE[view.given_up_by]
+        return f"{_TEXT_BY_ABORT_SOURCE[view.abort_cause]}, then {_LATE_VERB_BY_OUTCOME[view.tool_outcome]}"
+    return _TEXT_BY_ABORT_SOURCE[view.abort_cause]
 
 
 def _summarize_undo_problem(view: CallView) -> str:
     if not view.has_undo and view.state is not State.UNDONE:
         return "the tool has no undo"
-    if view.refusal and view.state.is_open:
-        return f"the undo was refused: {_CALL_ID_IN_REFUSAL.sub('', view.refusal)}"
+    if view.undo_refusal and view.state.is_open:
+        return f"the undo was refused: {_CALL_ID_IN_REFUSAL.sub('', view.undo_refusal)}"
     if view.undo_failures and view.state.is_open:
         return f"the undo fails: {view.undo_error}" if view.undo_error else "the undo fails"
     if view.state is State.NEEDS_A_PERSON:
@@ -185,7 +185,7 @@ def _summarize_undo_problem(view: CallView) -> str:
         if _has_effect_after_close(view):
             return "an error came after the undo"
         return "no undo has succeeded"
-    if view.state is State.UNDONE and not view.is_answered and _has_full_history(view):
+    if view.state is State.UNDONE and not view.has_definite_outcome and _has_full_history(view):
         return _describe_missing_result(view)
     return ""
 
@@ -232,36 +232,36 @@ def _describe_tool(view: CallView) -> str:
         return "succeeded, and its undo was asked for later."
     if get_block_kind(view.call_id, view.tool) == ROLLBACK:
         return "was asked for."
-    if view.state is State.RUNNING and not view.is_under_way:
+    if view.state is State.RUNNING and not view.is_recovering:
         return "is running."
-    if view.kept_by is Closer.FENCE:
+    if view.kept_by is Closer.AGENT:
         return f"{_describe_error_or_abort(view)}."
     if view.state is State.DONE:
         return f"succeeded{_format_elapsed(view, view.answered_at_ms)}."
     if view.state is State.FAILED:
-        if not view.is_answered:
+        if not view.has_definite_outcome:
             return "was cancelled before it began."
         return _end_sentence("failed without an effect", view.tool_error)
-    if view.given_up_by == "error" and view.tool_outcome is not Outcome.SUCCESS:
-        return _end_sentence(f"ended with an error{_format_elapsed(view, view.given_up_at_ms)}", view.tool_error)
+    if view.abort_cause == "error" and view.tool_outcome is not Outcome.SUCCESS:
+        return _end_sentence(f"ended with an error{_format_elapsed(view, view.aborted_at_ms)}", view.tool_error)
     if view.did_not_start:
         return f"{_describe_abort(view)} and did not start."
     return _end_sentence(_describe_abort(view) + _describe_late_result(view), view.tool_error)
 
 
 def _describe_error_or_abort(view: CallView) -> str:
-    if view.given_up_by == "error":
-        return f"ended with an error{_format_elapsed(view, view.given_up_at_ms)}"
+    if view.abort_cause == "error":
+        return f"ended with an error{_format_elapsed(view, view.aborted_at_ms)}"
     return _describe_abort(view)
 
 
 def _describe_abort(view: CallView) -> str:
-    elapsed = _format_elapsed(view, view.given_up_at_ms)
-    if view.given_up_by == "timeout":
+    elapsed = _format_elapsed(view, view.aborted_at_ms)
+    if view.abort_cause == "timeout":
         return f"timed out{elapsed}"
-    if view.given_up_by == "watchdog":
+    if view.abort_cause == "watchdog":
         return f"was ended by the watchdog{elapsed}"
-    if view.given_up_by == "cancelled":
+    if view.abort_cause == "cancelled":
         return f"was cancelled{elapsed}"
     return f"was given up{elapsed}"
 
@@ -269,30 +269,30 @@ def _describe_abort(view: CallView) -> str:
 def _describe_late_result(view: CallView) -> str:
     """Return a clause on what the tool did after the abort, such as ` and succeeded 2 s later`."""
     if view.answered_at_ms is None:
-        return " and has not answered" if _has_full_history(view) and view.has_tool else ""
+        return " and has not answered" if _has_full_history(view) and view.executes_tool else ""
     delay = ""
-    if view.given_up_at_ms is not None:
-        delay = f"{format_rounded_duration(view.answered_at_ms - view.given_up_at_ms)} "
+    if view.aborted_at_ms is not None:
+        delay = f"{format_rounded_duration(view.answered_at_ms - view.aborted_at_ms)} "
     return f" and {_LATE_VERB_BY_OUTCOME.get(view.tool_outcome or Outcome.UNKNOWN, 'ended with an error')} {delay}later"
 
 
 def _describe_undo(view: CallView) -> str:
-    if view.kept_by is Closer.FENCE or view.is_under_way:
+    if view.kept_by is Closer.AGENT or view.is_recovering:
         return ""
     if not view.has_undo:
-        if view.state in (State.NEEDS_A_PERSON, State.KEPT) or view.resolved_by is not None:
+        if view.state in (State.NEEDS_A_PERSON, State.KEPT) or view.operator_name is not None:
             return "The tool has no undo."
         return ""
-    if _has_effect_after_close(view) and view.given_up_by is not None:
+    if _has_effect_after_close(view) and view.abort_cause is not None:
         if view.tool_outcome is Outcome.SUCCESS:
             return "The success came after the undo."
         return "The error came after the undo."
     if not view.undo_failures:
-        if view.state is State.NEEDS_A_PERSON and view.given_up_by is not None:
+        if view.state is State.NEEDS_A_PERSON and view.abort_cause is not None:
             return "No undo has succeeded since."
         return ""
-    if view.refusal is not None:
-        return _end_sentence("The undo was refused", view.refusal)
+    if view.undo_refusal is not None:
+        return _end_sentence("The undo was refused", view.undo_refusal)
     times = "once" if view.undo_failures == 1 else f"{view.undo_failures:,} times"
     if view.state.is_open:
         return _end_sentence(f"The undo has failed {times}", view.undo_error)
@@ -304,9 +304,9 @@ def _describe_effect(view: CallView) -> str:
 
 
 def _describe_finishing(view: CallView) -> str:
-    if view.is_under_way:
+    if view.is_recovering:
         return "The fence waits for its outcome."
-    if view.finished_by is None or not view.is_success:
+    if view.recovered_by is None or not view.has_accepted_success:
         return ""
     if view.state is State.DONE:
         return f"It was in doubt, and the fence finished it with {_describe_result_source(view)}."
@@ -314,14 +314,14 @@ def _describe_finishing(view: CallView) -> str:
 
 
 def _describe_operator_resolution(view: CallView) -> str:
-    operator = printable(view.resolved_by or "A person")
+    operator = printable(view.operator_name or "A person")
     if operator.startswith("operator "):
         operator = f"O{operator[1:]}"
     if view.state is State.KEPT:
         return _end_sentence(f"{operator} decided that the effect stays", view.note)
-    if view.state is not State.UNDONE or view.resolved_by is None:
+    if view.state is not State.UNDONE or view.operator_name is None:
         return ""
-    if view.tool_outcome is Outcome.SUCCESS or not view.has_tool:  # transactions and rollbacks have no tool
+    if view.tool_outcome is Outcome.SUCCESS or not view.executes_tool:  # transactions and rollbacks have no tool
         return _end_sentence(f"{operator} recorded that the effect is gone", view.note)
     return _end_sentence(f"{operator} recorded that no effect stands", view.note)
 
@@ -334,7 +334,7 @@ def _describe_inferred_effect(view: CallView) -> str:
     if view.state is State.UNDONE and not view.has_undo:
         return "No effect was found."
     if view.state is State.UNDONE:
-        may_land_after_undo = not view.is_answered and _has_full_history(view)
+        may_land_after_undo = not view.has_definite_outcome and _has_full_history(view)
         return f"It is undone, but {_describe_missing_result(view)}." if may_land_after_undo else "It is undone."
     if view.state is State.BEING_UNDONE:
         return "It is being undone." if view.has_undo else "An effect may stand, and the tool has no undo."
@@ -354,10 +354,10 @@ def _describe_missing_result(view: CallView) -> str:
 
 
 def _describe_related_calls(view: CallView) -> str:
-    if view.is_success and view.outer_state is not None:
-        return _TEXT_BY_PARENT_STATE[view.outer_state]
-    is_stuck = view.state.is_open and view.undo_failures and view.refusal is None and view.has_undo
-    if is_stuck and view.holds_up_others:
+    if view.has_accepted_success and view.parent_state is not None:
+        return _TEXT_BY_PARENT_STATE[view.parent_state]
+    is_stuck = view.state.is_open and view.undo_failures and view.undo_refusal is None and view.has_undo
+    if is_stuck and view.blocks_other_undos:
         return "Earlier calls that are taken back with it wait for this undo."
     return ""
 

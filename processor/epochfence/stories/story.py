@@ -58,6 +58,9 @@ class Story(CallView):
         return sentences.format_alert(self)
 
 
+CallSummary = Story  # the name used within this project
+
+
 def summary_to_json(view: CallView, *, bodies: bool) -> dict[str, Any]:
     """Return the summary as a flat dict. docs/reference/audit-formats.md lists the fields."""
     fields = {
@@ -66,23 +69,23 @@ def summary_to_json(view: CallView, *, bodies: bool) -> dict[str, Any]:
         "tool": view.tool,
         "outcome": str(view.state),
         "conversation": view.conversation,
-        "outer": view.outer,
+        "outer": view.parent_id,
         "labels": view.labels,
         "cause": sentences.format_cause(view),
         "command": first_command(view),
         "opened_at_ms": view.opened_at_ms,
         "changed_at_ms": view.changed_at_ms,
         "answered_at_ms": view.answered_at_ms,
-        "answered": view.is_answered,
-        "given_up_by": view.given_up_by,
+        "answered": view.has_definite_outcome,
+        "given_up_by": view.abort_cause,
         "tool_error": view.tool_error,
         "undo_failures": view.undo_failures,
         "undo_error": view.undo_error,
         "undo_call_id": view.undo_call_id,
-        "resolved_by": view.resolved_by,
+        "resolved_by": view.operator_name,
         "note": view.note,
         "kept_by": None if view.kept_by is None else str(view.kept_by),
-        "finished_by": None if view.finished_by is None else str(view.finished_by),
+        "finished_by": None if view.recovered_by is None else str(view.recovered_by),
     }
     if not bodies:
         return fields

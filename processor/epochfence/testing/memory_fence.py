@@ -26,7 +26,7 @@ from epochfence.clients.lazy_results import await_fully
 from epochfence.errors import UsageError
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
-from epochfence.stories import Story
+from epochfence.stories.story import CallSummary
 from epochfence.system.annotations import wraps
 from epochfence.system.backoff import backoff_delays
 from epochfence.system.usage_hints import explain_arguments, explain_context, suggest_name
@@ -72,7 +72,7 @@ class MemoryFence(Fence):
     """
 
     cluster: MemoryCluster
-    alerts: list[Story]
+    alerts: list[CallSummary]
     _injector: "_FaultInjector"
 
     @classmethod
@@ -96,10 +96,10 @@ class MemoryFence(Fence):
         warn_if_wrong_unit("MemoryFence", timeout=timeout, settle=settle)
         cluster = MemoryCluster()
         injector = _FaultInjector()
-        alerts: list[Story] = []
+        alerts: list[CallSummary] = []
         on_attention = options.pop("on_attention", None)
 
-        async def alert(summary: Story) -> None:
+        async def alert(summary: CallSummary) -> None:
             alerts.append(summary)
             if on_attention is not None:
                 await call_function(on_attention, summary)

@@ -13,8 +13,9 @@ from epochfence.mcp_proxy.config import parse_config
 from epochfence.mcp_proxy.fence import proxy_fence as module
 from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
 from epochfence.mcp_proxy.state_directory import DaemonFiles
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.messages import RpcMessage, to_line
-from epochfence.mcp_proxy.transport.session import Account, Session
+from epochfence.mcp_proxy.transport.session import Session
 from epochfence.testing import MemoryCluster
 
 HEAD = '[server]\nname = "store"\ncommand = ["store"]\nlinger_s = 20\nsettle_s = 2\n'

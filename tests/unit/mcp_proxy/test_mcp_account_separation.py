@@ -9,8 +9,8 @@ import pytest
 from epochfence.clients import Planner, call_ids
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence.accounts import identify_account
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.servers import Handshake
-from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.conventions.proxy_entries import AccountEntry, accounts_ledger
 from tests.support.mcp_peers.fenced_store import DELETE
 from tests.support.mcp_peers.in_virtual_time import text
@@ -38,23 +38,25 @@ def differences(config, *greetings):
     server = ServerConfig(name="store", **({} if "url" in config else {"command": ["store"]}), **config)
     one, other = (identify_account(server, greeting) for greeting in greetings)
     return " ".join(
-        part for part in ("name", "environment", "stable_name") if getattr(one, part) != getattr(other, part)
+        part
+        for part in ("credentials", "environment", "identity")
+        if getattr(one, f"{part}_digest") != getattr(other, f"{part}_digest")
     )
 
 
 @pytest.mark.parametrize(
     ("config", "variable", "values", "differing"),
     [
-        ({}, "TOKEN", "ab", "name environment"),
+        ({}, "TOKEN", "ab", "credentials environment"),
         ({}, "TOKEN", [jwt("ada", 1), jwt("ada", 2)], ""),
-        ({}, "TOKEN", [jwt("ada", 1), jwt("bob", 1)], "name environment stable_name"),
-        ({}, "DB_URL", ["pg://ada:a@db", "pg://ada:b@db"], "name environment"),
-        ({}, "DB_URL", ["pg://ada:a@db", "pg://bob:a@db"], "name environment stable_name"),
+        ({}, "TOKEN", [jwt("ada", 1), jwt("bob", 1)], "credentials environment identity"),
+        ({}, "DB_URL", ["pg://ada:a@db", "pg://ada:b@db"], "credentials environment"),
+        ({}, "DB_URL", ["pg://ada:a@db", "pg://bob:a@db"], "credentials environment identity"),
         ({}, "PIP_INDEX_URL", "ab", "environment"),
-        ({"account": ["TOKEN"]}, "TOKEN", "ab", "name environment stable_name"),
+        ({"account": ["TOKEN"]}, "TOKEN", "ab", "credentials environment identity"),
         ({"account": ["TEAM"]}, "TOKEN", "ab", ""),
         ({"account": []}, "TOKEN", "ab", ""),
-        (BY_HEADER, "TOKEN", "ab", "name environment"),
+        (BY_HEADER, "TOKEN", "ab", "credentials environment"),
         (BY_HEADER, "TOKEN", [jwt("ada", 1), jwt("ada", 2)], ""),
         ({"url": URL}, "TOKEN", "ab", ""),
     ],
@@ -71,7 +73,7 @@ def test_another_directory_may_be_another_account():
 def test_users_who_have_signed_in_stay_apart(config):
     assert (
         differences(config, Handshake({}, ".", user="ada"), Handshake({}, ".", user="bob"))
-        == "name environment stable_name"
+        == "credentials environment identity"
     )
 
 
@@ -150,6 +152,8 @@ async def test_a_key_is_free_for_a_new_token_after_a_rollback(proxy):
 
 def test_the_digest_of_an_account_is_stable_because_call_ids_contain_it():
     assert (
-        identify_account(ServerConfig(name="store", command=["store"]), Handshake({"TOKEN": "a"}, ".")).name
+        identify_account(
+            ServerConfig(name="store", command=["store"]), Handshake({"TOKEN": "a"}, ".")
+        ).credentials_digest
         == "3266793026b33781"
     )

@@ -11,7 +11,7 @@ from epochfence.calls.finishing import deliveries
 from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.config import parse_config
-from epochfence.mcp_proxy.transport.session import Account
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.vocabulary import Status

@@ -15,8 +15,9 @@ from epochfence.mcp_proxy.fence import proxy_fence as module
 from epochfence.mcp_proxy.fence.account_keys import find_differing_arguments
 from epochfence.mcp_proxy.fence.outstanding_calls import read_outstanding_calls
 from epochfence.mcp_proxy.state_directory import DaemonFiles
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.messages import RpcMessage, TransportFault, build_fault_error, to_line
-from epochfence.mcp_proxy.transport.session import USER_INPUT_TIMEOUT_S, Account
+from epochfence.mcp_proxy.transport.session import USER_INPUT_TIMEOUT_S
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster, run

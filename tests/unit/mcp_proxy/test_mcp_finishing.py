@@ -6,9 +6,9 @@ import itertools
 import pytest
 
 from epochfence.mcp_proxy.fence.cancellations import CancellationAction, CancelledCall, choose_action, is_timeout
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.client_presence import build_presence_notification, build_stream_notification
 from epochfence.mcp_proxy.transport.messages import to_line
-from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.vocabulary import Status
 from tests.support.mcp_peers.fenced_journal import SLOW, World, scene

@@ -9,8 +9,8 @@ from epochfence.calls.call_log import CallLog
 from epochfence.clients import Planner
 from epochfence.errors import ClusterError
 from epochfence.mcp_proxy.fence.outstanding_calls import read_outstanding_calls
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.messages import to_line
-from epochfence.mcp_proxy.transport.session import Account
 from epochfence.protocol.vocabulary import Status
 from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP
 from tests.support.mcp_peers.in_virtual_time import text

@@ -6,7 +6,7 @@ import pytest
 
 from epochfence.calls.call_log import TypedLedger
 from epochfence.errors import ClusterError
-from epochfence.mcp_proxy.transport.session import Account
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.protocol.admission import Parameters
 from epochfence.testing import MemoryCluster
 from tests.support.mcp_peers.fenced_store import DELETE
@@ -156,7 +156,7 @@ async def test_a_handle_is_given_out_only_if_the_log_records_it_in_ten_seconds(p
     proxy.patch(TypedLedger, "append", append)
     client = await start_task(proxy, DELETE.replace("= 5", "= 30"), **COMPLETED)
     assert client.told[0]["result"] == (TASK | {"resultType": "task"} if gets_handle else text("done")["result"])
-    assert (bool(client.session.tasks), client.session.active_tasks) == (gets_handle, set())
+    assert (bool(client.session.mcp_tasks.fenced_by_id), client.session.mcp_tasks.running) == (gets_handle, set())
 
 
 @pytest.mark.parametrize(
@@ -179,9 +179,9 @@ async def test_a_decided_task_cannot_be_cancelled_and_leaves_memory_after_an_hou
     client = await start_task(proxy, **COMPLETED)
     await client.ask("tasks/cancel", taskId="t")
     await asyncio.sleep(3_598)
-    assert list(client.session.tasks) == ["t"]
+    assert list(client.session.mcp_tasks.fenced_by_id) == ["t"]
     await asyncio.sleep(2)
-    assert (client.session.tasks, await end_of(client), proxy.store) == ({}, "done", {"k": "v"})
+    assert (client.session.mcp_tasks.fenced_by_id, await end_of(client), proxy.store) == ({}, "done", {"k": "v"})
 
 
 @with_proxy

@@ -8,7 +8,8 @@ from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.outstanding_calls import read_outstanding_calls
 from epochfence.mcp_proxy.fence.undo_sessions import NoClientError
-from epochfence.mcp_proxy.transport.session import Account, ServerGoneError
+from epochfence.mcp_proxy.transport.account import Account
+from epochfence.mcp_proxy.transport.session import ServerGoneError
 from epochfence.protocol.vocabulary import Status
 from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, LOST, WRITE_BACK
 from tests.support.mcp_peers.in_virtual_time import text

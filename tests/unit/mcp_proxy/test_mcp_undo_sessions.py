@@ -10,8 +10,9 @@ from epochfence.mcp_proxy.fence import (
     undo_sessions,
 )
 from epochfence.mcp_proxy.fence.undo_sessions import NoClientError, UndoSessionPool
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.servers import Handshake
-from epochfence.mcp_proxy.transport.session import Account, PassThrough, Session
+from epochfence.mcp_proxy.transport.session import PassThrough, Session
 from tests.support.mcp_peers.proxy_harness import (
     SIGN_IN,
     ClosableServer,
@@ -132,7 +133,7 @@ async def test_a_server_without_a_handshake_in_a_minute_is_ended_and_the_next_un
 @with_proxy
 async def test_a_call_without_an_account_is_undone_only_while_there_is_one_account(proxy):
     pool = Pool(proxy)
-    pool.connect("ada", full_environment="window", legacy_environment="of 0.4")
+    pool.connect("ada", exact_digest="window", legacy_digest="of 0.4")
     for name in (None, "window", "of 0.4"):
         await pool.get_session(name)
     assert set(pool.running) == {"ada"}

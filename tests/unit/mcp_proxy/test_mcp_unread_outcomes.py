@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.client_presence import build_stream_notification
 from epochfence.mcp_proxy.transport.messages import to_line
-from epochfence.mcp_proxy.transport.session import Account
 from tests.support.mcp_peers.fenced_store import DELETE, LOST
 from tests.support.mcp_peers.in_virtual_time import text
 from tests.support.mcp_peers.journal_server import TIMEOUT

@@ -1,7 +1,6 @@
 """The data behind the console's dashboard, kept current in the background so that requests never wait for the log.
 
-One thread tracks the escalated calls, which are waiting for an operator. Another counts the recent calls by outcome. A
-`Story` is a call's summary.
+One thread tracks the escalated calls, which are waiting for an operator. Another counts the recent calls by outcome.
 """
 
 import threading
@@ -18,7 +17,8 @@ from epochfence.audit.outcome_counts import CallIndex, Group
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
-from epochfence.stories import State, Story
+from epochfence.stories import State
+from epochfence.stories.story import CallSummary
 from epochfence.system.clock import wall_clock_ms
 
 log = Logger()
@@ -43,7 +43,7 @@ class DashboardCounts(NamedTuple):
 
 
 class DashboardSnapshot(NamedTuple):
-    escalated: list[Story]
+    escalated: list[CallSummary]
     counts: DashboardCounts | None
     """None until the time window has been read."""
     stale_reason: str
@@ -60,7 +60,7 @@ class LogFollower:
     def __init__(self, open_log: Callable[[], LogSource], window_ms: int) -> None:
         self.window_ms = window_ms
         self._open_log = open_log
-        self._escalated: tuple[list[Story], list[EscalatedGroup]] = [], []
+        self._escalated: tuple[list[CallSummary], list[EscalatedGroup]] = [], []
         """One tuple, so that a request never sees the calls of one poll with the groups of another."""
         self._counts: DashboardCounts | None = None
         self._errors: dict[Callable[[], None], Exception] = {}

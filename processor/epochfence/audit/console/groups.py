@@ -1,6 +1,6 @@
 """Group calls by tool and cause, so that an outage takes a few dashboard rows however many calls it affects.
 
-A `Story` is a call's summary, and an escalated call is one that needs an operator. A cause may have several *variants*:
+An escalated call is one that needs an operator. A cause may have several *variants*:
 different forms of its error message.
 """
 
@@ -9,8 +9,9 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from epochfence.audit.outcome_counts import Group
-from epochfence.stories import State, Story
+from epochfence.stories import State
 from epochfence.stories.causes import cause_key, mask_ids, narrow_cause_key
+from epochfence.stories.story import CallSummary
 
 _MAX_VARIANTS = 8
 """More variants than this suggest that the messages embed names or ids, so the cause is not split."""
@@ -22,18 +23,18 @@ class EscalatedGroup(NamedTuple):
     tool: str
     key: str
     call_count: int
-    oldest: Story
+    oldest: CallSummary
     variant_count: int
 
 
-def group_escalated(summaries: Sequence[Story]) -> list[EscalatedGroup]:
+def group_escalated(summaries: Sequence[CallSummary]) -> list[EscalatedGroup]:
     """Partition `summaries`, which must be oldest first, into groups. Return the largest group first."""
-    by_cause: dict[tuple[str, str], list[Story]] = defaultdict(list)
+    by_cause: dict[tuple[str, str], list[CallSummary]] = defaultdict(list)
     for summary in summaries:
         by_cause[summary.tool, cause_key(summary)].append(summary)
     groups = []
     for (tool, key), cause_summaries in by_cause.items():
-        by_variant: dict[str, list[Story]] = defaultdict(list)
+        by_variant: dict[str, list[CallSummary]] = defaultdict(list)
         for summary in cause_summaries:
             by_variant[narrow_cause_key(summary)].append(summary)
         if 1 < len(by_variant) <= _MAX_VARIANTS:

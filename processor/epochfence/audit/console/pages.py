@@ -1,7 +1,7 @@
 """Render the console's HTML pages with the audit templates.
 
 The dashboard and the list of escalated calls (those that need an operator) come from the `LogFollower`'s memory. The
-other pages read the log through a `LogSource`. A `Story` is a call's summary.
+other pages read the log through a `LogSource`.
 """
 
 import re
@@ -22,11 +22,11 @@ from epochfence.audit.summaries import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, parse_time_ms
 from epochfence.audit.timeline import read_timeline
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.stories import Story
 from epochfence.stories.causes import has_cause
 from epochfence.stories.commands import SuggestedCommand, format_resolve_by_cause
 from epochfence.stories.sentences import format_state_counts
 from epochfence.stories.states import parse_state
+from epochfence.stories.story import CallSummary
 from epochfence.system.clock import wall_clock_ms
 
 Query = Mapping[str, str]
@@ -162,7 +162,7 @@ class PageRenderer:
     def render_error(self, text: str, query: Query, *, is_search: bool) -> str:
         return self._render(text[:1].upper() + text[1:], [], [], form_values=query, is_search=is_search)
 
-    def _render_call_list(self, heading: str, summaries: Sequence[Story], query: Query, **context: Any) -> str:
+    def _render_call_list(self, heading: str, summaries: Sequence[CallSummary], query: Query, **context: Any) -> str:
         notes = [f"{format_state_counts(Counter(summary.state for summary in summaries))}."]
         if len(summaries) > _MAX_EXPANDED_CALLS:
             page = Page.nearest(_parse_page_number(query), len(summaries))
@@ -171,7 +171,7 @@ class PageRenderer:
             summary.log_options = self._log_options
         return self._render(heading, summaries, notes, **context)
 
-    def _render(self, heading: str, summaries: Sequence[Story], notes: Sequence[str], **context: Any) -> str:
+    def _render(self, heading: str, summaries: Sequence[CallSummary], notes: Sequence[str], **context: Any) -> str:
         context = _LIST_DEFAULTS | context
         return render_page("calls", served=True, heading=heading, summaries=summaries, notes=notes, **context)
 

@@ -58,7 +58,7 @@ class ReportSections(NamedTuple):
 
 
 def build_report_sections(report: Report, max_rows: int, log_options: str = "") -> ReportSections:
-    flagged_count = len(report.flagged) + sum(summary.is_only_flagged for summary in report.escalated_before)
+    flagged_count = len(report.flagged) + sum(summary.needs_manual_undo for summary in report.escalated_before)
     return ReportSections(
         headline=_format_headline(report),
         advice=suggest_report_commands(report, log_options),
@@ -84,7 +84,7 @@ def _format_headline(report: Report) -> str:
 def suggest_report_commands(report: Report, log_options: str = "") -> list[SuggestedCommand]:
     flagged = {waiting.call for waiting in report.flagged}
     tools = Counter(waiting.call.tool for waiting in report.may_stand if waiting.call not in flagged)
-    tools.update(summary.tool for summary in report.escalated_before if not summary.is_only_flagged)
+    tools.update(summary.tool for summary in report.escalated_before if not summary.needs_manual_undo)
     return suggest_commands(tools, report.without_undo, log_options)
 
 

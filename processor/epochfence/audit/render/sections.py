@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 from epochfence.audit.report import CallName
 from epochfence.audit.time_ranges import format_timestamp
-from epochfence.stories import Story
 from epochfence.stories.bodies import get_call_arguments, get_call_result
 from epochfence.stories.sentences import format_labels
+from epochfence.stories.story import CallSummary
 
 
 class CellKind(StrEnum):
@@ -83,18 +83,20 @@ class SummaryField(NamedTuple):
     kind: FieldKind = FieldKind.TEXT
 
 
-def iter_summary_fields(summary: Story, *, detailed: bool = False, conversation: bool = True) -> Iterator[SummaryField]:
+def iter_summary_fields(
+    summary: CallSummary, *, detailed: bool = False, conversation: bool = True
+) -> Iterator[SummaryField]:
     """Yield the non-empty details of a call's summary. `detailed` adds those shown only in a single-call view."""
     if detailed and summary.tool:
         yield SummaryField("tool", summary.tool)
     if conversation and summary.conversation:
         yield SummaryField("conversation", summary.conversation, FieldKind.CONVERSATION)
-    if summary.outer:
-        yield SummaryField("inside", summary.outer, FieldKind.CALL)
+    if summary.parent_id:
+        yield SummaryField("inside", summary.parent_id, FieldKind.CALL)
     if summary.undo_call_id:
         yield SummaryField("undo", summary.undo_call_id, FieldKind.CALL)
-    if detailed and summary.undoes:
-        yield SummaryField("undoes", summary.undoes, FieldKind.CALL)
+    if detailed and summary.undo_target_id:
+        yield SummaryField("undoes", summary.undo_target_id, FieldKind.CALL)
     if labels := format_labels(summary):
         yield SummaryField("labels", labels)
     if summary.arguments:

@@ -48,7 +48,7 @@ class Backlog:
             view = self._create_view(decision)
         if view is None:
             return None
-        has_changed = view.take(decision)
+        has_changed = view.apply(decision)
         if view.state.is_open:
             self._views[view.call_id] = view
         else:
@@ -78,19 +78,19 @@ class Backlog:
 def _describe_transition(view: CallView, decision: Decision) -> BacklogChange | None:
     """Describe the state that a call has just entered. Escalations are logged by the alerting code instead."""
     if view.state is State.RUNNING:  # `apply` skips healthy calls, so this one's result is being recovered
-        return BacklogChange("a call is in doubt", is_problem=True, reason=view.given_up_why)
+        return BacklogChange("a call is in doubt", is_problem=True, reason=view.abort_reason)
     if view.state is State.BEING_UNDONE:
-        if view.has_needed_a_person:
+        if view.was_escalated:
             return BacklogChange("the undo of an escalated call is retried")
         if is_undo(view.call_id):
             return BacklogChange("a call is being rolled back")
         if decision.status is Status.COMMITTED:  # it had already ended, so this undo is for a late effect
             return BacklogChange("a possible late effect is being undone")
-        return BacklogChange("a call is given up", reason=view.given_up_why)
+        return BacklogChange("a call is given up", reason=view.abort_reason)
     if view.closed_by is Closer.PERSON:
         return BacklogChange("an operator has resolved a call", reason=view.state.value)
     if view.state is State.UNDONE:
         return BacklogChange("a call is undone")
-    if view.is_success:
-        return BacklogChange("a call is finished", reason=view.finished_by)
+    if view.has_accepted_success:
+        return BacklogChange("a call is finished", reason=view.recovered_by)
     return None

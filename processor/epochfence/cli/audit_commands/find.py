@@ -1,6 +1,6 @@
 """`epochfence audit find` and `audit conversation`: search for calls by text or by conversation id.
 
-Both print one summary (`Story`) per call on standard output, and totals and warnings on standard error.
+Both print one summary per call on standard output, and totals and warnings on standard error.
 """
 
 import re
@@ -23,9 +23,9 @@ from epochfence.cli._streams import notify
 from epochfence.cli._unknown_call import explain_partial_uuid
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.stories import Story
 from epochfence.stories.sentences import format_state_counts
 from epochfence.stories.states import parse_state
+from epochfence.stories.story import CallSummary
 
 _FIND_HINT = ". `epochfence audit find` takes any text, and prints the conversation of each call"
 AsJson = Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON, with arguments and answer.")]
@@ -125,7 +125,7 @@ def conversation(
 
 
 def _report_totals(
-    log: LogSource, time_window: TimeRange, summaries: list[Story], if_empty: str, hint: str = ""
+    log: LogSource, time_window: TimeRange, summaries: list[CallSummary], if_empty: str, hint: str = ""
 ) -> None:
     missing_data = describe_missing_data(log, log.partitions, time_window)
     if missing_data:

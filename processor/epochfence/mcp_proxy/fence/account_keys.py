@@ -61,8 +61,10 @@ class AccountKey(Key):
         self._body = body
         self._read_body = read_body
         self._is_account_active = is_account_active
-        self._account_name = session.account.name
-        self._own_entry = AccountEntry(session.account.name, session.account.stable_name, server.account)
+        self._account_name = session.account.credentials_digest
+        self._own_entry = AccountEntry(
+            session.account.credentials_digest, session.account.identity_digest, server.account
+        )
         self._has_chosen = False
         self._schema = schema
         super().__init__(self.run_id(0), differences=self._find_differing_parameters, refuses_conflicts=True)
@@ -135,7 +137,7 @@ class AccountKey(Key):
         """Raise PerhapsRepeatedError unless the earlier call certainly belongs to this account."""
         account = self._session.account
         body = parse_json_object(await _fetch_body(call_log, state))
-        call_environment = body.get("environment", account.environment)  # a digest of the client's environment
+        call_environment = body.get("environment", account.environment_digest)  # a digest of the client's environment
         is_account_guessed = self._own_entry.account_setting is None
         if is_account_guessed and not account.owns(call_environment):
             raise PerhapsRepeatedError("a client with another environment or directory has used the same key")

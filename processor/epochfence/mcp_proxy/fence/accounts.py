@@ -5,16 +5,9 @@ an undo must run with the credentials that made the call. So the daemon calls `i
 
 That is simple if the config lists the identifying variables in `account`, or if the server uses HTTP and so sees only
 headers. But a subprocess server inherits the client's whole environment and working directory, and the proxy must guess
-from the variables' names which ones matter. An `Account` therefore has several digests, from loose to strict:
+from the variables' names which ones matter. An `Account` therefore has several digests, from loose to strict.
 
-| digest           | covers                    | such as      | conclusion                                       |
-|------------------|---------------------------|--------------|--------------------------------------------------|
-| stable_name      | non-secret identifiers    | GITHUB_ORG   | equal: perhaps one account, with a rotated token |
-| name             | also credentials          | GITHUB_TOKEN | different: two accounts                          |
-| environment      | also whatever may matter  | PWD, TZ      | equal: one account, so results may be shared     |
-| full_environment | also terminal details     | SHLVL        | equal: the exact environment, best for an undo   |
-
-A JWT counts as the user that it names, so refreshing it keeps the account. `full_environment` stays in memory. The
+A JWT counts as the user that it names, so refreshing it keeps the account. `exact_digest` stays in memory. The
 others are stored, so they use scrypt, which makes weak passwords hard to brute-force.
 """
 
@@ -25,8 +18,8 @@ from functools import lru_cache
 
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.legacy.stored_state import is_legacy_digest_ambiguous
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.servers import Handshake, resolve_environment, resolve_headers
-from epochfence.mcp_proxy.transport.session import Account
 from epochfence.mcp_proxy.transport.token_owners import derive_user_name, parse_jwt_claims, short_digest, strip_digest
 
 _IRRELEVANT_VARIABLE = re.compile(
@@ -38,7 +31,7 @@ _IRRELEVANT_VARIABLE = re.compile(
     r"|VSCODE_(PID|IPC_HOOK|IPC_HOOK_CLI|GIT_IPC_HANDLE)|CURSOR_TRACE_ID|CLAUDE_CODE_(SSE_PORT|SESSION_ID)"
     r"|XDG_STATE_HOME|EPOCHFENCE_\w+"
 )
-"""Terminal and process details that are known not to select an account. `environment` omits only these."""
+"""Terminal and process details that are known not to select an account. `environment_digest` omits only these."""
 _VOLATILE_VARIABLE = re.compile(
     r"_|PATH|MANPATH|INFOPATH|(OLD)?PWD|SHLVL|SHELL|HOSTNAME|LANG(UAGE)?|TZ|TE?MP(DIR)?|COLUMNS|LINES|DISPLAY"
     r"|WINDOW(ID)?|EDITOR|VISUAL|PAGER|LESS\w*|PS\d|STY|MAIL|\w*COLORS?|COLOR\w+|INVOCATION_ID|JOURNAL_STREAM"
@@ -49,8 +42,9 @@ _VOLATILE_VARIABLE = re.compile(
 )
 """A broader list, of variables that often differ between one user's terminal windows.
 
-`name` omits them even if they look identifying, like `SSH_HOST`. Otherwise each window would count as its own account,
-and calls would not be deduplicated across them. Stored call ids depend on `name`, so this list must not change.
+`credentials_digest` omits them even if they look identifying, like `SSH_HOST`. Otherwise each window would count as its
+own account, and calls would not be deduplicated across them. Stored call ids depend on that digest, so this list must
+not change.
 """
 _IDENTIFYING_VARIABLE = re.compile(
     r"(^|_)(ACCOUNT|TENANT|PROFILE|WORKSPACE|ORG|ORGANI[SZ]ATION|TEAM|PROJECT|DATABASE|DB|DSN|URL|URI|EMAIL"
@@ -74,16 +68,16 @@ def identify_account(server: ServerConfig, handshake: Handshake) -> Account:
     user = {_USER_KEY: handshake.user} if handshake.user else {}
     if server.account is not None:
         identifying = {name: variables[name] for name in server.account if name in variables}
-        # The config declares that these values tell accounts apart, so even secret ones count for `stable_name`.
-        stable_name = _hash_values(server.name, _replace_jwts_with_users(identifying) | _strip_secrets(user))
+        # The config declares that these values tell accounts apart, so even secret ones count for `identity_digest`.
+        identity_digest = _hash_values(server.name, _replace_jwts_with_users(identifying) | _strip_secrets(user))
     elif server.command is None:  # an HTTP server
         identifying = {name.lower(): value for name, value in resolve_headers(server, handshake).items()}
-        stable_name = _hash_values(server.name, _strip_secrets(identifying | user))
+        identity_digest = _hash_values(server.name, _strip_secrets(identifying | user))
     else:
         return _infer_from_variable_names(server.name, variables, user)
-    # Nothing was guessed, so no other value can matter, and `environment` equals `name`.
+    # Nothing was guessed, so no other value can matter, and `environment_digest` equals `credentials_digest`.
     digest = _hash_with_user(server.name, identifying, user)
-    return Account(name=digest, environment=digest, stable_name=stable_name)
+    return Account(credentials_digest=digest, environment_digest=digest, identity_digest=identity_digest)
 
 
 def _infer_from_variable_names(server_name: str, variables: dict[str, str], user: dict[str, str]) -> Account:
@@ -93,11 +87,11 @@ def _infer_from_variable_names(server_name: str, variables: dict[str, str], user
     identifying = {name: value for name, value in non_volatile.items() if _IDENTIFYING_VARIABLE.search(name)}
     relevant = {name: value for name, value in variables.items() if not _IRRELEVANT_VARIABLE.fullmatch(name)}
     return Account(
-        name=_hash_with_user(server_name, identifying, user),
-        environment=_hash_with_user(server_name, relevant | _FORMAT_MARKER, user),
-        stable_name=_hash_values(server_name, _strip_secrets(identifying)),
-        full_environment=short_digest(json.dumps(_replace_jwts_with_users(variables), sort_keys=True)),
-        legacy_environment=_legacy_hash_environment(server_name, non_volatile, volatile_names, user),
+        credentials_digest=_hash_with_user(server_name, identifying, user),
+        environment_digest=_hash_with_user(server_name, relevant | _FORMAT_MARKER, user),
+        identity_digest=_hash_values(server_name, _strip_secrets(identifying)),
+        exact_digest=short_digest(json.dumps(_replace_jwts_with_users(variables), sort_keys=True)),
+        legacy_digest=_legacy_hash_environment(server_name, non_volatile, volatile_names, user),
     )
 
 
@@ -142,7 +136,7 @@ def scrypt_digest(server_name: str, text: str) -> str:
 def _legacy_hash_environment(
     server_name: str, non_volatile: dict[str, str], volatile_names: set[str], user: dict[str, str]
 ) -> str | None:
-    """Return `environment` as releases up to 0.4.0 computed it, so that a client still owns the calls that they stored.
+    """Return `environment_digest` as releases up to 0.4.0 computed it, so that a client still owns their calls.
 
     They ignored all volatile variables. Return None if one of those, such as `SSH_HOST`, may select another backend.
     """

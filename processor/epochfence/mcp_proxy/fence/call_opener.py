@@ -89,7 +89,7 @@ class CallOpener:
         body = self._build_body(call)
         self._register_with_undoer(call, request_name=body["request"])
         values = {"arguments": call.arguments, "meta": call.meta}
-        call.resources = compute_resource_names(server.name, call.session.account.name, call.tool, values)
+        call.resources = compute_resource_names(server.name, call.session.account.credentials_digest, call.tool, values)
 
         key = _extract_key(call)
         if key is None:
@@ -100,7 +100,7 @@ class CallOpener:
         account = call.session.account
         body = build_request_values(call.tool, call.secrets.arguments, call.meta)
         body |= {"by": self._daemon_name, "request": next(self._request_names)}
-        body |= {"account": account.name, "environment": account.environment}
+        body |= {"account": account.credentials_digest, "environment": account.environment_digest}
         return body
 
     def _register_with_undoer(self, call: ProxiedCall, request_name: str) -> None:
@@ -112,7 +112,7 @@ class CallOpener:
     async def _submit_keyed(
         self, key: object, call: ProxiedCall, tool: PausingTool, body: CallValues, server: ServerConfig
     ) -> CallResult:
-        self._last_session_by_account[call.session.account.name] = call.session
+        self._last_session_by_account[call.session.account.credentials_digest] = call.session
         is_account_active = partial(self._is_account_active, server)
         schema = call.session.tools.get(call.name, ListedTool(call.name)).input_schema
         read_body = partial(self._decode_and_mask, call)

@@ -156,7 +156,7 @@ class FinishingCoordinator:
             self._reply_with_outcome(repeat, original, rejection)
         else:
             # The outcome is still owed to its client, so only exempt this account from matching it again.
-            original.refused_for.append(repeat.session.account.environment)
+            original.refused_for.append(repeat.session.account.environment_digest)
             if original.call_id in self.deliveries.pending:
                 self.deliveries.mark_pending(original)  # to store the changed field
             repeat.send_reply(rejection)

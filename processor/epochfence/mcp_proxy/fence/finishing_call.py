@@ -89,8 +89,8 @@ class FinishingCall(ProxiedCall):
             f"{self.server.name}/{self.name}",
             self.received_at_s,
             digest=self.digests[0],
-            environment=self.session.account.environment,
-            lasting=self.session.account.stable_name,  # identifies the account across token rotation
+            environment=self.session.account.environment_digest,
+            lasting=self.session.account.identity_digest,  # identifies the account across token rotation
             timeout_ms=int(self.tool.timeout_s * 1000),
             client=ref(self.session),
         )
@@ -160,7 +160,7 @@ class FinishingCall(ProxiedCall):
     async def _follow_task(self, handle: ServerResponse) -> ServerResponse:
         """Pass an MCP task's handle to the client, and wait for the task's result so that it can be logged."""
         task = ServerTask(self.session, handle)
-        self.session.set_task_routing(task.task_id, is_passthrough=True)
+        self.session.mcp_tasks.set_routing(task.task_id, is_passthrough=True)
         self.has_task_handle = not self.reply.done()
         self.send_reply(handle.line)
         return await task.poll_until_finished()

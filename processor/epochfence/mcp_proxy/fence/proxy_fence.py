@@ -52,7 +52,7 @@ from epochfence.mcp_proxy.transport.session import Session, SessionFence
 from epochfence.operations.watch_receivers import CommandReceiver
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.settings import Settings
-from epochfence.stories import Story
+from epochfence.stories.story import CallSummary
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.files import replace_file
 from epochfence.system.tasks import RunningTasks, wait_for_event
@@ -76,7 +76,7 @@ class _AlertCommand:
 
     command: str | None = None
 
-    async def __call__(self, summary: Story) -> None:
+    async def __call__(self, summary: CallSummary) -> None:
         if self.command is not None:
             await run_in_thread(CommandReceiver(self.command), summary)
 

@@ -54,13 +54,13 @@ def _is_same_account(session: Session, delivery: Delivery) -> bool:
 
 
 def _may_have_rotated_token(session: Session, delivery: Delivery) -> bool:
-    """Compare by `lasting`, the stored `stable_name`: an account hash without secrets. Version 0.4.0 stored None."""
-    return delivery.lasting in (session.account.stable_name, None)
+    """Compare by `lasting`, the stored `identity_digest`, which omits secrets. Version 0.4.0 stored None."""
+    return delivery.lasting in (session.account.identity_digest, None)
 
 
 def _was_retry_rejected(session: Session, delivery: Delivery) -> bool:
     """A repeat that may or may not be a retry is rejected once. `refused_for` lists the accounts already rejected."""
-    return session.account.environment in delivery.refused_for
+    return session.account.environment_digest in delivery.refused_for
 
 
 @dataclass
@@ -89,7 +89,7 @@ class RecipientTracker:
     def record_write(self, session: Session, digest: str, running: Iterable[Delivery]) -> None:
         """Record a write, so that in `set(1)`, `set(2)`, `set(1)` the third call is not taken for a retry."""
         self._last_write[session] = digest, asyncio.get_running_loop().time()
-        self._deliveries.record_account_call(session.account.environment, digest)
+        self._deliveries.record_account_call(session.account.environment_digest, digest)
         for delivery in [*self._deliveries.pending.values(), *running]:
             if not delivery.has_write_after and delivery.digest != digest and is_recipient(session, delivery):
                 delivery.has_write_after = True

@@ -46,7 +46,7 @@ async def record_task(call_log: CallLog, server: ServerConfig, run: ToolExecutio
     account = task.session.account
     state = {name: task.state[name] for name in _STORED_TASK_FIELDS if name in task.state}
     call_ref = CallRef(run.call_id, run.incarnation)
-    entry = TaskEntry(call_ref, run.tool.name, state, account.environment, account.stable_name)
+    entry = TaskEntry(call_ref, run.tool.name, state, account.environment_digest, account.identity_digest)
     ledger = call_log.ledger(task_ledger(server.name, short_digest(task.task_id)))
     with suppress(ClusterError, TimeoutError):
         async with timeout(_RECORD_TIMEOUT_S):
@@ -122,9 +122,9 @@ async def recover_task(
 
 
 def _may_belong_to_client(entry: TaskEntry, session: Session, server: ServerConfig) -> bool:
-    """Compare accounts by `stable_name`, a digest that survives token rotation but that different users may share."""
+    """Compare accounts by `identity_digest`, which survives token rotation but which different users may share."""
     all_clients_share_account = server.account == []
-    return entry.stable_name == session.account.stable_name or all_clients_share_account
+    return entry.stable_name == session.account.identity_digest or all_clients_share_account
 
 
 def _describe_unsuccessful_call(tool: str, state: CallState | None, undo_state: CallState | None) -> str:

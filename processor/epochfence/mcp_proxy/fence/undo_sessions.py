@@ -70,8 +70,8 @@ class UndoSessionPool:
     def register_client(self, server: ServerConfig, logged_digest: str, handshake: Handshake, session: Session) -> None:
         """Store the credentials under each digest that an undo may request."""
         self._config = server
-        legacy_digest = session.account.legacy_environment  # in calls logged by releases up to 0.4.0
-        exact_digest = session.account.full_environment or None  # of all variables, for calls still in memory
+        legacy_digest = session.account.legacy_digest  # in calls logged by releases up to 0.4.0
+        exact_digest = session.account.exact_digest or None  # of all variables, for calls still in memory
         for digest in (legacy_digest, exact_digest, logged_digest):
             if digest is not None:
                 self._client_by_digest.pop(digest, None)
@@ -117,7 +117,7 @@ class UndoSessionPool:
         return next((digest for digest, client in newest_first if digest == call_digest or _is_anonymous(client)), None)
 
     def _is_reusable(self, cached: _UndoSession, client: _KnownClient) -> bool:
-        return cached.session.is_alive and cached.config == self._config and cached.handshake == client.handshake
+        return cached.session.is_server_alive and cached.config == self._config and cached.handshake == client.handshake
 
     async def _start_session(self, client: _KnownClient) -> Session:
         """Start a server with the client's environment, and initialize it with the client's protocol version."""
@@ -144,5 +144,5 @@ class UndoSessionPool:
 
     def _legacy_find_only_account(self) -> str | None:
         """Guess the digest for a call from release 0.2.0, which logged none: that of the only known account."""
-        digests = {client.original_session.account.environment for client in self._client_by_digest.values()}
+        digests = {client.original_session.account.environment_digest for client in self._client_by_digest.values()}
         return digests.pop() if len(digests) == 1 else None

@@ -175,10 +175,10 @@ class McpUndoer:
     async def _get_session(self, effect: Effect, values: CallValues) -> Session:
         """Prefer the call's original session. If it closed or its token was rejected, use the latest credentials."""
         state = self._find_request_state(values)
-        if state is not None and state.session.is_alive and effect.call_id not in self.waiting:
+        if state is not None and state.session.is_server_alive and effect.call_id not in self.waiting:
             return state.session
-        if state is not None and state.session.account.full_environment:  # a more exact digest than the logged one
-            return await self._get_undo_session(state.session.account.full_environment)
+        if state is not None and state.session.account.exact_digest:  # a more exact digest than the logged one
+            return await self._get_undo_session(state.session.account.exact_digest)
         return await self._get_undo_session(values.get("environment"))
 
     async def _call_tool(

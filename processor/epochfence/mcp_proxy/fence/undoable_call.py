@@ -115,21 +115,21 @@ class UndoableCall(ProxiedCall):
         withheld, and the client gets the outcome as an ordinary response.
         """
         task = ServerTask(self.session, handle, partial(self.cancel, None))
-        self.session.active_tasks.add(task)
-        self.session.tasks[task.task_id] = task
+        self.session.mcp_tasks.running.add(task)
+        self.session.mcp_tasks.fenced_by_id[task.task_id] = task
         try:
             is_recorded = not self.reply.done() and await record_task(self._get_runtime().log, self.server, run, task)
             if is_recorded and not self.reply.done():  # the call may have been cancelled or timed out during the write
                 self._task = task
                 self.reply.set_result(handle.line)
             else:
-                self.session.tasks.pop(task.task_id, None)
+                self.session.mcp_tasks.fenced_by_id.pop(task.task_id, None)
             if self.tool.max_timeout_s is None:
                 return await task.poll_until_finished()
             return await task.poll_until_finished(run.heartbeat)
         finally:
             task.finished.set()
-            self.session.active_tasks.discard(task)
+            self.session.mcp_tasks.running.discard(task)
 
     def cancel(self, cancellation: RpcMessage | None) -> None:
         """Abort the call. If the tool has started, its effect will be undone."""
@@ -154,5 +154,5 @@ class UndoableCall(ProxiedCall):
         cancel_message = reply if self.is_cancelled and isinstance(reply, str) else None
         self._task.set_outcome(json.loads(self._encode_reply(reply)), cancel_message)
         # Keep answering the client's polls for as long as the task is retained.
-        evict_task = partial(self.session.tasks.pop, self._task.task_id, self._task)
+        evict_task = partial(self.session.mcp_tasks.fenced_by_id.pop, self._task.task_id, self._task)
         asyncio.get_running_loop().call_later(self._task.retention_ms / 1000, evict_task)

@@ -12,26 +12,28 @@ in order to undo the booking. All other traffic passes through. The proxy's daem
 A fenced call is thus open on two sides, and either can end first. Its id is taken for as long as one is open:
 
                                             call      sent      timeout      late result
-    owed to the client (`_handlers`)        |-------------------|
-    owed by the server (`_sent_requests`)             |----------------------|
+    owed to the client (`_fence_handlers`)  |-------------------|
+    owed by the server (`_requests_to_server`)        |----------------------|
 
 MCP 2026-07-28 is *sessionless*: it has no `initialize`, and each request describes its sender in `_meta`. It also lets
 a server respond with a *task*, a handle to a long-running call that is polled with `tasks/get`. "Task" means that here.
 """
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any
 
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.transport import messages as rpc
+from epochfence.mcp_proxy.transport import task_registry
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.client_presence import PRESENCE_METHOD, STREAM_METHOD, TURN_WINDOW_S, ClientPresence
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, UpstreamServer, get_object, to_line
 from epochfence.mcp_proxy.transport.open_requests import OpenRequest, OpenRequests, get_progress_token
 from epochfence.mcp_proxy.transport.server_requests import ServerInitiatedRequests
+from epochfence.mcp_proxy.transport.task_registry import FencedTask, TaskRegistry
 from epochfence.mcp_proxy.transport.tool_hints import MAX_TOOL_PAGES, ListedTool, parse_tool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.tasks import RunningTasks
@@ -41,7 +43,6 @@ USER_INPUT_TIMEOUT_S = 1_800
 _BAD_ID_MESSAGE = "a request needs an id that no other request has"
 _TASK_METHODS = ("tasks/get", "tasks/cancel")
 _TOOL_METHODS = ("tools/call", "tools/list")
-_MAX_PASSTHROUGH_TASKS = 1_000
 _MAX_OPEN_REQUESTS = 10_000
 """Beyond this limit, the oldest pass-through or cancelled request is evicted."""
 
@@ -52,28 +53,6 @@ class ServerGoneError(Exception):
 
 class SignInNeededError(EpochfenceError):
     """The server rejected a request from the proxy for lack of a valid token. The message says who must sign in."""
-
-
-class Account(NamedTuple):
-    """Identifies whose data a client acts on, so that one user's call is never undone with another's credentials.
-
-    The proxy can only infer this from the client's environment or headers, so `fence.accounts` makes several digests.
-    """
-
-    name: str = ""
-    """Covers credentials and addresses, like GITHUB_TOKEN; empty without any. If it differs, so do the accounts."""
-    environment: str = ""
-    """Also covers whatever else might matter, like the working directory. If it is equal, so are the accounts."""
-    stable_name: str = ""
-    """`name` without the secrets, so it survives token rotation. If it is equal, the accounts may be."""
-    full_environment: str = ""
-    """Digest of all variables, set only if the account is inferred from variable names. Never stored."""
-    legacy_environment: str | None = None
-    """The `environment` that releases up to 0.4.0 stored for this client."""
-
-    def owns(self, environment: str) -> bool:
-        """Return whether a call stored with this `environment` digest belongs to this account."""
-        return environment in (self.environment, self.legacy_environment)
 
 
 @dataclass(eq=False, kw_only=True)
@@ -114,43 +93,15 @@ class SessionFence:
         """Append text to a tool response that tells the model about earlier calls whose outcomes it has not seen."""
         return line
 
-    async def find_untracked_task(self, session: "Session", task_id: str) -> "FencedTask | None":
-        """Look up a task missing from `Session.tasks`, e.g. after a daemon restart. Return None if it is not fenced.
+    async def find_untracked_task(self, session: "Session", task_id: str) -> FencedTask | None:
+        """Look up a task unknown to the session, e.g. after a daemon restart. Return None if it is not fenced.
 
         Raises EpochfenceError, TimeoutError or ServerGoneError if that cannot be determined.
         """
         return None
 
 
-class FencedTask(Protocol):
-    """An MCP task that belongs to a fenced call."""
-
-    @property
-    def abort(self) -> Callable[[], None]:
-        """The callback that handles the client's `tasks/cancel`."""
-
-    async def fetch_client_state(self) -> RpcMessage:
-        """Return the result for the client's `tasks/get`."""
-
-
-class TrackedTask(FencedTask, Protocol):
-    """A fenced task that this daemon polls. `finished` is set when polling stops."""
-
-    finished: asyncio.Event
-
-    def intercept_notification(self, notification: RpcMessage) -> bool:
-        """Handle a server notification about the task. Return True to withhold it from the client."""
-
-
 PassThrough = SessionFence  # the name to use when the base class itself is instantiated
-
-
-def with_task_state(notification: RpcMessage, state: RpcMessage) -> RpcMessage:
-    meta = get_object(get_object(notification, "params"), "_meta")
-    params = {name: value for name, value in state.items() if name != "resultType"}
-    if meta:
-        params["_meta"] = meta
-    return notification | {"params": params}
 
 
 class Session:
@@ -167,11 +118,11 @@ class Session:
         self._write_to_client = write_to_client
 
         # Work in progress.
-        self._sent_requests: OpenRequests[SentRequest] = OpenRequests()
+        self._requests_to_server: OpenRequests[SentRequest] = OpenRequests()
         """Requests awaiting the server's response. Of the pass-through requests, only `_TOOL_METHODS` are tracked."""
-        self._handlers: dict[object, asyncio.Task[None]] = {}
+        self._fence_handlers: dict[object, asyncio.Task[None]] = {}
         """The handler of each client request that was diverted to the fence, by request id."""
-        self._server_requests = ServerInitiatedRequests(USER_INPUT_TIMEOUT_S)
+        self._requests_from_server = ServerInitiatedRequests(USER_INPUT_TIMEOUT_S)
         self._proxy_request_count = 0
         self._background = RunningTasks()
 
@@ -181,8 +132,8 @@ class Session:
         """When the client's most recent fenced call arrived."""
         self._last_call_end_s = 0.0
         self.presence = ClientPresence()
-        self.is_alive = True
-        """False once the server has exited."""
+        """Whether the client appears to be connected, and which responses it is still reading."""
+        self.is_server_alive = True
 
         # Learned from the messages that pass through.
         self.handshake_request_id: object = None
@@ -191,20 +142,16 @@ class Session:
         self.sender_meta: dict[str, Any] = {}
         """The sender fields in `_meta` of the client's latest request. Empty unless the client is sessionless."""
         self.tools: dict[str, ListedTool] = {}
-        self._passthrough_task_ids: deque[str] = deque(maxlen=_MAX_PASSTHROUGH_TASKS)
-        """Recent tasks whose requests bypass the fence. Needed because a new server may reuse a fenced task's id."""
 
         # Filled by the fence while it runs calls.
-        self.tasks: dict[str, TrackedTask] = {}
-        """Tasks of fenced calls, by id. They can outlive a session, so the daemon assigns one dict per account."""
-        self.active_tasks: set[TrackedTask] = set()
-        """The tasks still running on this session's server."""
+        self.mcp_tasks = TaskRegistry()
         self.on_progress: dict[object, Callable[[RpcMessage], None]] = {}
         """Progress callbacks of fenced calls, by progress token."""
 
         # Set by the daemon before the first message.
         self.is_over_http = False
         self.account = Account()
+        """Whose credentials the client uses."""
         self.on_tools: Callable[[dict[str, ListedTool]], None] = lambda _: None
         """Called with `tools` when the client receives the last page of `tools/list`."""
         self.on_unfenced_response: Callable[[str, float, ServerResponse], None] = lambda *_: None
@@ -214,16 +161,12 @@ class Session:
 
     @property
     def has_client(self) -> bool:
-        return self.is_alive and self._write_to_client is not None
-
-    @property
-    def is_disconnected(self) -> bool:
-        """Whether the client has disconnected or appears to have. It may return in a new session."""
-        return not self.has_client or self.presence.is_disconnected
+        """Whether the session is still serving a client."""
+        return self.is_server_alive and self._write_to_client is not None
 
     @property
     def running_tools(self) -> list[str]:
-        return sorted({sent.tool for sent in self._sent_requests if sent.tool and not sent.is_passthrough})
+        return sorted({sent.tool for sent in self._requests_to_server if sent.tool and not sent.is_passthrough})
 
     @property
     def idle_s(self) -> float:
@@ -232,8 +175,8 @@ class Session:
 
     def _get_open_call_ids(self) -> list[object]:
         """Return the ids of all calls the client is waiting for, fenced or not."""
-        unfenced = [sent for sent in self._sent_requests if sent.is_passthrough and sent.method == "tools/call"]
-        return [*self._handlers, *(sent.request_id for sent in unfenced)]
+        unfenced = [sent for sent in self._requests_to_server if sent.is_passthrough and sent.method == "tools/call"]
+        return [*self._fence_handlers, *(sent.request_id for sent in unfenced)]
 
     def _record_call_end(self) -> None:
         self._last_call_end_s = asyncio.get_running_loop().time()
@@ -246,7 +189,7 @@ class Session:
     @property
     def is_waiting_for_client(self) -> bool:
         """Whether the server is waiting for input from the client, its model or its user."""
-        return bool(self._server_requests)
+        return bool(self._requests_from_server)
 
     # ---- from the client ------------------------------------------------------------------------------------------
 
@@ -325,16 +268,16 @@ class Session:
 
         A request whose cancellation went to the server does not count, because the server may never respond to it.
         """
-        sent = self._sent_requests.get(request_id)
+        sent = self._requests_to_server.get(request_id)
         if sent is None:  # not sent yet, or the server has already responded
-            return rpc.is_valid_id(request_id) and request_id in self._handlers
+            return rpc.is_valid_id(request_id) and request_id in self._fence_handlers
         return not sent.is_passthrough and not sent.is_cancelled
 
     def _may_be_fenced_task(self, params: RpcMessage) -> bool:
         task_id = params.get("taskId")
-        if task_id is None or str(task_id) in self._passthrough_task_ids:
+        if task_id is None or str(task_id) in self.mcp_tasks.passthrough_ids:
             return False
-        if str(task_id) in self.tasks:
+        if str(task_id) in self.mcp_tasks.fenced_by_id:
             return True
         # An unknown task may predate a restart of the daemon. But only the sessionless protocol has fenced tasks.
         is_sessionless_client = self.initialize_params is None or bool(self.sender_meta)
@@ -351,7 +294,7 @@ class Session:
         method = message.get("method")
         params = get_object(message, "params")
         if method is None:
-            self._server_requests.remove(message.get("id"))
+            self._requests_from_server.remove(message.get("id"))
         elif method == "notifications/cancelled":
             self._track_cancellation(params.get("requestId"), message)
         elif rpc.is_valid_id(message.get("id")):
@@ -369,11 +312,11 @@ class Session:
         If the response was already sent, the two crossed in flight. Notify the fence, because the model never saw any
         notices attached to that response.
         """
-        sent = self._sent_requests.get(request_id)
+        sent = self._requests_to_server.get(request_id)
         if sent is None and rpc.is_valid_id(request_id):
             self._fence.cancel(self, request_id, cancellation)
         elif sent is not None and sent.is_passthrough:
-            self._sent_requests.pop(request_id)
+            self._requests_to_server.pop(request_id)
             self._record_call_end()
 
     def _track_protocol_version(self, message: RpcMessage) -> None:
@@ -393,17 +336,17 @@ class Session:
             self._fence.cancel(self, message["params"]["requestId"], message)
             return
         request_id = message["id"]
-        if not rpc.is_valid_id(request_id) or request_id in self._handlers:
+        if not rpc.is_valid_id(request_id) or request_id in self._fence_handlers:
             # Respond with a null id. Otherwise the client would think that the running call with this id failed.
             await self._send_error(None, rpc.INVALID_REQUEST, _BAD_ID_MESSAGE)
         elif self._is_id_held_by_fence(request_id):
             # The server's response would be mistaken for the late result of the fenced call with the same id.
             await self._send_error(request_id, rpc.INVALID_REQUEST, _BAD_ID_MESSAGE)
         elif message["method"] in _TASK_METHODS:
-            self._handlers[request_id] = asyncio.create_task(self._handle_task_request(message, line))
+            self._fence_handlers[request_id] = asyncio.create_task(self._handle_task_request(message, line))
         else:
             self.last_call_s = asyncio.get_running_loop().time()
-            self._handlers[request_id] = asyncio.create_task(self._handle_fenced_call(message, line))
+            self._fence_handlers[request_id] = asyncio.create_task(self._handle_fenced_call(message, line))
             # Let the fence register the call before the next line, which may cancel it.
             await asyncio.sleep(0)
 
@@ -414,7 +357,7 @@ class Session:
         request_id = request["id"]
         task_id = str(get_object(request, "params").get("taskId"))
         try:
-            task = self.tasks.get(task_id) or await self._fence.find_untracked_task(self, task_id)
+            task = self.mcp_tasks.fenced_by_id.get(task_id) or await self._fence.find_untracked_task(self, task_id)
             if task is None:
                 await self._server.send(line)
                 return
@@ -427,31 +370,31 @@ class Session:
         except (EpochfenceError, TimeoutError, ServerGoneError):
             await self._send_error(request_id, rpc.TRANSPORT_ERROR, "the fence does not answer: ask again")
         finally:
-            del self._handlers[request_id]
+            del self._fence_handlers[request_id]
 
     async def _handle_fenced_call(self, request: RpcMessage, line: bytes) -> None:
         """Run a call through the fence and respond to the client. The tool may still be running afterwards."""
         request_id = request["id"]
         try:
             response = await self._fence.call(self, request, line)
-            sent = self._sent_requests.get(request_id)
+            sent = self._requests_to_server.get(request_id)
             if sent is not None and not sent.is_passthrough:
                 sent.suppress_progress = True
             if response is not None:
                 await self.send_to_client(self._fence.add_notices(self, request_id, response))
         finally:
-            del self._handlers[request_id]
+            del self._fence_handlers[request_id]
             self._record_call_end()
 
     @property
     def running_handlers(self) -> list["asyncio.Task[None]"]:
-        return list(self._handlers.values())
+        return list(self._fence_handlers.values())
 
     def cancel_all(self) -> None:
         """Cancel all open calls and active MCP tasks, because the client has left."""
         for request_id in self._get_open_call_ids():
             self._fence.cancel(self, request_id, None)  # no cancellation message
-        for task in self.active_tasks:
+        for task in self.mcp_tasks.running:
             task.abort()
 
     async def send_to_client(self, line: bytes) -> None:
@@ -474,15 +417,15 @@ class Session:
                 if client_line is not None:
                     await self.send_to_client(client_line)
         finally:
-            self.is_alive = False
-            for sent in list(self._sent_requests):
+            self.is_server_alive = False
+            for sent in list(self._requests_to_server):
                 self._drop_request(sent.request_id)
-            self._server_requests.close()
+            self._requests_from_server.close()
 
     def _handle_server_line(self, line: bytes) -> bytes | None:
         """Return the line to send to the client, if any."""
         # Fast path: with nothing to track, forward the line without parsing it.
-        is_tracking = self._sent_requests or self._server_requests or self._write_to_client is None
+        is_tracking = self._requests_to_server or self._requests_from_server or self._write_to_client is None
         message = rpc.parse_message(line) if is_tracking or b'"taskId"' in line else None
         if message is None:
             return line
@@ -495,10 +438,10 @@ class Session:
 
     def _handle_response(self, response: ServerResponse) -> bytes | None:
         """Complete the matching request. Return the line for the client, or None if the response is for the proxy."""
-        sent = self._sent_requests.pop(response.message.get("id"))
+        sent = self._requests_to_server.pop(response.message.get("id"))
         if response.result.get("resultType") == "task":
             task_id = str(response.result.get("taskId"))
-            self.set_task_routing(task_id, is_passthrough=sent is None or sent.is_passthrough)
+            self.mcp_tasks.set_routing(task_id, is_passthrough=sent is None or sent.is_passthrough)
         if sent is None:
             return response.line
         if sent.method == "tools/list":
@@ -525,7 +468,7 @@ class Session:
     def _handle_server_request(self, request: RpcMessage) -> None:
         request_id = request["id"]
         if self._write_to_client is not None:
-            self._server_requests.add(request_id)
+            self._requests_from_server.add(request_id)
         elif request["method"] == "ping":
             self._background.spawn(self._server.send(to_line(rpc.build_response(request_id, result={}))))
         else:
@@ -533,7 +476,7 @@ class Session:
             self._background.spawn(self._server.send(to_line(error)))
 
     def _handle_notification(self, notification: RpcMessage, line: bytes) -> bytes | None:
-        """Return the line, or None to withhold it from the client. The next two methods do the same."""
+        """Return the line, or None to withhold it from the client."""
         method = notification["method"]
         params = get_object(notification, "params")
         if method == "notifications/progress" and rpc.is_valid_id(token := params.get("progressToken")):
@@ -541,31 +484,25 @@ class Session:
         if method == "notifications/tasks" and self._may_be_fenced_task(params):
             return self._handle_task_update(notification, params, line)
         if method == "notifications/cancelled":
-            self._server_requests.remove(params.get("requestId"))
+            self._requests_from_server.remove(params.get("requestId"))
         return line
 
     def _handle_progress(self, notification: RpcMessage, token: object, line: bytes) -> bytes | None:
         if token in self.on_progress:
             self.on_progress[token](notification)
-        sent = self._sent_requests.find_related(notification)
+        sent = self._requests_to_server.find_related(notification)
         is_unknown_to_client = str(token).startswith(rpc.PROXY_ID_PREFIX)
         has_client_stopped_waiting = sent is not None and sent.suppress_progress
         return None if is_unknown_to_client or has_client_stopped_waiting else line
 
     def _handle_task_update(self, notification: RpcMessage, params: RpcMessage, line: bytes) -> bytes | None:
-        task = self.tasks.get(str(params["taskId"]))
+        task = self.mcp_tasks.fenced_by_id.get(str(params["taskId"]))
         if task is not None:
             return None if task.intercept_notification(notification) else line
         if params.get("status") == "completed":
             self._background.spawn(self._forward_untracked_task_completion(notification))
             return None
         return line
-
-    def set_task_routing(self, task_id: str, *, is_passthrough: bool) -> None:
-        if is_passthrough:
-            self._passthrough_task_ids.append(task_id)
-        elif task_id in self._passthrough_task_ids:
-            self._passthrough_task_ids.remove(task_id)
 
     async def _forward_untracked_task_completion(self, notification: RpcMessage) -> None:
         """Forward a task's completion, substituting the fence's outcome if the task belongs to a fenced call.
@@ -575,20 +512,22 @@ class Session:
         with suppress(EpochfenceError, TimeoutError, ServerGoneError):  # the client can still poll
             task = await self._fence.find_untracked_task(self, str(notification["params"]["taskId"]))
             if task is not None:
-                notification = with_task_state(notification, await task.fetch_client_state())
+                notification = task_registry.with_task_state(notification, await task.fetch_client_state())
             await self.send_to_client(to_line(notification))
 
     # ---- request tracking --------------------------------------------------------------------------------------------
 
     def _register_request(self, request: SentRequest) -> None:
         self._drop_request(request.request_id)
-        self._sent_requests.add(request)
-        if len(self._sent_requests) > _MAX_OPEN_REQUESTS:
-            evictable = (sent.request_id for sent in self._sent_requests if sent.is_passthrough or sent.is_cancelled)
+        self._requests_to_server.add(request)
+        if len(self._requests_to_server) > _MAX_OPEN_REQUESTS:
+            evictable = (
+                sent.request_id for sent in self._requests_to_server if sent.is_passthrough or sent.is_cancelled
+            )
             self._drop_request(next(evictable, None))
 
     def _drop_request(self, request_id: object) -> None:
-        sent = self._sent_requests.pop(request_id)
+        sent = self._requests_to_server.pop(request_id)
         if sent is not None and sent.response_future is not None and not sent.response_future.done():
             sent.response_future.set_exception(ServerGoneError())
 
@@ -596,7 +535,7 @@ class Session:
 
     async def request(self, message: RpcMessage, line: bytes | None = None) -> ServerResponse:
         """Send a request to the server and return its response. Raises ServerGoneError if the server exits first."""
-        if not self.is_alive:
+        if not self.is_server_alive:
             raise ServerGoneError
         future: asyncio.Future[ServerResponse] = asyncio.get_running_loop().create_future()
         sent = SentRequest(
@@ -612,7 +551,7 @@ class Session:
 
     def send_cancellation(self, cancellation: RpcMessage) -> None:
         """Forward the cancellation of a call sent with `request`. Most servers then never respond to the call."""
-        sent = self._sent_requests.get(cancellation["params"]["requestId"])
+        sent = self._requests_to_server.get(cancellation["params"]["requestId"])
         if sent is not None:
             sent.is_cancelled = True
             self._background.spawn(self._server.send(to_line(cancellation)))
@@ -656,15 +595,15 @@ class Session:
         Many servers exit on EOF even while a tool is running. Undos need the results of aborted calls, so the
         server's input stays open until they arrive, for up to `timeout_s`.
         """
-        self._server_requests.close()
+        self._requests_from_server.close()
         self.presence.is_disconnected = True
         # A shell pipeline sends EOF right after its last call and keeps reading. An EOF more than a moment
         # (TURN_WINDOW_S) later means that the client stopped waiting.
         if asyncio.get_running_loop().time() - self.last_call_s >= TURN_WINDOW_S:
-            for request_id in self._handlers:
+            for request_id in self._fence_handlers:
                 self.presence.set_reading(request_id, is_reading=False)
-        while self._handlers:
-            await asyncio.wait(self._handlers.values())
+        while self._fence_handlers:
+            await asyncio.wait(self._fence_handlers.values())
         self.cancel_all()
         with suppress(TimeoutError):
             async with timeout(timeout_s):
@@ -672,16 +611,16 @@ class Session:
         self._server.close_input()
 
     async def _wait_for_late_results(self) -> None:
-        while self.active_tasks or self._get_pending_responses():
-            for task in list(self.active_tasks):
+        while self.mcp_tasks.running or self._get_pending_responses():
+            for task in list(self.mcp_tasks.running):
                 await task.finished.wait()
             if responses := self._get_pending_responses():
                 await asyncio.wait(responses)
-            # A response may be a task handle. Let its receiver add it to `active_tasks` before rechecking.
+            # A response may be a task handle. Let its receiver add it to `mcp_tasks.running` before rechecking.
             await asyncio.sleep(0)
 
     def _get_pending_responses(self) -> list["asyncio.Future[ServerResponse]"]:
-        futures = [sent.response_future for sent in self._sent_requests if not sent.is_cancelled]
+        futures = [sent.response_future for sent in self._requests_to_server if not sent.is_cancelled]
         return [future for future in futures if future is not None and not future.done()]
 
     async def close(self) -> None:

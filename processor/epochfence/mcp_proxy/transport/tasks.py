@@ -16,7 +16,8 @@ from typing import Any
 
 from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, TransportFault, get_object, to_line
-from epochfence.mcp_proxy.transport.session import Session, SignInNeededError, with_task_state
+from epochfence.mcp_proxy.transport.session import Session, SignInNeededError
+from epochfence.mcp_proxy.transport.task_registry import with_task_state
 from epochfence.system.tasks import wait_for_event
 
 RUNNING_STATUSES = ("working", "input_required")

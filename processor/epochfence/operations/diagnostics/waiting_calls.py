@@ -40,7 +40,7 @@ class _EffectKind(Enum):
     LEGACY_LATE = auto()  # the same, but an old processor has dropped the arguments that an undo needs
 
 
-class _CallSummary(NamedTuple):
+class _ProblemCall(NamedTuple):
     partition: int
     call_id: str
     tool: str
@@ -54,7 +54,7 @@ class _CallSummary(NamedTuple):
 def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
     """Report outstanding effects and overdue undos. Raises ClusterError."""
     topic = topic_name(settings.topic_prefix, "epoch-table")
-    calls: list[_CallSummary] = []
+    calls: list[_ProblemCall] = []
     try:
         log = _open_with_timeout(settings, address)
         for partition in log.partitions:
@@ -77,8 +77,8 @@ def _open_with_timeout(settings: Settings, address: str) -> LogSource:
     return open_source_log(settings, address, lambda: time.monotonic() > deadline)
 
 
-def _read_problem_calls(log: LogSource, partition: int, now_ms: int) -> Iterable[_CallSummary]:
-    calls_by_key: dict[bytes | None, _CallSummary] = {}
+def _read_problem_calls(log: LogSource, partition: int, now_ms: int) -> Iterable[_ProblemCall]:
+    calls_by_key: dict[bytes | None, _ProblemCall] = {}
     for log_record, record in read_unfinished_calls(log, partition):
         calls_by_key.pop(log_record.key, None)  # a later record supersedes an earlier one
         call = None if record is None else _summarize_call(partition, record, now_ms)
@@ -87,10 +87,10 @@ def _read_problem_calls(log: LogSource, partition: int, now_ms: int) -> Iterable
     return calls_by_key.values()
 
 
-def _summarize_call(partition: int, record: CallRecord, now_ms: int) -> _CallSummary:
+def _summarize_call(partition: int, record: CallRecord, now_ms: int) -> _ProblemCall:
     awaits_undo = waits_for_compensator(record)
     is_old = now_ms - record.live_since_ms > UNDO_OVERDUE_S * 1000
-    return _CallSummary(
+    return _ProblemCall(
         partition,
         record.call_id,
         record.tool,
@@ -111,7 +111,7 @@ def _classify_effect(record: CallRecord) -> _EffectKind | None:
 
 
 def _diagnose_outstanding_effects(
-    settings: Settings, address: str, calls: list[_CallSummary], topic: str
+    settings: Settings, address: str, calls: list[_ProblemCall], topic: str
 ) -> Iterator[Diagnosis]:
     """Report effects that may still exist. This is critical unless all of them are being undone."""
     late_calls = [call for call in calls if call.effect in (_EffectKind.LATE, _EffectKind.LEGACY_LATE)]
@@ -140,7 +140,7 @@ def _diagnose_non_final_undos(report: Report) -> Iterator[Diagnosis]:
         yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {tool_calls.tool}", message)
 
 
-def _read_tools_without_undo(settings: Settings, address: str, calls: Iterable[_CallSummary]) -> set[str]:
+def _read_tools_without_undo(settings: Settings, address: str, calls: Iterable[_ProblemCall]) -> set[str]:
     try:
         log = _open_with_timeout(settings, address)
         return find_tools_without_undo(log, ((call.tool, call.call_id, call.opened_at_ms) for call in calls))
@@ -148,7 +148,7 @@ def _read_tools_without_undo(settings: Settings, address: str, calls: Iterable[_
         return set()
 
 
-def _build_audit_report(settings: Settings, address: str, calls: Iterable[_CallSummary]) -> Report | None:
+def _build_audit_report(settings: Settings, address: str, calls: Iterable[_ProblemCall]) -> Report | None:
     """Audit the log from when the oldest of these calls opened. Return None on a timeout or error."""
     since_ms = min(call.opened_at_ms for call in calls)
     try:
@@ -158,7 +158,7 @@ def _build_audit_report(settings: Settings, address: str, calls: Iterable[_CallS
         return None
 
 
-def _diagnose_overdue_undos(overdue: list[_CallSummary], topic: str, now_ms: int) -> Diagnosis:
+def _diagnose_overdue_undos(overdue: list[_ProblemCall], topic: str, now_ms: int) -> Diagnosis:
     oldest = min(overdue, key=lambda call: call.live_since_ms)
     subject = f"{len(overdue)} calls have" if len(overdue) > 1 else "a call has"
     message = (
@@ -169,7 +169,7 @@ def _diagnose_overdue_undos(overdue: list[_CallSummary], topic: str, now_ms: int
     return Diagnosis(Severity.WARNING, DiagnosisKind.WAITING_CALLS, topic, message)
 
 
-def _legacy_drop_undone(calls: list[_CallSummary], report: Report) -> list[_CallSummary]:
+def _legacy_drop_undone(calls: list[_ProblemCall], report: Report) -> list[_ProblemCall]:
     """Drop the LEGACY_LATE calls whose undo came after the effect. Their records lack that order; the audit has it."""
     outstanding = {(entry.call.partition, entry.call.call_id) for entry in report.may_stand}
     return [

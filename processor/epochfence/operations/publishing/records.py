@@ -1,4 +1,4 @@
-"""Encode a call's summary (`Story`) for the `outcomes` topic, following schemas/published/outcome.avsc.
+"""Encode a call's summary for the `outcomes` topic, following schemas/published/outcome.avsc.
 
 The `answer` field holds the tool's result. It is nested JSON where consumers can parse that safely, and otherwise, as
 always in Avro, a string of JSON.
@@ -10,7 +10,7 @@ from typing import Any
 
 import fastavro
 
-from epochfence.stories import Story
+from epochfence.stories.story import CallSummary
 from epochfence.wire.codec import CONFLUENT_MAGIC
 from epochfence.wire.data_files import read_outcome_schema
 
@@ -31,7 +31,7 @@ class OutcomeRecordEncoder:
         self._field_names = [field["name"] for field in schema["fields"]]
         self._schema = fastavro.parse_schema(schema)
 
-    def encode(self, summary: Story) -> bytes:
+    def encode(self, summary: CallSummary) -> bytes:
         """Return the record value, omitting the tool's result if it would exceed the size limit."""
         data = summary.to_json(bodies=True) | {"answer_left_out": False}
         fields = {name: data[name] if name == "answer" else _truncate(data[name]) for name in self._field_names}

@@ -1,6 +1,6 @@
 """The outcome publisher's SQLite state file.
 
-It holds each call's summary (`Story`), an outbox of the calls that are *due* for publishing, and the offsets read from
+It holds each call's summary, an outbox of the calls that are *due* for publishing, and the offsets read from
 `decisions`. One transaction updates all three. The file can be rebuilt from the log, so it needs no backup.
 
 A call id can be reused after it expires, but `outcomes` is keyed by id. The published record shows the newest call
@@ -25,12 +25,13 @@ from epochfence.operations.publishing.state_files import warn_state_reset
 from epochfence.protocol.conventions.relations import is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
-from epochfence.stories import State, Story
+from epochfence.stories import State
+from epochfence.stories.story import CallSummary
 
 log = Logger()
 
 _APPLICATION_ID = 0x45465042  # "EFPB" in the SQLite header marks a publisher's file
-_SUMMARY_ADAPTER = TypeAdapter(Story)
+_SUMMARY_ADAPTER = TypeAdapter(CallSummary)
 _TABLES = {
     "purpose": "text TEXT",
     "topic_prefix": "text TEXT",
@@ -54,7 +55,7 @@ class _StoreConfig(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "_StoreConfig | None":
-        # Release 0.3.0 appended a list of Story's fields. It can be ignored, because newer fields have defaults.
+        # Release 0.3.0 appended a list of CallSummary's fields. It can be ignored, because newer fields have defaults.
         parts = text.partition(" [")[0].rsplit(" ", 2)
         return cls(*parts) if len(parts) == len(cls._fields) else None
 
@@ -165,7 +166,7 @@ class OutcomeStore:
 
     def apply_decisions(self, decisions: Iterable[tuple[Decision, Event | None]], positions: Mapping[int, int]) -> None:
         """Apply (decision, input event) pairs to the summaries, and save the offsets that follow them."""
-        summaries: dict[str, Story] = {}
+        summaries: dict[str, CallSummary] = {}
         with self._transaction() as db:
             for decision, event in decisions:
                 summary = summaries.get(decision.call_id) or self._load_summary(decision.call_id)
@@ -173,14 +174,14 @@ class OutcomeStore:
                     self._move_to_history(summary)
                     summary = None
                 if summary is None:
-                    summary = Story(decision.call_id)
-                summary.take(decision, event)  # applies the decision
+                    summary = CallSummary(decision.call_id)
+                summary.apply(decision, event)
                 summaries[decision.call_id] = summary
             for summary in summaries.values():
                 self._save_summary(summary)
             db.executemany("REPLACE INTO positions VALUES (?, ?)", positions.items())
 
-    def _move_to_history(self, summary: Story) -> None:
+    def _move_to_history(self, summary: CallSummary) -> None:
         """Retain a call whose id was reused, because its undo may still be unread in another partition."""
         self._save_summary(summary)
         key = summary.call_id.encode()
@@ -188,7 +189,7 @@ class OutcomeStore:
         self._database.execute(statement, (summary.seq, key))
         self._database.execute("DELETE FROM stories WHERE call_id = ?", (key,))
 
-    def _save_summary(self, summary: Story) -> None:
+    def _save_summary(self, summary: CallSummary) -> None:
         """Save the summary. If its published form changed, mark the call, or the call that it undoes, as due."""
         if not summary.has_state:  # no decision has set its state yet
             return
@@ -199,7 +200,7 @@ class OutcomeStore:
         if previous is not None and (previous.to_json(), previous.answer) == (summary.to_json(), result):
             return
         if is_undo(summary.call_id):
-            self._mark_due(summary.undoes)
+            self._mark_due(summary.undo_target_id)
         elif _is_publishable(summary):
             self._mark_due(summary.call_id)
 
@@ -212,17 +213,17 @@ class OutcomeStore:
         row: tuple[bytes, bytes | None] | None = cursor.fetchone()
         return row
 
-    def _load_summary(self, call_id: str) -> Story | None:
+    def _load_summary(self, call_id: str) -> CallSummary | None:
         row = self._load_row(call_id)
         return None if row is None else _parse_summary(*row)
 
-    def _load_all_summaries(self, call_id: str) -> list[Story]:
+    def _load_all_summaries(self, call_id: str) -> list[CallSummary]:
         """Return every call that has used this id, oldest first."""
         statement = "SELECT story, answer FROM earlier_stories WHERE call_id = ? ORDER BY seq"
         rows = self._database.execute(statement, (call_id.encode(),)).fetchall()
         return [_parse_summary(*row) for row in (*rows, self._load_row(call_id)) if row is not None]
 
-    def load_due(self, limit: int) -> dict[str, Story | None]:
+    def load_due(self, limit: int) -> dict[str, CallSummary | None]:
         """Return the due calls' summaries, merged with their undos, oldest change first.
 
         A summary is None if only the undo has been read so far. That call becomes due again when it finishes.
@@ -231,7 +232,7 @@ class OutcomeStore:
             rows = db.execute("SELECT call_id FROM due ORDER BY rowid LIMIT ?", (limit,)).fetchall()
             return {key.decode(): self._load_publishable_summary(key.decode()) for (key,) in rows}
 
-    def _load_publishable_summary(self, call_id: str) -> Story | None:
+    def _load_publishable_summary(self, call_id: str) -> CallSummary | None:
         merged = merge_undos([*self._load_all_summaries(call_id), *self._load_all_summaries(to_undo_id(call_id))])
         candidates = [summary for summary in merged if summary.call_id == call_id and _is_publishable(summary)]
         return max(candidates, key=_precedence, default=None)
@@ -241,14 +242,14 @@ class OutcomeStore:
             db.executemany("DELETE FROM due WHERE call_id = ?", [(call_id.encode(),) for call_id in call_ids])
 
 
-def _parse_summary(summary_json: bytes, result: bytes | None) -> Story:
+def _parse_summary(summary_json: bytes, result: bytes | None) -> CallSummary:
     return replace(_SUMMARY_ADAPTER.validate_json(summary_json), answer=result)
 
 
-def _precedence(summary: Story) -> tuple[bool, bool, int]:
+def _precedence(summary: CallSummary) -> tuple[bool, bool, int]:
     has_effect = summary.state in (State.DONE, State.KEPT)  # KEPT: aborted, but its effect stays
     return has_effect, summary.state.is_open, summary.seq  # open: being undone or escalated, so in doubt
 
 
-def _is_publishable(summary: Story) -> bool:
+def _is_publishable(summary: CallSummary) -> bool:
     return summary.state is not State.RUNNING  # a call that is being retried or looked up is still RUNNING

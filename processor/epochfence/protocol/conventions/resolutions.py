@@ -32,6 +32,7 @@ class Closer(StrEnum):
     UNDO = "undo"
     PERSON = "person"
     FENCE = "fence"
+    AGENT = FENCE  # an alias: the `Fence` runs in the agent
 
 
 class Resolution(NamedTuple):
@@ -61,7 +62,7 @@ def parse_resolution(ok_decision: Decision) -> Resolution:
             return Resolution(Closer.PERSON, is_effect_kept=False, operator_name=operator_name, note=note)
         return Resolution(Closer.UNDO, is_effect_kept=False)
     if code == ReasonCode.KEPT_BY_FENCE:
-        return Resolution(Closer.FENCE, is_effect_kept=True)
+        return Resolution(Closer.AGENT, is_effect_kept=True)
     if code == ReasonCode.KEPT:
         return Resolution(Closer.PERSON, is_effect_kept=True, operator_name=operator_name, note=note)
     return Resolution(Closer.PERSON, is_effect_kept=True)
