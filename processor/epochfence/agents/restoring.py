@@ -38,7 +38,7 @@ from epochfence.agents.history.turns import Turn
 from epochfence.agents.recall import RECALL_TOOL_NAME
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.calls.call_log import TRANSACTION, parse_call_kind
-from epochfence.calls.conversations import fetch_call_ids_before
+from epochfence.calls.conversation_calls import fetch_call_ids_before
 from epochfence.calls.rollback import NotUndone, UnknownConversationError
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.errors import UsageError

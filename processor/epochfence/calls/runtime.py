@@ -31,11 +31,12 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from epochfence.calls import conversation_updates, conversations
+from epochfence.calls import conversation_calls, conversation_updates, conversations
 from epochfence.calls.advice.inputs import load_call_inputs
 from epochfence.calls.advice.rules import AbortedState
 from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, require_known
 from epochfence.calls.cancellation import abort_call
+from epochfence.calls.conversation_scan import IsMissing
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.finishing.duplicate_calls import DuplicateDetector
 from epochfence.calls.labels import MAX_USER_LABELS, validate_labels
@@ -483,7 +484,7 @@ class Calls:
         entries_seen = 0
         if bookmark is not None:
             head = await self.log.ledger(ledgers.conversation(conversation)).require_head("a rollback")
-            entries_seen = conversations.count_seen_entries(bookmark, head)
+            entries_seen = conversation_calls.count_seen_entries(bookmark, head)
         return await self._rollbacks.run(await self._rollbacks.select(conversation, after, entries_seen, asking))
 
     async def rollback_after_turn(
@@ -495,13 +496,13 @@ class Calls:
     async def fetch_calls(self, conversation: str) -> list[conversations.LoggedCall]:
         """Return this agent's calls in a conversation, oldest first."""
         require_type(str, conversation=conversation)
-        return await conversations.fetch_calls(self.log, self._services.agent, conversation)
+        return await conversation_calls.fetch_calls(self.log, self._services.agent, conversation)
 
     async def fetch_updates(
         self,
         conversation: str,
         bookmark: str | None,
-        is_lost: conversation_updates.IsMissing,
+        is_lost: IsMissing,
         within: ToolExecution | None = None,
         head: LedgerHead | None = None,
         reader: ExclusiveRun | None = None,
@@ -535,7 +536,7 @@ class Calls:
         With `in_doubt="finish"`, an identical request counts as a new call once the result is reported. A call without
         a final outcome is reported again later.
         """
-        await conversations.record_reported(self.log, self._services.agent, conversation, told)
+        await conversation_calls.record_reported(self.log, self._services.agent, conversation, told)
 
     # Released names.
     take_back = abort_or_undo

@@ -43,7 +43,15 @@ class _TurnRequest(NamedTuple):
 
 
 class TurnOrder:
-    """The turns of one agent in a conversation. All ids are digests."""
+    """The turns of one agent in a conversation. All turn ids are digests.
+
+    The *current* turn is the one that started last. The turn id on a request decides where it belongs:
+
+        a known id                 that turn
+        an unknown declared id     a new turn, which starts here
+        an unknown framework id    the current turn, because frameworks issue a fresh id when they resume one
+        no id                      the current turn, until that has ended and the model makes another call
+    """
 
     def __init__(self, records: Iterable[LedgerRecord[ConversationEntry]], agent: str) -> None:
         self._start_by_turn: dict[str, int] = {}
@@ -53,10 +61,9 @@ class TurnOrder:
         # The state of the replay.
         self._current_turn: str | None = None
         self._has_current_ended = False
-        self._has_declared_ids = False
-        self._has_model_call = False
-        self.has_ids_from_start = True
-        """False if the model made calls before turn ids were in use. Rolling back "all turns" is then ambiguous."""
+        self._first_declared_start: int | None = None
+        self._first_model_call_position: int | None = None
+        self._has_model_call_before_any_turn = False
         for record in records:
             entry = record.entry
             if entry.agent == agent and isinstance(entry, TurnMark):
@@ -66,25 +73,33 @@ class TurnOrder:
             elif isinstance(entry, CallRolledBack):
                 self._rollback_position_by_id[entry.call_id] = record.number
 
+    @property
+    def has_ids_from_start(self) -> bool:
+        """Whether the turns cover all of the model's calls. If not, rolling back "all turns" is ambiguous.
+
+        False if the model made a call before the first known turn, or before the application began to declare turns.
+        """
+        first_call, first_declared = self._first_model_call_position, self._first_declared_start
+        began_declaring_late = first_call is not None and first_declared is not None and first_call < first_declared
+        return not (self._has_model_call_before_any_turn or began_declaring_late)
+
     def _add_mark(self, position: int, mark: TurnMark) -> None:
-        is_new = mark.turn not in self._start_by_turn
-        self._link_to_predecessor(position, mark, is_new=is_new)
-        lacks_start_mark = mark.is_end and is_new and mark.is_declared
-        if not mark.is_end or lacks_start_mark:
+        is_new_turn = mark.turn not in self._start_by_turn
+        if mark.previous_turn is not None and mark.previous_turn != mark.turn:
+            # A predecessor from before the use of turn ids has no mark, so place it just before this one.
+            self._start_by_turn.setdefault(mark.previous_turn, position - 1)
+            if is_new_turn or self._can_change_predecessor(mark):
+                self._predecessor_by_turn[mark.turn] = mark.previous_turn
+        if mark.is_end:
+            self._end_turn(position, mark)
+        else:
             self._start_turn(position, mark.turn, is_declared=mark.is_declared)
-        if mark.is_end and mark.turn == self._current_turn:
-            self._has_current_ended = True
         if mark.adopted_call_ids:
             self._adopt_requests(position, mark)
 
-    def _link_to_predecessor(self, position: int, mark: TurnMark, *, is_new: bool) -> None:
-        if mark.previous_turn is None or mark.previous_turn == mark.turn:
-            return
-        # A predecessor from before the use of turn ids has no mark, so place it just before this one.
-        self._start_by_turn.setdefault(mark.previous_turn, position - 1)
-        # The start of a retry may name another predecessor, unless that would create a cycle.
-        if is_new or (not mark.is_end and mark.turn not in self._iter_chain(mark.previous_turn)):
-            self._predecessor_by_turn[mark.turn] = mark.previous_turn
+    def _can_change_predecessor(self, mark: TurnMark) -> bool:
+        """A retried turn may name another predecessor when it starts, unless that would create a cycle."""
+        return not mark.is_end and mark.turn not in self._iter_chain(mark.previous_turn)
 
     def _adopt_requests(self, position: int, mark: TurnMark) -> None:
         """Move into this turn the calls of its earlier attempt, which had no turn id. The retry relies on them."""
@@ -93,31 +108,35 @@ class TurnOrder:
                 self._requests[index] = request._replace(turn=mark.turn, turn_start=position)
 
     def _start_turn(self, position: int, turn: str, *, is_declared: bool) -> None:
-        if is_declared and not self._has_declared_ids and self._has_model_call:
-            self.has_ids_from_start = False
-        self._has_declared_ids |= is_declared
+        if is_declared and self._first_declared_start is None:
+            self._first_declared_start = position
         self._start_by_turn[turn] = position
         self._current_turn = turn
         self._has_current_ended = False
 
-    def _add_request(self, position: int, request: CallRequested) -> None:
-        self._start_unmarked_turn(position, request)
-        # An unknown id is no new turn: frameworks give a fresh id to a run that they resume.
-        turn = request.turn_id if request.turn_id in self._start_by_turn else self._current_turn
-        turn_start = position if turn is None else self._start_by_turn[turn]
-        self._requests.append(_TurnRequest(position, request.call_id, turn, turn_start))
-        if request.is_model_call:
-            self._has_model_call = True
-            if not self._start_by_turn:
-                self.has_ids_from_start = False
+    def _start_declared_turn_if_new(self, position: int, turn: str) -> None:
+        """Make up for a missing start mark."""
+        if turn not in self._start_by_turn:
+            self._start_turn(position, turn, is_declared=True)
 
-    def _start_unmarked_turn(self, position: int, request: CallRequested) -> None:
-        """Switch turns if the request shows that one has started without a mark."""
+    def _end_turn(self, position: int, mark: TurnMark) -> None:
+        if mark.is_declared:
+            self._start_declared_turn_if_new(position, mark.turn)
+        if mark.turn == self._current_turn:
+            self._has_current_ended = True
+
+    def _add_request(self, position: int, request: CallRequested) -> None:
         if request.turn_id is None:
             if request.is_model_call and self._has_current_ended:
                 self._current_turn = None  # the model is at work again, in a turn without an id
-        elif request.is_turn_declared and request.turn_id not in self._start_by_turn:
-            self._start_turn(position, request.turn_id, is_declared=True)
+        elif request.is_turn_declared:
+            self._start_declared_turn_if_new(position, request.turn_id)
+        turn = request.turn_id if request.turn_id in self._start_by_turn else self._current_turn
+        turn_start = position if turn is None else self._start_by_turn[turn]
+        self._requests.append(_TurnRequest(position, request.call_id, turn, turn_start))
+        if request.is_model_call and self._first_model_call_position is None:
+            self._first_model_call_position = position
+            self._has_model_call_before_any_turn = not self._start_by_turn
 
     def _iter_chain(self, turn: str | None) -> Iterator[str]:
         """Yield the turn and its declared predecessors, newest first."""

@@ -20,7 +20,8 @@ from epochfence.agents.history import text_turns
 from epochfence.agents.history.turn_digests import TextTurn
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import CallLog, LedgerRecord
-from epochfence.calls.conversations import LoggedCall, count_seen_entries
+from epochfence.calls.conversation_calls import count_seen_entries
+from epochfence.calls.conversations import LoggedCall
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, TurnReceipt

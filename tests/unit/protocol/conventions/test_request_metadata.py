@@ -21,7 +21,7 @@ def test_model_call_metadata_round_trips():
         '"turn_id": "t", "declared": true, "turn": "d", "message": "m", "run": "r"}'
     )
     assert (entry.path, entry.run_id, entry.is_model_call, entry.has_tool_depth) == (path, "r", True, True)
-    assert RequestView(entry.to_request_dict(is_awaited=True)).is_awaited
+    assert RequestView(entry.to_request_dict(has_interim_result=True)).is_awaited
 
 
 def test_step_metadata_round_trips():

@@ -1,0 +1,117 @@
+"""Names and entry types of the ledgers in which replicas share state about fenced calls.
+
+One replica may book a seat, and another be asked to roll that chat back. It finds the booking in a *ledger*, a named
+append-only list in the log. An append can be conditional on the entry count (compare-and-set), and a closed ledger
+rejects appends.
+
+The factory functions here do no I/O: each returns a `Ledger`, a name paired with a parser. For example,
+`conversation("chat-7")` describes the ledger `conversation/chat-7`, in which a `CallRequested` is stored as the JSON
+object `{"call": "c1", "tool": "book", "agent": "travel"}`. Readers ignore unknown keys and skip unknown entries.
+
+The JSON keys are a stable format (see docs/protocol.md), so some differ from the attribute names.
+"""
+
+from epochfence.protocol.conventions.ledgers.base import (
+    OPEN_CALL_KEEP_MS,
+    UNDO_KEEP_MS,
+    CallRef,
+    EmptyEntry,
+    EntryType,
+    Ledger,
+    SerializableEntry,
+    to_label,
+)
+from epochfence.protocol.conventions.ledgers.claims import (
+    RESOURCE_PREFIX,
+    Claim,
+    ClaimPosition,
+    StartEntry,
+    resource_claims,
+    tool_start,
+)
+from epochfence.protocol.conventions.ledgers.conversations import (
+    CONVERSATION_KEEP_MS,
+    CallRequested,
+    CallRolledBack,
+    CallWaiting,
+    ConversationEntry,
+    InterimReported,
+    OutcomeReported,
+    RollbackStarted,
+    conversation,
+)
+from epochfence.protocol.conventions.ledgers.deduplication import (
+    KEY_PREFIX,
+    EqualCall,
+    KeyUse,
+    NewestRun,
+    equal_calls,
+    key_runs,
+    key_use,
+)
+from epochfence.protocol.conventions.ledgers.liveness import Heartbeat, heartbeats
+from epochfence.protocol.conventions.ledgers.turns import (
+    HistoryAddition,
+    TurnMark,
+    TurnReceipt,
+    history_additions,
+    receipts,
+)
+from epochfence.protocol.conventions.ledgers.undos import (
+    NOTHING_TO_UNDO,
+    NestedCallEntry,
+    RollbackIndexEntry,
+    UndoLeaseEntry,
+    nested_calls,
+    rollback_index,
+    undo_leases,
+    undo_opened,
+)
+
+__all__ = [
+    "CONVERSATION_KEEP_MS",
+    "KEY_PREFIX",
+    "NOTHING_TO_UNDO",
+    "OPEN_CALL_KEEP_MS",
+    "RESOURCE_PREFIX",
+    "UNDO_KEEP_MS",
+    "CallRef",
+    "CallRequested",
+    "CallRolledBack",
+    "CallWaiting",
+    "Claim",
+    "ClaimPosition",
+    "ConversationEntry",
+    "EmptyEntry",
+    "EntryType",
+    "EqualCall",
+    "Heartbeat",
+    "HistoryAddition",
+    "InterimReported",
+    "KeyUse",
+    "Ledger",
+    "NestedCallEntry",
+    "NewestRun",
+    "OutcomeReported",
+    "RollbackIndexEntry",
+    "RollbackStarted",
+    "SerializableEntry",
+    "StartEntry",
+    "TurnMark",
+    "TurnReceipt",
+    "UndoLeaseEntry",
+    "conversation",
+    "equal_calls",
+    "heartbeats",
+    "history_additions",
+    "key_runs",
+    "key_use",
+    "nested_calls",
+    "receipts",
+    "resource_claims",
+    "rollback_index",
+    "to_label",
+    "tool_start",
+    "undo_leases",
+    "undo_opened",
+]

@@ -1,0 +1,167 @@
+"""The entries of a conversation's ledger: an append-only list of its tool calls, and what the model heard of them.
+
+A slow booking that the user later withdraws leaves these entries:
+
+    CallRequested     the model calls `book`
+    InterimReported   the call times out, and the model is told "in progress"
+    OutcomeReported   the model is told that the booking succeeded
+    RollbackStarted   the user edits their message
+    CallRolledBack    the booking is being cancelled
+
+Several agents can share a conversation, so each entry names its `agent`. An entry is stored as a JSON object, and its
+type is recognised by a key that only it has.
+"""
+
+from dataclasses import dataclass, field
+from typing import Annotated, Any, Final
+
+from epochfence.protocol.conventions.json_mapping import Fields, JsonKey, MappedEntry
+from epochfence.protocol.conventions.ledgers.base import Ledger, drop_none, to_label
+from epochfence.protocol.conventions.ledgers.turns import TurnMark
+from epochfence.protocol.conventions.request_metadata import IS_AWAITED, RequestMetadata
+
+CONVERSATION_KEEP_MS: Final = 30 * 24 * 3600 * 1000
+"""Extra retention for an idle conversation, so that a rollback can still list its calls."""
+
+# Stored JSON keys, which must never change.
+_REQUESTED_ID = "call"
+_INTERIM_ID = "awaited"
+_REPORTED_ID = "told"
+_ROLLED_BACK_ID = "taken_back"
+_PARENT_ID = "outer"
+_RERUN_OF = "first"
+_REQUEST_DIGEST = "target"
+_EXPECTS_ESCALATION = "person"
+_EXPECTS_UNDO = "not_done"
+
+
+@dataclass(frozen=True, slots=True)
+class CallRequested(RequestMetadata):
+    """A call was requested. If it already existed, it may belong to another conversation."""
+
+    call_id: str
+    tool: str
+    agent: str
+    parent_id: str | None = None
+    """The call whose tool made this request."""
+    step: str | None = None
+    """The name of the model message or `fence.step` block that made the request."""
+    rerun_of: str | None = None
+    """The original call_id, if that call left no effect and is made again under a new id."""
+    metadata: Fields = field(default_factory=dict)
+    """Extra JSON keys from an agent framework, such as the model's tool call id. The base class has accessors."""
+    request_digest: str | None = None
+    """A hash of the arguments, to recognise a later duplicate. None if the call needs no such check."""
+
+    @property
+    def base_id(self) -> str:
+        return self.rerun_of or self.call_id
+
+    def to_fields(self) -> dict[str, Any]:
+        call_fields = {_REQUESTED_ID: self.call_id, "tool": self.tool, _PARENT_ID: self.parent_id, "agent": self.agent}
+        identity_fields = {"step": self.step, _RERUN_OF: self.rerun_of, _REQUEST_DIGEST: self.request_digest}
+        return {**drop_none(**call_fields), **self.metadata, **drop_none(**identity_fields)}
+
+    def to_request_dict(self, *, has_interim_result: bool) -> dict[str, Any]:
+        """Return the stored fields, and whether the call also has an `InterimReported` entry."""
+        return self.to_fields() | {IS_AWAITED: has_interim_result}
+
+
+@dataclass(frozen=True, slots=True)
+class InterimReported:
+    """The caller got no final outcome, at most one like "in progress". A later chat turn must report it."""
+
+    call_id: str
+    tool: str
+    agent: str
+    parent_id: str | None = None
+    metadata: Fields = field(default_factory=dict)
+    expects_escalation: bool = False
+    """Whether the caller was told that the call was, or may be, escalated (handed to an operator)."""
+    expects_undo: bool = False
+    """Whether the caller was told that the call was not done. A successful undo then needs no report."""
+
+    def to_fields(self) -> dict[str, Any]:
+        call_fields = {_INTERIM_ID: self.call_id, "tool": self.tool, "agent": self.agent, _PARENT_ID: self.parent_id}
+        flags = {_EXPECTS_ESCALATION: self.expects_escalation or None, _EXPECTS_UNDO: self.expects_undo or None}
+        return {**self.metadata, **drop_none(**call_fields, **flags)}
+
+
+@dataclass(frozen=True, slots=True)
+class OutcomeReported:
+    """The outcome of a call was delivered to the conversation."""
+
+    call_id: str
+    agent: str
+    metadata: Fields | None
+    """Metadata of the repeat request that received the outcome, or None if a later turn reported it."""
+
+    def to_fields(self) -> dict[str, Any]:
+        request = None if self.metadata is None else dict(self.metadata)
+        return drop_none(**{_REPORTED_ID: self.call_id, "agent": self.agent, "request": request})
+
+    def to_request_dict(self) -> dict[str, Any]:
+        """Return the repeated request in the format of a stored `CallRequested`."""
+        return {**(self.metadata or {}), _REQUESTED_ID: self.call_id}
+
+
+@dataclass(frozen=True, slots=True)
+class CallWaiting(MappedEntry):
+    """A call is waiting to start. A rollback that is recorded after this entry prevents that."""
+
+    tool: Annotated[str, JsonKey("waits")]
+    agent: str
+
+
+@dataclass(frozen=True, slots=True)
+class RollbackStarted(MappedEntry):
+    """A rollback started. It covers only calls recorded before this entry."""
+
+    call_id: Annotated[str, JsonKey("rollback")]
+    agent: str
+    supersedes: bool = False
+    """Whether it also stops the agent run that has exclusive use of the conversation, if any."""
+
+
+@dataclass(frozen=True, slots=True)
+class CallRolledBack(MappedEntry):
+    """A successful call is being rolled back. Written before the undo, so that the model is always notified."""
+
+    call_id: Annotated[str, JsonKey(_ROLLED_BACK_ID)]
+    tool: str
+    agent: str
+
+
+ConversationEntry = (
+    CallRequested | CallRolledBack | CallWaiting | RollbackStarted | InterimReported | OutcomeReported | TurnMark
+)
+
+_RESERVED_FIELDS = {_REQUESTED_ID, _INTERIM_ID, "tool", "agent", _PARENT_ID, "step", _RERUN_OF, _REQUEST_DIGEST}
+_RESERVED_FIELDS |= {_EXPECTS_ESCALATION, _EXPECTS_UNDO}
+
+
+def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
+    agent = fields["agent"]
+    parent_id = fields.get(_PARENT_ID)
+    metadata = {name: value for name, value in fields.items() if name not in _RESERVED_FIELDS}
+    if _REQUESTED_ID in fields:
+        step, rerun_of, digest = fields.get("step"), fields.get(_RERUN_OF), fields.get(_REQUEST_DIGEST)
+        return CallRequested(fields[_REQUESTED_ID], fields["tool"], agent, parent_id, step, rerun_of, metadata, digest)
+    if _INTERIM_ID in fields:
+        expects_escalation, expects_undo = fields.get(_EXPECTS_ESCALATION, False), fields.get(_EXPECTS_UNDO, False)
+        call_id, tool = fields[_INTERIM_ID], fields["tool"]
+        return InterimReported(call_id, tool, agent, parent_id, metadata, expects_escalation, expects_undo)
+    if _REPORTED_ID in fields:
+        return OutcomeReported(fields[_REPORTED_ID], agent, fields.get("request"))
+    if _ROLLED_BACK_ID in fields:
+        return CallRolledBack.from_fields(fields)
+    if "waits" in fields:
+        return CallWaiting.from_fields(fields)
+    if "rollback" in fields:
+        return RollbackStarted.from_fields(fields)
+    return TurnMark.from_fields(fields)
+
+
+def conversation(name: str) -> Ledger[ConversationEntry]:
+    """Return the ledger of a conversation's calls, rollbacks and turns. Accepts its name or its label."""
+    return Ledger(f"conversation/{to_label(name)}", _parse_conversation_entry, min_keep_ms=CONVERSATION_KEEP_MS)

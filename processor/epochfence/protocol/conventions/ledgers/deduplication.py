@@ -1,0 +1,62 @@
+"""Ledgers (append-only lists in the log) that relate a tool call to earlier calls for the same thing.
+
+Requests with the same deduplication key, say `order-42`, share one call. If that call leaves no effect, the next
+request starts a new one. These successive calls are the key's *runs*, numbered from 0.
+"""
+
+from dataclasses import dataclass
+from typing import Annotated, Final
+
+from epochfence.protocol.conventions.json_mapping import JsonKey, MappedEntry
+from epochfence.protocol.conventions.ledgers.base import CallRef, Ledger
+
+KEY_PREFIX: Final = "key/"
+
+
+@dataclass(frozen=True, slots=True)
+class NewestRun(MappedEntry):
+    """The latest run of a key. No earlier run has a remaining effect."""
+
+    number: Annotated[int, JsonKey("run", parse=int)]
+
+
+def key_runs(base_id: str) -> Ledger[NewestRun]:
+    """Return the ledger of a key's runs. `base_id` is the call_id of the first run."""
+    return Ledger(KEY_PREFIX + base_id, NewestRun.from_fields)
+
+
+@dataclass(frozen=True, slots=True)
+class KeyUse(MappedEntry):
+    """Records that a key may have had an effect, for longer than the log retains its call.
+
+    If a payment expires from the log and its key is used again, undoing the new call could refund the old payment.
+    """
+
+    incarnation: int | None
+    """Identifies the oldest call with this call_id that may have had an effect (see `CallRef`), if any."""
+    inherited_key: Annotated[str | None, JsonKey("key")] = None
+    """The idempotency key of an earlier run that may have had the effect. This run reuses it."""
+
+    def is_used_by_other_call(self, call_ref: CallRef) -> bool:
+        return self.inherited_key is not None or self.incarnation not in (None, call_ref.incarnation)
+
+
+def key_use(call_id: str) -> Ledger[KeyUse]:
+    """Return the ledger for one run of a key. Archiving keeps the newest entry of names with KEY_PREFIX."""
+    return Ledger(f"{KEY_PREFIX}~used/{call_id}", KeyUse.from_fields)
+
+
+@dataclass(frozen=True, slots=True)
+class EqualCall(MappedEntry):
+    """A call that locks nothing, and was made after an identical call was undone.
+
+    Suppose `reserve(12)` times out, is undone, and is called again. The first call's late result triggers another undo,
+    which could release the new reservation. If that undo finds this entry, it asks an operator instead.
+    """
+
+    call_id: Annotated[str, JsonKey("call")]
+
+
+def equal_calls(scope: str, digest: bytes) -> Ledger[EqualCall]:
+    """Return the ledger shared by calls with the same tool or MCP server (`scope`) and argument digest."""
+    return Ledger(f"equal/{digest.hex()}/{scope}", EqualCall.from_fields)
