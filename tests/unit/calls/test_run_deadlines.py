@@ -19,7 +19,7 @@ def open_run(outer=None, record=lambda _: None, **options):
     return run
 
 
-@pytest.mark.parametrize("end", ["is_aborted", "has_ended"])
+@pytest.mark.parametrize("end", ["is_aborted", "has_transaction_exited"])
 @pytest.mark.parametrize("depth", range(3))
 @scenario
 async def test_no_call_opens_within_a_run_that_is_over_at_any_depth(fleet, depth, end):
@@ -63,7 +63,7 @@ async def test_a_run_stays_given_up_whatever_its_tool_does(fleet, events, phase)
         ("undo", 0, "is_aborted", True, 0),
         ("finish", 11, None, False, 2),
         ("finish", 0, "is_aborted", True, 0),
-        ("finish", 0, "is_closed", True, 2),
+        ("finish", 0, "has_final_outcome", True, 2),
     ],
 )
 @scenario
