@@ -125,13 +125,13 @@ async def test_a_client_waits_ten_seconds_for_a_decision_and_then_reads_only_wha
 )
 @with_proxy
 async def test_an_error_after_the_tool_has_run_is_not_reported_as_nothing_done(proxy, tables, told):
-    wait = proxy_fence.Calls.wait
+    wait = proxy_fence.CallRuntime.wait
 
     async def fails_at_the_end(*arguments):
         await wait(*arguments)
         raise DOWN
 
-    proxy.patch(proxy_fence.Calls, "wait", fails_at_the_end)
+    proxy.patch(proxy_fence.CallRuntime, "wait", fails_at_the_end)
     proxy.tools["put"] = answers(text("entry 1"))
     client = await proxy.start(tables)
     assert told in await client.call("put", **WRITE)
