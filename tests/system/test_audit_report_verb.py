@@ -16,7 +16,7 @@ from rich.cells import cell_len
 from epochfence import Fence, fenced
 from epochfence.audit.live_sources import FileSource
 from epochfence.audit.render.report import MAX_CALLS_PER_LIST, render_report_page, to_timeline_file_name, write_pages
-from epochfence.audit.report import make_report
+from epochfence.audit.report_builder import make_report
 from epochfence.protocol.vocabulary import Orphans, Outcome
 from epochfence.stories.commands import shell_quote
 from tests.support.logs.builders import call, compensation, result, timeout

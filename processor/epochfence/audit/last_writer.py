@@ -17,6 +17,7 @@ from epochfence.audit.what_if import CAVEAT, Position
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
 from epochfence.simulation.last_writer import LastWriter, NaiveState
+from epochfence.system.attribute_alias import Alias
 from epochfence.wire.routing import partition_for_key
 
 MAX_GHOSTS_PER_CALL = 20
@@ -48,13 +49,18 @@ class LastWriterCall:
     ghosts: list[GhostWrite] = field(default_factory=list)
     """The first MAX_GHOSTS_PER_CALL of its `count` ghost writes."""
     naive_end: NaiveState | None = None
+    computed_final_state = Alias[NaiveState | None]("naive_end")
     committed_end: NaiveState | None = None
     """The real outcome, expressed as a `NaiveState`. None if the call has not committed."""
+    logged_final_state = Alias[NaiveState | None]("committed_end")
 
     @property
-    def ends_otherwise(self) -> bool:
+    def final_state_differs(self) -> bool:
         """Whether the last writer's state contradicts the commit."""
-        return self.committed_end is not None and self.naive_end is not self.committed_end
+        return self.logged_final_state is not None and self.computed_final_state is not self.logged_final_state
+
+    # Released names.
+    ends_otherwise = final_state_differs
 
 
 @dataclass
@@ -64,7 +70,7 @@ class LastWriterWins:
     prefix: str
     partitions: tuple[int, ...]
     lacks: list[str] = field(default_factory=list)
-    """Descriptions of any data missing from the log."""
+    missing_data = Alias[list[str]]("lacks")
     decisions: int = 0
     calls: int = 0
     """The number of call_ids."""
@@ -73,6 +79,7 @@ class LastWriterWins:
     """`rejected` and `accepted` count the ghost writes by the processor's actual verdict."""
     differing: list[LastWriterCall] = field(default_factory=list)
     """In the order of their first ghost writes."""
+    differing_calls = Alias[list[LastWriterCall]]("differing")
 
     @property
     def ghost_writes(self) -> int:
@@ -87,7 +94,7 @@ class LastWriterWins:
             "change": "the last writer wins",
             "limit": CAVEAT,
             "partitions": list(self.partitions),
-            "lacks": self.lacks,
+            "lacks": self.missing_data,
             "decisions": self.decisions,
             "calls": self.calls,
             "ghost_writes": {
@@ -95,18 +102,18 @@ class LastWriterWins:
                 "rejected_here": self.rejected,
                 "accepted_here": self.accepted,
             },
-            "differing_calls": len(self.differing),
-            "differing_ends": sum(call.ends_otherwise for call in self.differing),
+            "differing_calls": len(self.differing_calls),
+            "differing_ends": sum(call.final_state_differs for call in self.differing_calls),
             "calls_that_differ": [
                 {
                     "partition": call.partition,
                     "call_id": call.call_id,
                     "ghost_writes": call.count,
                     "ghosts": [{**ghost._asdict(), "position": ghost.position._asdict()} for ghost in call.ghosts],
-                    "last_writer_end": call.naive_end,
-                    "committed_end": call.committed_end,
+                    "last_writer_end": call.computed_final_state,
+                    "committed_end": call.logged_final_state,
                 }
-                for call in self.differing
+                for call in self.differing_calls
             ],
         }
 
@@ -128,7 +135,7 @@ def last_writer_wins(
     result = LastWriterWins(archive.prefix, partition_ids, describe_missing_data(archive, partition_ids, within))
     for partition in partition_ids:
         _PartitionSimulation(partition, result, call_id).run(read_decisions(archive, partition, within))
-    result.differing.sort(key=lambda call: (call.first_seq, call.partition))
+    result.differing_calls.sort(key=lambda call: (call.first_seq, call.partition))
     return result
 
 
@@ -186,8 +193,8 @@ class _PartitionSimulation:
             if call_id not in self._differing_calls and self._last_writer.states.get(call_id) is not state:
                 self._differing_calls[call_id] = LastWriterCall(self._partition, call_id, seq)
             if call_id in self._differing_calls:
-                self._differing_calls[call_id].committed_end = state
+                self._differing_calls[call_id].logged_final_state = state
         for call_id, call in self._differing_calls.items():
-            call.naive_end = self._last_writer.states.get(call_id)
+            call.computed_final_state = self._last_writer.states.get(call_id)
         self._result.calls += len(self._last_writer.states)
-        self._result.differing += self._differing_calls.values()
+        self._result.differing_calls += self._differing_calls.values()

@@ -1,32 +1,20 @@
-"""Replays a log with one hypothetical change, and reports which decisions would differ.
+"""The input and output of a what-if replay: a hypothetical `Change`, and the differences that it makes (`WhatIf`).
 
-For example: what if this result had arrived before that timeout? The log holds every input event and the processor's
-decision on it. `what_if` runs a `_PartitionComparison` per partition, which does this for each decision:
+For example: what if this result had arrived before that timeout? `what_if_replay` decides the log's events again with
+that change. *Logged* values are what the processor really decided, and *computed* values are what it would have.
 
-1. `_find_input` reads the event. A call whose events are not all available is counted and skipped.
-2. `_replay_baseline` decides it again unchanged. That must reproduce the log, or a difference would prove nothing.
-3. `_replay_modified` decides it with the change, on a second copy of the state.
-4. `_compare` records any difference between the `logged` decision and the one `computed` in step 3.
-
-Memory use is twice the processor's state, plus the calls that differ.
+An *epoch* is one attempt at a tool or its undo. An *orphaned effect* is a side effect whose result was rejected, such
+as a booking that went through after its timeout.
 """
 
 from collections import Counter
-from collections.abc import Iterator
-from dataclasses import dataclass, field, fields, replace
-from itertools import chain
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import LogSource, read_decisions
-from epochfence.audit.erasure import is_marked_erased
-from epochfence.audit.missing_data import describe_missing_data
-from epochfence.audit.verification.findings import find_first_difference
-from epochfence.errors import LogError, UsageError
+from epochfence.audit.archive import LogSource
+from epochfence.errors import UsageError
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.decisions import Checkpoint, Decision
-from epochfence.protocol.events import MAX_MAX_EPOCHS, MIN_MAX_EPOCHS, Input, ToolCall
-from epochfence.protocol.ledgers import is_ledger_decision
-from epochfence.protocol.partition import Partition
+from epochfence.protocol.events import MAX_MAX_EPOCHS, MIN_MAX_EPOCHS, ToolCall
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import (
     Action,
@@ -40,9 +28,7 @@ from epochfence.protocol.vocabulary import (
     Status,
     Verdict,
 )
-from epochfence.replay.input_matching import FoldInput, InputCursors, InputMatcher, InputStatus, describe_unknown_schema
-from epochfence.wire.codec import build_event_decoders
-from epochfence.wire.routing import partition_for_key
+from epochfence.system.attribute_alias import Alias
 
 # ---- the change -------------------------------------------------------------------------------------------------
 
@@ -66,10 +52,15 @@ class Position(NamedTuple):
 
 
 class Move(NamedTuple):
-    """Reorders the record at `what` so that it is decided immediately before the record at `before`."""
+    """Reorders one record so that it is decided immediately before the record at `before`."""
 
     what: Position
     before: Position
+
+    @property
+    def source(self) -> Position:
+        """The record to move."""
+        return self.what
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,14 +71,16 @@ class Change:
     """
 
     policy: Policy | None = None
+    """Whether a call that times out is undone (COMPENSATE) or retried (REPLAY)."""
     orphans: Orphans | None = None
+    """Whether orphaned effects are undone or only reported."""
     max_epochs: int | None = None
     retention_ms: int | None = None
     without: tuple[Position, ...] = ()
     move: Move | None = None
     call_id: str | None = None
 
-    def checked(self) -> "Change":
+    def validate(self) -> "Change":
         """Return self, or raise UsageError unless exactly one valid change is set."""
         options = (self.policy, self.orphans, self.max_epochs, self.retention_ms, self.without or None, self.move)
         if sum(value is not None for value in options) != 1:
@@ -97,9 +90,9 @@ class Change:
         if self.retention_ms is not None and self.retention_ms < 1:
             raise UsageError(f"retention_ms must be at least 1, not {self.retention_ms}")
         if self.move is not None:
-            if self.move.what == self.move.before:
-                raise UsageError(f"{self.move.what} cannot be moved before itself")
-            if self.move.what.partition != self.move.before.partition:
+            if self.move.source == self.move.before:
+                raise UsageError(f"{self.move.source} cannot be moved before itself")
+            if self.move.source.partition != self.move.before.partition:
                 raise UsageError(
                     "an event cannot be moved to another partition, because its key determines the partition"
                 )
@@ -110,14 +103,15 @@ class Change:
         """The records that the change refers to."""
         return (*self.without, *(self.move or ()))
 
-    def of_parameters(self, parameters: Parameters) -> Parameters:
+    def apply_to_parameters(self, parameters: Parameters) -> Parameters:
         """Apply the change to the processor's parameters."""
         return parameters if self.retention_ms is None else parameters._replace(retention_ms=self.retention_ms)
 
-    def of_call(self, event: ToolCall, offset: int, record: CallRecord | None) -> ToolCall:
+    def apply_to_call(self, event: ToolCall, offset: int, record: CallRecord | None) -> ToolCall:
         """Apply the change to a ToolCall. `record` is the call's current state, if it exists.
 
-        The REPLAY policy requires an idempotency key, so a call without one gets the default key of its dispatch.
+        The REPLAY policy requires an idempotency key, so a call without one gets the default: `call_id@incarnation`.
+        The incarnation is the offset of the ToolCall that opened the call.
         """
         if self.policy is not None:
             key = event.idempotency_key
@@ -129,7 +123,7 @@ class Change:
             event = replace(event, orphans=self.orphans)
         return event if self.max_epochs is None else replace(event, max_epochs=self.max_epochs)
 
-    def words(self) -> str:
+    def describe(self) -> str:
         """Describe the change for users."""
         subject = "every call" if self.call_id is None else "the call"
         if self.policy is not None:
@@ -141,8 +135,14 @@ class Change:
         if self.retention_ms is not None:
             return f"retention_ms is {self.retention_ms}"
         if self.move is not None:
-            return f"{self.move.what} is decided right before {self.move.before}"
+            return f"{self.move.source} is decided right before {self.move.before}"
         return f"without {', '.join(map(str, self.without))}"
+
+    # Released names.
+    checked = validate
+    of_parameters = apply_to_parameters
+    of_call = apply_to_call
+    words = describe
 
 
 def parse_position(text: str, archive: LogSource) -> Position:
@@ -175,7 +175,6 @@ def parse_move(text: str, archive: LogSource) -> Move:
 
 MAX_DIFFERENCES_PER_CALL = 20
 """Further differences are counted but not stored."""
-_DECISION_FIELDS = tuple(field.name for field in fields(Decision))
 
 
 class Judgement(NamedTuple):
@@ -189,13 +188,17 @@ class Judgement(NamedTuple):
     committed_by: CommittedBy | None
     committed_outcome: Outcome | None
     unsettled: bool
+    """Whether an orphaned effect still awaits its undo."""
     orphaned_effect: bool
     dispatched: Action | None
     dispatched_epoch: int | None
 
 
+ComparedFields = Judgement
+
+
 class LoggedEnd(NamedTuple):
-    """The final state of a call, in either replay."""
+    """The final state of a call, logged or computed."""
 
     status: Status
     live_epoch: int
@@ -205,8 +208,11 @@ class LoggedEnd(NamedTuple):
     unsettled: bool
 
 
+FinalState = LoggedEnd
+
+
 class Differing(NamedTuple):
-    """An event that is decided differently. `said` is its outcome or cause. `computed` is None if it was dropped."""
+    """An event that is decided differently. `computed` is None if it was dropped."""
 
     seq: int
     """The seq of the decision in the log."""
@@ -214,8 +220,16 @@ class Differing(NamedTuple):
     event: EventType
     epoch: int | None
     said: Outcome | Cause | None
-    logged: Judgement
-    computed: Judgement | None
+    logged: ComparedFields
+    computed: ComparedFields | None
+
+    @property
+    def outcome_or_cause(self) -> Outcome | Cause | None:
+        """The outcome of a result or undo, or the cause of a timeout."""
+        return self.said
+
+
+DecisionDiff = Differing
 
 
 @dataclass
@@ -226,16 +240,22 @@ class CallDifference:
     call_id: str
     first_seq: int
     count: int = 0
-    differing: list[Differing] = field(default_factory=list)
+    differing: list[DecisionDiff] = field(default_factory=list)
     """The first MAX_DIFFERENCES_PER_CALL of its `count` differences."""
-    logged_end: LoggedEnd | None = None
-    computed_end: LoggedEnd | None = None
+    decision_diffs = Alias[list[DecisionDiff]]("differing")
+    logged_end: FinalState | None = None
+    logged_final_state = Alias[FinalState | None]("logged_end")
+    computed_end: FinalState | None = None
     """None if the call has no record."""
+    computed_final_state = Alias[FinalState | None]("computed_end")
 
     @property
-    def ends_otherwise(self) -> bool:
-        """Whether the final state differs."""
-        return self.logged_end != self.computed_end
+    def final_state_differs(self) -> bool:
+        """Whether the change affects how the call ends."""
+        return self.logged_final_state != self.computed_final_state
+
+    # Released names.
+    ends_otherwise = final_state_differs
 
 
 Totals = Counter[str]
@@ -250,22 +270,24 @@ class WhatIf:
     change: Change
     partitions: tuple[int, ...]
     lacks: list[str] = field(default_factory=list)
-    """Descriptions of any data missing from the log."""
+    missing_data = Alias[list[str]]("lacks")
     decisions: int = 0
     """The number of decisions replayed."""
     calls: int = 0
     """The number of calls replayed, including reuses of a call_id and calls cancelled before they opened."""
     not_folded: int = 0
     """The number of calls that could not be replayed."""
+    skipped_calls = Alias[int]("not_folded")
     differing: list[CallDifference] = field(default_factory=list)
     """Ordered by first difference."""
+    differing_calls = Alias[list[CallDifference]]("differing")
     logged: Totals = field(default_factory=Counter)
     computed: Totals = field(default_factory=Counter)
 
     @property
     def differing_decisions(self) -> int:
         """The number of different decisions of all calls."""
-        return sum(call.count for call in self.differing)
+        return sum(call.count for call in self.differing_calls)
 
     def to_json(self) -> dict[str, Any]:
         """The whole comparison of the logged and the computed decisions, as JSON data."""
@@ -273,18 +295,18 @@ class WhatIf:
         return {
             "type": "what_if",
             "prefix": self.prefix,
-            "change": self.change.words(),
+            "change": self.change.describe(),
             "partitions": list(self.partitions),
-            "lacks": self.lacks,
+            "lacks": self.missing_data,
             "limit": CAVEAT,
             "decisions": self.decisions,
             "calls": self.calls,
-            "calls_not_folded": self.not_folded,
+            "calls_not_folded": self.skipped_calls,
             "differing_decisions": self.differing_decisions,
-            "differing_calls": len(self.differing),
-            "differing_ends": sum(call.ends_otherwise for call in self.differing),
+            "differing_calls": len(self.differing_calls),
+            "differing_ends": sum(call.final_state_differs for call in self.differing_calls),
             "totals": {name: {"logged": self.logged[name], "computed": self.computed[name]} for name in names},
-            "calls_that_differ": [_call_to_json(call) for call in self.differing],
+            "calls_that_differ": [_call_to_json(call) for call in self.differing_calls],
         }
 
 
@@ -299,309 +321,12 @@ def _call_to_json(call: CallDifference) -> dict[str, Any]:
                 "input": diff.position._asdict(),
                 "event": diff.event,
                 "epoch": diff.epoch,
-                "said": diff.said,
+                "said": diff.outcome_or_cause,
                 "logged": diff.logged._asdict(),
                 "computed": None if diff.computed is None else diff.computed._asdict(),
             }
-            for diff in call.differing
+            for diff in call.decision_diffs
         ],
-        "logged_end": None if call.logged_end is None else call.logged_end._asdict(),
-        "computed_end": None if call.computed_end is None else call.computed_end._asdict(),
+        "logged_end": None if call.logged_final_state is None else call.logged_final_state._asdict(),
+        "computed_end": None if call.computed_final_state is None else call.computed_final_state._asdict(),
     }
-
-
-def what_if(archive: LogSource, change: Change) -> WhatIf:
-    """Replay the partitions that `change` affects, and return the differences.
-
-    Raises UsageError if the change is invalid or refers to an undecided record, LogError if the baseline replay does
-    not reproduce the log, and ClusterError if the cluster is unreachable.
-    """
-    change.checked()
-    affected = {position.partition for position in change.positions}
-    if change.call_id is not None:
-        affected.add(partition_for_key(change.call_id.encode(), archive.facts.partition_count))
-    partition_ids = tuple(sorted(affected or archive.partitions))
-    result = WhatIf(archive.prefix, change, partition_ids, describe_missing_data(archive, partition_ids))
-    for partition in result.partitions:
-        _PartitionComparison(archive, partition, change, result).run()
-    result.differing.sort(key=lambda call: (call.first_seq, call.partition))
-    return result
-
-
-class _LoggedTransaction(NamedTuple):
-    """One transaction. Its `checkpoint` has the processor's clock, settings and offsets, or is None if cut short."""
-
-    decisions: list[Decision]
-    checkpoint: Checkpoint | None
-
-
-def _read_transactions(log: LogSource, partition: int) -> Iterator[_LoggedTransaction]:
-    decisions: list[Decision] = []
-    for decided in read_decisions(log, partition):
-        decision = decided.decision
-        checkpoint = decided.decision.checkpoint
-        # Clear the fields that a replay does not set, so that decisions can be compared with ==.
-        decision.decided_at_ms = 0
-        decision.checkpoint = None
-        decisions.append(decision)
-        if checkpoint is not None:
-            yield _LoggedTransaction(decisions, checkpoint)
-            decisions = []
-    if decisions:
-        yield _LoggedTransaction(decisions, None)
-
-
-def _partition_from_checkpoint(checkpoint: Checkpoint) -> Partition:
-    parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
-    return Partition(parameters, checkpoint.seq, checkpoint.stream_time_ms)
-
-
-class _PartitionComparison:
-    """Runs the baseline and modified replays of one partition in lockstep.
-
-    A moved event is decided at its new position, and compared at whichever position the replay reaches second:
-
-        moved     at its logged position                at its new position
-        later     1. hold it in `_postponed_event`      2. decide it and compare
-        earlier   2. compare with `_early_decision`     1. read ahead and decide it
-    """
-
-    def __init__(self, log: LogSource, partition: int, change: Change, result: WhatIf) -> None:
-        self._partition = partition
-        self._change = change
-        self._result = result
-        self._log = log
-        self._baseline = Partition(Parameters())
-        self._modified = Partition(Parameters())
-        self._differences: dict[str, CallDifference] = {}
-        self._skipped_calls: set[str] = set()
-        self._calls_missing_input: set[str] = set()
-        """Skipped calls whose state is now wrong. Removed from both replays at the end of the current transaction."""
-        self._starts_mid_log = False
-        self._unseen_positions = {position for position in change.positions if position.partition == partition}
-        self._postponed_event: tuple[Decision, FoldInput] | None = None
-        self._early_decision: Decision | None = None
-
-    def run(self) -> None:
-        transactions = _read_transactions(self._log, self._partition)
-        first = next(transactions, None)
-        history = self._log.partition(self._partition)
-        topics = self._log.facts.input_topics
-        inputs = InputCursors(history, topics, [history.bounds(topic) for topic in topics])
-        self._matcher = InputMatcher(self._partition, self._log.facts, inputs, build_event_decoders(self._log.lookup))
-        start_checkpoint = self._log.partitions[self._partition].begins_after
-        if start_checkpoint is None and first is not None and first.decisions[0].seq > 1:
-            # The log is truncated. Skip the first transaction, whose inputs and parameters are only partly known.
-            start_checkpoint = first.checkpoint
-            first = next(transactions, None)
-        if start_checkpoint is not None:
-            self._start_from(start_checkpoint, inputs)
-        if first is not None:
-            for transaction in chain((first,), transactions):
-                self._replay_transaction(transaction)
-        if self._unseen_positions:
-            positions = ", ".join(map(str, sorted(self._unseen_positions)))
-            raise UsageError(
-                f"the log has no decision for {positions}: `epochfence audit timeline CALL_ID` shows the positions of "
-                "a call's events"
-            )
-        self._result.differing += self._differences.values()
-        self._result.not_folded += len(self._skipped_calls)
-
-    def _start_from(self, checkpoint: Checkpoint, inputs: InputCursors) -> None:
-        self._starts_mid_log = True
-        self._baseline = _partition_from_checkpoint(checkpoint)
-        self._modified = _partition_from_checkpoint(checkpoint)
-        self._modified.parameters = self._change.of_parameters(self._modified.parameters)
-        inputs.seek([position.next_offset for position in checkpoint.inputs])
-
-    def _replay_transaction(self, transaction: _LoggedTransaction) -> None:
-        checkpoint = transaction.checkpoint
-        if checkpoint is None:
-            for decision in transaction.decisions:
-                self._replay_decision(decision)
-            return
-        logged_parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
-        modified_parameters = self._change.of_parameters(logged_parameters)
-        # A checkpoint's parameters apply from the next transaction on, except in the very first one.
-        if self._baseline.seq == 0:
-            self._baseline.parameters = logged_parameters
-            self._modified.parameters = modified_parameters
-        for decision in transaction.decisions:
-            self._replay_decision(decision)
-        for partition, parameters in ((self._baseline, logged_parameters), (self._modified, modified_parameters)):
-            # Use the logged clock, so that skipped or dropped events do not change when calls expire.
-            partition.stream_time_ms = checkpoint.stream_time_ms
-            partition.end_transaction(checkpoint.stream_time_ms, parameters)
-            partition.commit()
-            for call_id in self._calls_missing_input:
-                partition.calls.pop(call_id, None)
-        self._calls_missing_input = set()
-
-    def _find_input(self, decision: Decision) -> FoldInput | None:
-        """Return the decision's decoded input record, or None if it was deleted or erased, or its schema is lost."""
-        if decision.reason is Reason.REPAIRED:
-            # A repair skips deleted records and has no event.
-            return None
-        status, decoded, _ = self._matcher.match(decision)
-        if status is InputStatus.MISSING:
-            # The input may have been written after the end offsets were fetched.
-            self._matcher.inputs.refresh_end_offsets()
-            status, decoded, _ = self._matcher.match(decision)
-        if decoded is None and status is not InputStatus.DELETED:
-            raise self._build_mismatch_error(decision, "it refers to a record that does not exist")
-        if is_marked_erased(decision) or decoded is None:
-            return None
-        is_no_longer_decodable = decoded.event is None and decision.reason is not Reason.UNDECODABLE
-        if is_no_longer_decodable and describe_unknown_schema(decoded.record.value, self._log.lookup) is not None:
-            return None
-        return decoded
-
-    def _replay_decision(self, decision: Decision) -> None:
-        decoded = self._find_input(decision)
-        position = Position(decision.input.topic, decision.input.partition, decision.input.offset)
-        self._unseen_positions.discard(position)
-        if is_ledger_decision(decision):
-            return  # it is about a list that clients store in the log, and not about a call
-        if self._change.call_id not in (None, decision.call_id):
-            return
-        if decoded is None:
-            self._skip_call_without_input(decision)
-            return
-        if decision.call_id in self._calls_missing_input:
-            return
-        # `call_seq` numbers a call's decisions from 1.
-        if decision.call_seq > 1 and decision.call_id not in self._baseline.calls:
-            self._skip_call_without_start(decision)
-            return
-        self._replay_both(decision, decoded, position)
-
-    def _replay_both(self, decision: Decision, decoded: FoldInput, position: Position) -> None:
-        move = self._change.move
-        if move is not None and position == move.before:
-            self._replay_moved_event(move.what)
-        self._replay_baseline(decision, decoded)
-        is_moved = move is not None and position == move.what
-        if position in self._change.without:
-            self._compare(decision, computed=None)
-        elif not is_moved:
-            self._compare(decision, self._replay_modified(decoded, decision))
-        elif self._early_decision is None:  # moved later
-            self._postponed_event = (decision, decoded)
-        else:  # moved earlier
-            self._compare(decision, self._early_decision)
-
-    def _skip_call_without_input(self, decision: Decision) -> None:
-        if decision.call_seq:  # 0 if the decision belongs to no call
-            self._calls_missing_input.add(decision.call_id)
-            self._skipped_calls.add(decision.call_id)
-
-    def _skip_call_without_start(self, decision: Decision) -> None:
-        is_gap_expected = self._starts_mid_log or decision.call_id in self._skipped_calls
-        if not is_gap_expected:
-            raise self._build_mismatch_error(decision, f"call_seq {decision.call_seq} of a call that never opened")
-        self._skipped_calls.add(decision.call_id)
-
-    def _replay_baseline(self, decision: Decision, decoded: FoldInput) -> None:
-        self._baseline.seq = decision.seq - 1
-        replayed = decoded.replay(self._baseline, decision)
-        if replayed != decision:
-            diff = find_first_difference(_DECISION_FIELDS, decision, replayed)
-            mismatch = f"{diff.field}: the log says {diff.logged}, the fold {diff.computed}"
-            raise self._build_mismatch_error(decision, f"{mismatch}, so the change cannot be calculated")
-        self._result.decisions += 1
-        self._result.calls += decision.call_seq == 1
-        _add_to_totals(self._result.logged, decision)
-
-    def _replay_modified(self, decoded: FoldInput, logged: Decision | None) -> Decision:
-        """Replay the event with the change. `logged` is None for an event moved ahead of its logged decision."""
-        event = decoded.event
-        record = decoded.record
-        event_id = "" if event is None else event.event_id
-        topic = self._log.facts.input_topics[decoded.topic_index]
-        input_ref = Input(topic, self._partition, record.offset, record.timestamp_ms, event_id)
-        if isinstance(event, ToolCall):
-            event = self._change.of_call(event, record.offset, self._modified.calls.get(event.call_id))
-        args = event, record.key, decoded.call_id, decoded.is_routed_correctly, input_ref
-        decision = self._modified.decide(*args) if logged is None else self._modified.replay_decision(logged, *args)
-        _add_to_totals(self._result.computed, decision)
-        return decision
-
-    def _replay_moved_event(self, moved: Position) -> None:
-        if self._postponed_event is not None:
-            decision, decoded = self._postponed_event
-            self._postponed_event = None
-            self._compare(decision, self._replay_modified(decoded, decision))
-        elif moved in self._unseen_positions:
-            moved_input = self._matcher.fetch_input(moved.topic, moved.offset)
-            if moved_input is None:
-                raise UsageError(f"there is no record at {moved}")
-            self._early_decision = self._replay_modified(moved_input, logged=None)
-
-    def _compare(self, logged: Decision, computed: Decision | None) -> None:
-        baseline = _to_judgement(logged)
-        modified = None if computed is None else _to_judgement(computed)
-        call = self._differences.get(logged.call_id)
-        if baseline != modified:
-            if call is None:
-                call = self._differences[logged.call_id] = CallDifference(self._partition, logged.call_id, logged.seq)
-            call.count += 1
-            if len(call.differing) < MAX_DIFFERENCES_PER_CALL:
-                call.differing.append(_build_difference(logged, baseline, modified))
-        if call is not None:
-            call.logged_end = _to_final_state(self._baseline.calls.get(logged.call_id))
-            call.computed_end = _to_final_state(self._modified.calls.get(logged.call_id))
-
-    def _build_mismatch_error(self, decision: Decision, reason: str) -> LogError:
-        ref = decision.input
-        topic = self._log.facts.decisions_topic
-        return LogError(
-            f"{topic}[{self._partition}] seq {decision.seq} (input {ref.topic}@{ref.offset}, "
-            f"call {decision.call_id!r}): {reason}. `epochfence audit verify` shows more"
-        )
-
-
-def _build_difference(logged: Decision, baseline: Judgement, modified: Judgement | None) -> Differing:
-    position = Position(logged.input.topic, logged.input.partition, logged.input.offset)
-    outcome_or_cause = logged.outcome or logged.cause
-    return Differing(logged.seq, position, logged.event, logged.epoch, outcome_or_cause, baseline, modified)
-
-
-def _to_judgement(decision: Decision) -> Judgement:
-    dispatch = decision.dispatch
-    return Judgement(
-        decision.verdict,
-        decision.reason,
-        decision.live_epoch,
-        decision.status,
-        decision.committed_epoch,
-        decision.committed_by,
-        decision.committed_outcome,
-        decision.unsettled,
-        decision.orphaned_effect,
-        None if dispatch is None else dispatch.action,
-        None if dispatch is None else dispatch.epoch,
-    )
-
-
-def _to_final_state(record: CallRecord | None) -> LoggedEnd | None:
-    if record is None:
-        return None
-    return LoggedEnd(
-        record.status,
-        record.live_epoch,
-        record.committed_epoch,
-        record.committed_by,
-        record.committed_outcome,
-        record.unsettled,
-    )
-
-
-def _add_to_totals(totals: Totals, decision: Decision) -> None:
-    totals[str(decision.verdict)] += 1
-    if decision.dispatch is not None:
-        totals[f"DISPATCH {decision.dispatch.action}"] += 1
-    if decision.orphaned_effect:
-        totals["orphaned effects"] += 1
-    if decision.reason is Reason.DOUBLE_COMPENSATION:
-        totals["double compensations"] += 1

@@ -60,7 +60,7 @@ def render_report(
         return
     yield from ("", _build_outcome_table(report.outcomes), "")
     yield from _render_cause_groups(report.groups, source_options)
-    for warning in sections.not_final[:_MAX_TOOL_WARNINGS]:  # tools that succeeded after their final undo
+    for warning in sections.tool_warnings[:_MAX_TOOL_WARNINGS]:  # tools that succeeded after their final undo
         yield from (*wrap(warning, get_output_width()), "")
     yield "In the protocol's words. A call may be in several of these counts:"
     yield from (_build_statistics_table(sections.figures), "")
@@ -71,7 +71,7 @@ def render_report(
         return
     for call_list in sections.lists:
         yield from _render_call_list(call_list)
-    listed_calls = list(report.named(_MAX_CALLS))
+    listed_calls = list(report.iter_listed_calls(_MAX_CALLS))
     if listed_calls:
         yield from ("", "timelines of the calls named here:")
     for call in listed_calls:
@@ -85,7 +85,7 @@ def _render_unresolved_effects(sections: ReportSections) -> Iterator[ReportPart]
     for advice in sections.advice:
         yield from wrap(f"{advice.when}:", get_output_width())
         yield no_wrap(f"  {advice.command}")
-    yield from wrap(sections.flagged, get_output_width())  # advice for calls that no command can undo
+    yield from wrap(sections.manual_undo_advice, get_output_width())
     yield ""
 
 

@@ -1,6 +1,6 @@
 """Terminal rendering for `epochfence audit timeline`.
 
-A `Timeline` is a call's history, in which each *moment* pairs an event with the processor's decision on it. The content
+A `Timeline` is a call's history, in which each *entry* pairs an event with the processor's decision on it. The content
 comes from `audit/render/timeline_sections.py`, which also feeds the HTML page.
 """
 
@@ -12,7 +12,7 @@ from rich.cells import cell_len
 from rich.text import Text
 
 from epochfence.audit.render.messages import format_dispatch
-from epochfence.audit.render.timeline_sections import MomentRow, build_moment_rows, describe_timeline_range
+from epochfence.audit.render.timeline_sections import EntryRow, build_entry_rows, describe_timeline_range
 from epochfence.audit.timeline import Timeline
 from epochfence.cli._line_printer import format_utc_time, get_output_width, truncate
 from epochfence.cli._print_summaries import render_fields, render_suggested_commands
@@ -28,34 +28,34 @@ _MAX_KEY_WIDTH = 1_000
 
 def render_timeline(timeline: Timeline) -> Iterator[Text]:
     """Yield the call's summary, then one block per event. Untrusted text is escaped and truncated."""
-    summary = timeline.story
+    summary = timeline.summary
     if summary is not None:
         yield Text(summary.sentence, "bold")
         yield Text(f"  {'outcome':<13}").append(summary.headline, STATE_STYLES[summary.state])
         yield from (*render_fields(summary, detailed=True), *render_suggested_commands(summary), Text(""))
-    latest = timeline.standing  # the newest decision that has a status
+    latest = timeline.last_status_decision
     status_text = "no record" if latest is None else f"{latest.status} in epoch {latest.live_epoch}"
     unsettled = ", unsettled" if latest is not None and latest.unsettled else ""  # a late effect awaits its undo
     # Users copy the id, so never truncate it.
     call_label = f"call {printable(timeline.call_id)}"
-    details = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {status_text}{unsettled}"
+    details = f"partition {timeline.partition}: {len(timeline.entries)} decisions, {status_text}{unsettled}"
     fits_one_line = cell_len(call_label) + len(", ") + cell_len(details) <= get_output_width()
     yield from map(Text, [f"{call_label}, {details}"] if fits_one_line else [call_label, details])
-    for limitation in filter(None, (describe_timeline_range(timeline), timeline.lacks)):  # what is missing
+    for limitation in filter(None, (describe_timeline_range(timeline), timeline.missing_data_message)):
         yield Text(f"in part: {limitation}")
-    for row in build_moment_rows(timeline):
+    for row in build_entry_rows(timeline):
         yield from _render_event(row)
 
 
-def _render_event(row: MomentRow) -> Iterator[Text]:
-    event = row.moment
-    decision = row.moment.decision
+def _render_event(row: EntryRow) -> Iterator[Text]:
+    event = row.entry
+    decision = row.entry.decision
     yield Text("")
     yield Text(f"seq {decision.seq}  {format_utc_time(decision.input.timestamp_ms)}  {row.elapsed_ms:+,} ms", "bold")
-    missing_text = "" if event.lost is None else f"; its record is not shown: {event.lost}"
-    yield from _render_field("said", f"{event.said} {_describe_sender(row)}{missing_text}")
-    if event.remark:
-        yield from _render_field("remark", event.remark)
+    missing_text = "" if event.missing_reason is None else f"; its record is not shown: {event.missing_reason}"
+    yield from _render_field("said", f"{event.event_label} {_describe_sender(row)}{missing_text}")
+    if event.sender_reason:
+        yield from _render_field("remark", event.sender_reason)
     yield from _render_field("decided", f"{row.verdict}. {row.sentence}", VERDICT_STYLES.get(decision.verdict, ""))
     if decision.dispatch is not None:
         dispatch = decision.dispatch
@@ -72,13 +72,13 @@ def _render_event(row: MomentRow) -> Iterator[Text]:
         yield from _render_field("then", f"{decision.status}, epoch {decision.live_epoch} live{suffix}", style)
 
 
-def _describe_sender(row: MomentRow) -> str:
-    event = row.moment
+def _describe_sender(row: EntryRow) -> str:
+    event = row.entry
     source = truncate(event.source or "", _MAX_SENDER_WIDTH)
     if not sys.stdout.isatty():  # scripts may parse this form
-        return f"by the {event.speaker}{source and f', calls itself {source}'}, token {event.token}"
+        return f"by the {event.sender_role}{source and f', calls itself {source}'}, token {event.token}"
     # The quotes set the self-reported name apart from our own text.
-    sender = f"from {source!r}" if source else f"from the {event.speaker}"
+    sender = f"from {source!r}" if source else f"from the {event.sender_role}"
     return sender if event.token == "none" else f"{sender}, token {event.token}"
 
 

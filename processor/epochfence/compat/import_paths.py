@@ -321,6 +321,7 @@ ELSEWHERE = {
     "audit.history.logged_decision": "replay.sealed_runs",
     "audit.inputs.Inputs": "replay.input_matching",
     "audit.report_page.range_words": "audit.render.report_sections",
+    "audit.reporting.make_report": "audit.report_builder",
     "audit.writers.unknown_schema": "replay.input_matching",
     "clients.checking.must_be": "errors",
     "clients.checking.must_be_function": "errors",
@@ -461,6 +462,13 @@ RENAMED_IN_PLACE = {
 Compiled modules define their aliases in their own source, because other compiled modules load them without a finder.
 """
 
+SPLIT_OFF = {
+    "audit.report": {"make_report": "audit.report_builder"},
+    "audit.timeline": {"read_timeline": "audit.timeline_reader"},
+    "audit.what_if": {"what_if": "audit.what_if_replay"},
+}
+"""Current module -> {released name: the module that now defines it}, where a re-export would be an import cycle."""
+
 _PACKAGE_PREFIX = "epochfence."
 
 
@@ -552,12 +560,13 @@ class _MovedModuleFinder:
 
 
 class _RenamesFinder:
-    """Finds the modules in `RENAMED_IN_PLACE` as usual, but wraps their loader in `_RenamesLoader`."""
+    """Finds the modules in `RENAMED_IN_PLACE` and `SPLIT_OFF` as usual, but wraps their loader in `_RenamesLoader`."""
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if not fullname.startswith(_PACKAGE_PREFIX) or fullname.removeprefix(_PACKAGE_PREFIX) not in RENAMED_IN_PLACE:
+        name = fullname.removeprefix(_PACKAGE_PREFIX)
+        if not fullname.startswith(_PACKAGE_PREFIX) or not (name in RENAMED_IN_PLACE or name in SPLIT_OFF):
             return None
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None:
@@ -582,9 +591,13 @@ class _RenamesLoader:
 
 
 def _get_renamed_attribute(module: ModuleType, name: str) -> object:
-    renamed = RENAMED_IN_PLACE[module.__name__.removeprefix(_PACKAGE_PREFIX)]
+    path = module.__name__.removeprefix(_PACKAGE_PREFIX)
+    renamed = RENAMED_IN_PLACE.get(path, {})
+    split_off = SPLIT_OFF.get(path, {})
+    if name in split_off:
+        return getattr(import_module(_PACKAGE_PREFIX + split_off[name]), name)
     if name == "__all__":  # for `import *`
-        return [*(attribute for attribute in vars(module) if not attribute.startswith("_")), *renamed]
+        return [*(attribute for attribute in vars(module) if not attribute.startswith("_")), *renamed, *split_off]
     if name not in renamed:
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
     warnings.warn(f"{module.__name__}.{name} is now called {renamed[name]}", DeprecationWarning, stacklevel=2)

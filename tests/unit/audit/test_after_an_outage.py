@@ -8,7 +8,7 @@ from pydantic import TypeAdapter
 
 from epochfence.audit.console.groups import merge_other_problems
 from epochfence.audit.render.messages import explain_decision, format_alert
-from epochfence.audit.report import make_report
+from epochfence.audit.report_builder import make_report
 from epochfence.audit.search import find_calls
 from epochfence.audit.time_ranges import TimeRange, format_timestamp
 from epochfence.cli.decisions import format_decision_warnings

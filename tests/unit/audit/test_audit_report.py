@@ -10,16 +10,8 @@ from typing import Any
 
 import pytest
 
-from epochfence.audit.report import (
-    BUCKET_WIDTHS_MS,
-    MAX_BUCKETS,
-    Buckets,
-    Distribution,
-    NotFinal,
-    Report,
-    WaitingCall,
-    make_report,
-)
+from epochfence.audit.report import BUCKET_WIDTHS_MS, MAX_BUCKETS, Buckets, Distribution, NotFinal, Report, WaitingCall
+from epochfence.audit.report_builder import make_report
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds, fetch_offset_for_time
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.admission import Parameters

@@ -20,7 +20,7 @@ from epochfence.audit.render.pages import render_page
 from epochfence.audit.search import find_calls
 from epochfence.audit.summaries import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, parse_time_ms
-from epochfence.audit.timeline import read_timeline
+from epochfence.audit.timeline_reader import read_timeline
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories.causes import has_cause
 from epochfence.stories.commands import SuggestedCommand, format_resolve_by_cause
@@ -157,7 +157,7 @@ class PageRenderer:
         history = read_timeline(log, call_id)
         if history is None:
             raise NotFoundError(f"no call found with the id {call_id!r:.300}")
-        return timeline.page(history.shown(self._log_options), served=True)
+        return timeline.page(history.for_display(self._log_options), served=True)
 
     def render_error(self, text: str, query: Query, *, is_search: bool) -> str:
         return self._render(text[:1].upper() + text[1:], [], [], form_values=query, is_search=is_search)

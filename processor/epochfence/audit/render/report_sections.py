@@ -1,14 +1,9 @@
-"""Turn an incident `Report` into the headline, figures and tables that the terminal and HTML output share.
+"""Turns an incident `Report` into the headline, figures and tables that the terminal and HTML output share.
 
-After an outage, an operator first needs to know which aborted calls may have left a side effect, such as a booking that
-went through after its timeout. So `build_report_sections` leads with those (`Report.may_stand`):
-
-- `unsettled`: a possible late effect is not undone yet.
-- `escalated`: automatic recovery has given up. `escalated_before` has those from before the report's time range.
-- `reported`: the tool answered after its undo had reported an OK that was meant to be final.
-- `flagged`: the same, but under version 1 of the processor's rules, which cannot undo a call again.
-
-It suggests CLI commands, with `log_options` appended, for all but the last kind. Statistics and call lists follow.
+An *orphaned effect* is a side effect whose result was rejected, such as a booking that went through after its timeout.
+The output leads with the *unresolved* calls, whose effect may still exist, and with CLI commands that resolve them.
+Statistics and call lists follow. The labels are those of the manual, in which an *epoch* is an attempt at a tool or its
+undo (compensation).
 """
 
 from collections import Counter
@@ -24,10 +19,10 @@ from epochfence.audit.render.messages import (
 from epochfence.audit.render.sections import CallList, CallRow, CellKind, Column, CountTable, Figure
 from epochfence.audit.report import (
     Distribution,
-    Late,
-    Noted,
+    LateCall,
+    ProblemCount,
     Report,
-    Slow,
+    SlowCall,
     WaitingCall,
     count_occurrences,
     format_verdict,
@@ -35,7 +30,7 @@ from epochfence.audit.report import (
 from epochfence.audit.time_ranges import TimeRange, format_duration, format_timestamp
 from epochfence.stories.commands import SuggestedCommand
 
-CallEntryT = TypeVar("CallEntryT", Noted, Late, WaitingCall, Slow)
+CallEntryT = TypeVar("CallEntryT", ProblemCount, LateCall, WaitingCall, SlowCall)
 
 _WAITING_COLUMNS = (Column("status", CellKind.TEXT), Column("epoch"), Column("since", CellKind.TIME), Column("for"))
 _PROBLEM_COLUMNS = (Column("times"), Column("last seq"), Column("decided", CellKind.TIME, is_wide=True))
@@ -47,10 +42,10 @@ class ReportSections(NamedTuple):
     headline: str
     """Counts the calls whose effect may still exist. Empty if there are none."""
     advice: list[SuggestedCommand]
-    flagged: str
+    manual_undo_advice: str
     """The advice for the calls that no command can undo. Empty if there are none."""
-    not_final: list[str]
-    """A warning for each tool that succeeded after a compensation declared final."""
+    tool_warnings: list[str]
+    """A warning for each tool that succeeded after an undo that was meant to rule that out."""
     range: str
     figures: list[Figure]
     counts: list[CountTable]
@@ -58,12 +53,15 @@ class ReportSections(NamedTuple):
 
 
 def build_report_sections(report: Report, max_rows: int, log_options: str = "") -> ReportSections:
-    flagged_count = len(report.flagged) + sum(summary.needs_manual_undo for summary in report.escalated_before)
+    """`log_options` are the CLI options that select the log. They are appended to each suggested command."""
+    manual_undo_count = len(report.awaiting_manual_undo) + sum(
+        summary.needs_manual_undo for summary in report.escalated_before
+    )
     return ReportSections(
         headline=_format_headline(report),
-        advice=suggest_report_commands(report, log_options),
-        flagged=format_manual_undo_advice(flagged_count) if flagged_count else "",
-        not_final=[format_non_final_undo_warning(*entry) for entry in report.not_final],
+        advice=_suggest_commands(report, log_options),
+        manual_undo_advice=format_manual_undo_advice(manual_undo_count) if manual_undo_count else "",
+        tool_warnings=[format_non_final_undo_warning(*entry) for entry in report.non_final_undos],
         range=describe_report_range(report),
         figures=list(_build_figures(report)),
         counts=list(_build_count_tables(report)),
@@ -73,7 +71,7 @@ def build_report_sections(report: Report, max_rows: int, log_options: str = "") 
 
 def _format_headline(report: Report) -> str:
     earlier = report.escalated_before_by_tool
-    by_tool = report.may_stand_by_tool + earlier
+    by_tool = report.unresolved_by_tool + earlier
     if not by_tool:
         return ""
     if not earlier:
@@ -81,16 +79,17 @@ def _format_headline(report: Report) -> str:
     return f"{format_outstanding_effects(by_tool)}. That includes {earlier.total():,} escalated before this range"
 
 
-def suggest_report_commands(report: Report, log_options: str = "") -> list[SuggestedCommand]:
-    flagged = {waiting.call for waiting in report.flagged}
-    tools = Counter(waiting.call.tool for waiting in report.may_stand if waiting.call not in flagged)
+def _suggest_commands(report: Report, log_options: str = "") -> list[SuggestedCommand]:
+    """Suggest commands for the unresolved calls, except those that can only be undone by hand."""
+    manual_calls = {waiting.call for waiting in report.awaiting_manual_undo}
+    tools = Counter(waiting.call.tool for waiting in report.unresolved_calls if waiting.call not in manual_calls)
     tools.update(summary.tool for summary in report.escalated_before if not summary.needs_manual_undo)
-    return suggest_commands(tools, report.without_undo, log_options)
+    return suggest_commands(tools, report.tools_without_undo, log_options)
 
 
 def describe_report_range(report: Report) -> str:
-    missing_suffix = f" In part: {'; '.join(report.lacks)}." if report.lacks else ""
-    range_suffix = format_range_suffix(report.asked)
+    missing_suffix = f" In part: {'; '.join(report.missing_data)}." if report.missing_data else ""
+    range_suffix = format_range_suffix(report.time_range)
     if report.first_ms is None or report.last_ms is None:
         return f"Nothing was decided in this range{range_suffix}.{missing_suffix}"
     partitions = "" if report.has_all_partitions else f" (partitions: {', '.join(map(str, report.partitions))})"
@@ -114,16 +113,21 @@ def format_time_range(within: TimeRange) -> str:
 
 def _build_figures(report: Report) -> Iterator[Figure]:
     """Yield the key metrics, most urgent first."""
-    yield _build_alert_figure("unsettled calls", len(report.unsettled), "a possible late effect is not undone yet")
+    yield _build_alert_figure(
+        "unsettled calls", len(report.awaiting_auto_undo), "a possible late effect is not undone yet"
+    )
     yield _build_alert_figure("escalated calls", len(report.escalated), "no epoch is left: a person must act")
-    reported = len(report.reported) + len(report.flagged)
-    yield Figure("reported effects", reported, "a success or error came after a final OK", is_alert=reported > 0)
+    # A "final OK" is a successful undo, after which the tool was not expected to respond any more.
+    operator_undos = len(report.awaiting_undo_request) + len(report.awaiting_manual_undo)
+    yield Figure(
+        "reported effects", operator_undos, "a success or error came after a final OK", is_alert=operator_undos > 0
+    )
     repeats = count_occurrences(report.double_compensations)
     yield _build_alert_figure("double compensations", repeats, "a compensator ran twice for one key")
 
     meaning = "rejected results that may mean an effect"
-    if report.undone_since:
-        meaning += f"; {report.undone_since:,} undone since"
+    if report.orphans_undone:
+        meaning += f"; {report.orphans_undone:,} undone since"
     yield _build_alert_figure("orphaned effects", count_occurrences(report.orphaned_effects), meaning)
 
     late = report.late_results
@@ -154,11 +158,11 @@ def _format_percentiles(label: str, distribution: Distribution, max_label: str =
 
 
 def _build_count_tables(report: Report) -> Iterator[CountTable]:
-    decided = [(format_verdict(*pair), count) for pair, count in report.decided.most_common()]
-    yield CountTable("By verdict and reason", "verdict, reason", decided)
+    verdicts = [(format_verdict(*pair), count) for pair, count in report.decision_counts.most_common()]
+    yield CountTable("By verdict and reason", "verdict, reason", verdicts)
     epochs = [(str(epoch), count) for epoch, count in sorted(report.epochs_per_call.items())]
     yield CountTable("Epochs per call", "epochs per call", epochs, "The epoch that is live at the end of the range.")
-    statuses = [(str(status), count) for status, count in report.standing.most_common()]
+    statuses = [(str(status), count) for status, count in report.calls_by_status.most_common()]
     yield CountTable("How the calls stand at the end", "status at the end", statuses)
 
 
@@ -175,14 +179,18 @@ def _build_call_lists(report: Report, max_rows: int) -> Iterator[CallList]:
 
     until = f"Until {format_timestamp(report.as_of_ms)}."
     caption = f"A possible late effect is not undone yet. {until}"
-    yield build_list("unsettled at the end", caption, report.unsettled, _WAITING_COLUMNS, _format_waiting)
+    yield build_list("unsettled at the end", caption, report.awaiting_auto_undo, _WAITING_COLUMNS, _format_waiting)
     caption = f"No epoch is left: a person must act. {until}"
     yield build_list("escalated at the end", caption, report.escalated, _WAITING_COLUMNS, _format_waiting)
     caption = "A success or error came after a final OK."
-    rare_lists = {"reported at the end": report.reported, "flagged under rules 1, at the end": report.flagged}
+    # "Rules 1" is protocol version 1, which discarded the arguments that another undo would need.
+    rare_lists = {
+        "reported at the end": report.awaiting_undo_request,
+        "flagged under rules 1, at the end": report.awaiting_manual_undo,
+    }
     for title, calls in rare_lists.items():
         yield build_list(title, caption, calls, _WAITING_COLUMNS, _format_waiting)._replace(hide_if_empty=True)
-    caption = f"Rejected results that may mean an effect. Undone since: {report.undone_since:,}."
+    caption = f"Rejected results that may mean an effect. Undone since: {report.orphans_undone:,}."
     yield build_list("orphaned effects", caption, report.orphaned_effects, _PROBLEM_COLUMNS, _format_problem)
     caption = "A compensator ran twice for one key. It is not idempotent."
     yield build_list("double compensations", caption, report.double_compensations, _PROBLEM_COLUMNS, _format_problem)
@@ -217,19 +225,19 @@ def _describe_late_results(report: Report) -> str:
 def _format_waiting(call: WaitingCall) -> list[str]:
     since = format_timestamp(call.since_ms)
     duration = format_duration(call.for_ms)
-    if call.since_before:  # the wait may have begun before the report's range
+    if call.may_predate_range:
         return [str(call.status), str(call.live_epoch), f"before {since}", f"over {duration}"]
     return [str(call.status), str(call.live_epoch), since, duration]
 
 
-def _format_problem(call: Noted) -> list[str]:
+def _format_problem(call: ProblemCount) -> list[str]:
     return [f"{call.times:,}", str(call.seq), format_timestamp(call.timestamp_ms)]
 
 
-def _format_late(call: Late) -> list[str]:
-    latest = "not measured" if call.latest_ms is None else format_duration(call.latest_ms)
-    return [f"{call.times:,}", str(call.seq), latest]
+def _format_late(call: LateCall) -> list[str]:
+    max_delay = "not measured" if call.max_delay_ms is None else format_duration(call.max_delay_ms)
+    return [f"{call.times:,}", str(call.seq), max_delay]
 
 
-def _format_slow(call: Slow) -> list[str]:
+def _format_slow(call: SlowCall) -> list[str]:
     return [str(call.epochs), format_duration(call.open_to_commit_ms)]

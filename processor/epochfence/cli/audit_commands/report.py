@@ -9,7 +9,8 @@ from epochfence.audit.archive import LogSource
 from epochfence.audit.rejected_inputs import fetch_offset_ranges, fetch_strays
 from epochfence.audit.rejected_successes import Rejections, read_rejections
 from epochfence.audit.render.report import write_pages
-from epochfence.audit.report import Report, add_earlier_escalations, make_report
+from epochfence.audit.report import Report
+from epochfence.audit.report_builder import add_earlier_escalations, make_report
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.cli import _log_options
 from epochfence.cli._line_printer import LinePrinter, no_wrap
@@ -95,7 +96,7 @@ def report(
 
 def _read_sender_faults(log: LogSource, incident: Report, time_window: TimeRange) -> Rejections:
     """Read the events of misconfigured senders: rejected ones, and *strays* in partitions that the log does not use."""
-    has_faults = any(reason in SENDER_FAULTS for _verdict, reason in incident.decided)
+    has_faults = any(reason in SENDER_FAULTS for _verdict, reason in incident.decision_counts)
     if not has_faults and not fetch_strays(log):
         return Rejections()
     ranges = {}

@@ -8,7 +8,7 @@ import typer
 from epochfence.audit.render.mermaid import render_mermaid
 from epochfence.audit.render.timeline import page
 from epochfence.audit.time_ranges import ALL_TIME
-from epochfence.audit.timeline import covers_full_history, read_timeline
+from epochfence.audit.timeline_reader import covers_full_history, read_timeline
 from epochfence.cli import _log_options
 from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
@@ -67,7 +67,7 @@ def timeline(
         raise EpochfenceError(
             f"there is no decision about call {call_id!r}{scope_text}. {suggest_search(call_id, options)}"
         )
-    history = history.shown(format_current_options(bootstrap_servers, prefix), bodies=not no_bodies)
+    history = history.for_display(format_current_options(bootstrap_servers, prefix), bodies=not no_bodies)
     printer = LinePrinter()
     if html_file is not None:
         _write_file(html_file, page(history))
@@ -81,9 +81,10 @@ def timeline(
     printer.flush()
     if time_window.until_ms is None:
         warn_of_rejected_successes(log, format_current_options(bootstrap_servers, prefix), {call_id})
-    if history.broken is not None:
+    if history.corruption_message is not None:
         raise EpochfenceError(
-            f"the log lacks decisions about call {call_id!r}: {history.broken}. `epochfence audit verify` shows more"
+            f"the log lacks decisions about call {call_id!r}: {history.corruption_message}. "
+            "`epochfence audit verify` shows more"
         )
 
 

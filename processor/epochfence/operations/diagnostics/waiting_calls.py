@@ -14,7 +14,8 @@ from epochfence.audit.archive import LogSource
 from epochfence.audit.escalated_calls import find_tools_without_undo, read_unfinished_calls
 from epochfence.audit.live_sources import open_source_log
 from epochfence.audit.render.messages import format_alert, format_non_final_undo_warning, format_outstanding_effects
-from epochfence.audit.report import Report, make_report
+from epochfence.audit.report import Report
+from epochfence.audit.report_builder import make_report
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.discovery import format_log_options
@@ -135,7 +136,7 @@ def _diagnose_outstanding_effects(
 
 def _diagnose_non_final_undos(report: Report) -> Iterator[Diagnosis]:
     """Warn about tools that succeeded after an undo that was declared final."""
-    for tool_calls in report.not_final:
+    for tool_calls in report.non_final_undos:
         message = format_non_final_undo_warning(*tool_calls)
         yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {tool_calls.tool}", message)
 
@@ -171,7 +172,7 @@ def _diagnose_overdue_undos(overdue: list[_ProblemCall], topic: str, now_ms: int
 
 def _legacy_drop_undone(calls: list[_ProblemCall], report: Report) -> list[_ProblemCall]:
     """Drop the LEGACY_LATE calls whose undo came after the effect. Their records lack that order; the audit has it."""
-    outstanding = {(entry.call.partition, entry.call.call_id) for entry in report.may_stand}
+    outstanding = {(entry.call.partition, entry.call.call_id) for entry in report.unresolved_calls}
     return [
         call
         for call in calls

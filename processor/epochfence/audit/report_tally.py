@@ -1,0 +1,164 @@
+"""Counts one partition's decisions into an incident report.
+
+Suppose a booking times out, which ends its *epoch* (attempt), and is undone by a *compensation*. Then it succeeds after
+all. The processor rejects that late result, but the booking exists: an *orphaned effect*.
+
+No input events are read, because they may have been deleted. Durations use the inputs' broker timestamps, which the
+decisions repeat, so a stalled processor does not inflate them. Durations that began before the range are omitted.
+"""
+
+import heapq
+
+from epochfence.audit.archive import DecodedDecision
+from epochfence.audit.call_in_range import CallInRange, WaitStart
+from epochfence.audit.report import CallName, LateCall, ProblemCount, Report, SlowCall, WaitingCall
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.ledgers import is_ledger_decision
+from epochfence.protocol.vocabulary import EventType, Reason, Verdict
+from epochfence.simulation.last_writer import LastWriter
+from epochfence.stories.call_view import CallView
+from epochfence.stories.repeated_undos import RepeatedUndoDetector
+
+MAX_SLOWEST_CALLS = 10
+
+_CallKey = tuple[str, int | None]
+"""(call_id, incarnation). The incarnation distinguishes reuses of a call_id."""
+
+
+class PartitionTally:
+    """Call `add` with each decision in log order, then `finish`. Every call stays in memory until then."""
+
+    def __init__(self, report: Report, partition: int) -> None:
+        self.partition = partition
+        self._report = report
+        self._calls: dict[str, CallInRange] = {}
+        self._unfenced_client = LastWriter()
+        self._repeated_undos = RepeatedUndoDetector()
+        self._orphans: dict[_CallKey, ProblemCount] = {}
+        self._double_compensations: dict[_CallKey, ProblemCount] = {}
+        self._ghost_writes: dict[_CallKey, ProblemCount] = {}
+        self._late_results: dict[_CallKey, LateCall] = {}
+        self.non_final_undos: list[tuple[str | None, int | None]] = []
+        """(tool, offset of the undo's result) for each call that succeeded after an undo meant to rule that out."""
+
+    def add(self, logged: DecodedDecision) -> None:
+        """Count the next decision, unless it only answers a state query or serves the clients' bookkeeping."""
+        report = self._report
+        decision = logged.decision
+        timestamp_ms = logged.timestamp_ms
+        if decision.is_question or is_ledger_decision(decision):
+            return
+        report.first_ms = timestamp_ms if report.first_ms is None else min(report.first_ms, timestamp_ms)
+        report.last_ms = timestamp_ms if report.last_ms is None else max(report.last_ms, timestamp_ms)
+        report.decision_counts[decision.verdict, decision.reason] += 1
+        report.over_time.add(timestamp_ms, decision.verdict, decision.reason)
+        # `call_seq` numbers a call's decisions from 1, and is 0 if the decision belongs to no call.
+        tracked = self._update_call(logged) if decision.call_seq else None
+        self._record_problems(logged, tracked)
+
+    def _record_problems(self, logged: DecodedDecision, tracked: CallInRange | None) -> None:
+        report = self._report
+        decision = logged.decision
+        call = CallName(self.partition, decision.call_id) if tracked is None else self._to_call_name(tracked.view)
+        if decision.orphaned_effect:
+            _record_occurrence(self._orphans, call, logged)
+        if self._repeated_undos.observe(decision):
+            _record_occurrence(self._double_compensations, call, logged)
+        if decision.event is EventType.RESULT and decision.reason is Reason.STALE_EPOCH:
+            self._record_late_result(call, tracked, decision)
+        # Simulate a client without fencing. A "ghost write" is a late success that it would apply after the undo.
+        has_event = decision.event is not EventType.NONE
+        if has_event and self._unfenced_client.apply(decision.call_id, decision.event, decision.outcome).ghost:
+            _record_occurrence(self._ghost_writes, call, logged)
+            if decision.verdict is Verdict.REJECT:
+                report.ghost_writes.rejected += 1
+            else:
+                report.ghost_writes.accepted += 1
+
+    def finish(self) -> None:
+        report = self._report
+        for call in self._calls.values():
+            self._count_last_state(call)
+            self._append_if_waiting(call, call.unsettled_since, report.awaiting_auto_undo)
+            self._append_if_waiting(call, call.escalated_since, report.escalated)
+            operator_list = report.awaiting_manual_undo if call.view.needs_manual_undo else report.awaiting_undo_request
+            self._append_if_waiting(call, call.reported_since, operator_list)
+        report.orphaned_effects += self._orphans.values()
+        report.double_compensations += self._double_compensations.values()
+        report.ghost_writes.calls += self._ghost_writes.values()
+        report.late_results.calls += self._late_results.values()
+
+    def _to_call_name(self, view: CallView) -> CallName:
+        return CallName(self.partition, view.call_id, view.incarnation, view.tool or None)
+
+    def _update_call(self, logged: DecodedDecision) -> CallInRange:
+        decision = logged.decision
+        call = self._calls.get(decision.call_id)
+        if call is None or not call.view.is_continued_by(decision):  # a new or reused call_id
+            if call is not None:
+                self._count_last_state(call)
+            self._count_new_call(decision)
+            call = self._calls[decision.call_id] = CallInRange(CallView(decision.call_id))
+        call.apply(logged)
+        if decision.verdict is Verdict.COMMIT and call.view.opened_at_ms is not None:
+            self._count_commit(call.view, decision.input.timestamp_ms - call.view.opened_at_ms)
+        if call.pending_orphans and call.is_settled:
+            self._report.orphans_undone += call.pending_orphans
+            call.pending_orphans = 0
+        return call
+
+    def _count_new_call(self, first: Decision) -> None:
+        if first.call_seq > 1:
+            self._report.opened_before += 1
+        elif first.verdict is Verdict.OPEN:
+            self._report.opened += 1
+        else:
+            self._report.cancelled_before_open += 1
+
+    def _count_last_state(self, call: CallInRange) -> None:
+        if call.view.status is not None:
+            self._report.calls_by_status[call.view.status] += 1
+        self._report.epochs_per_call[call.view.live_epoch] += 1
+        if call.view.succeeded_after_undo:
+            self.non_final_undos.append((call.view.tool or None, call.compensation_offset))
+
+    def _count_commit(self, view: CallView, open_to_commit_ms: int) -> None:
+        self._report.open_to_commit.add(open_to_commit_ms)
+        slowest = self._report.slowest
+        slowest.append(SlowCall(self._to_call_name(view), open_to_commit_ms, view.live_epoch))
+        # Trim only occasionally, to amortize the cost.
+        if len(slowest) > 100 * MAX_SLOWEST_CALLS:
+            slowest[:] = heapq.nlargest(MAX_SLOWEST_CALLS, slowest, key=lambda entry: entry.open_to_commit_ms)
+
+    def _append_if_waiting(self, call: CallInRange, since: WaitStart | None, calls: list[WaitingCall]) -> None:
+        if since is not None:
+            since_ms, may_predate_range = since
+            for_ms = self._report.as_of_ms - since_ms
+            name = self._to_call_name(call.view)
+            calls.append(WaitingCall(name, call.view.status, call.view.live_epoch, since_ms, for_ms, may_predate_range))
+
+    def _record_late_result(self, call: CallName, tracked: CallInRange | None, decision: Decision) -> None:
+        late = self._report.late_results
+        if decision.outcome is not None:
+            late.by_outcome[decision.outcome] += 1
+        next_epoch_ms = None
+        if tracked is not None and decision.epoch is not None:
+            next_epoch_ms = tracked.epoch_start_ms.get(decision.epoch + 1)  # None if that was before the range
+        key = call.call_id, call.incarnation
+        previous = self._late_results.get(key)
+        longest_ms = None if previous is None else previous.max_delay_ms
+        if next_epoch_ms is None:
+            late.unmeasured += 1
+        else:
+            delay_ms = decision.input.timestamp_ms - next_epoch_ms
+            late.lateness.add(delay_ms)
+            longest_ms = delay_ms if longest_ms is None else max(longest_ms, delay_ms)
+        self._late_results[key] = LateCall(
+            call, 1 if previous is None else previous.times + 1, decision.seq, longest_ms
+        )
+
+
+def _record_occurrence(entries: dict[_CallKey, ProblemCount], call: CallName, logged: DecodedDecision) -> None:
+    key = call.call_id, call.incarnation
+    count = entries[key].times + 1 if key in entries else 1
+    entries[key] = ProblemCount(call, count, logged.decision.seq, logged.timestamp_ms)
