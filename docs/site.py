@@ -21,7 +21,7 @@ from epochfence.public import PUBLIC_API
 ROOT = Path(__file__).resolve().parents[1]
 _LINK = re.compile(r"(?<=\]\()(?!https?:)[^)#\s]+(?=[)#])")
 PLUMBING = {
-    "Fence": ["call_function", "call_plain_function", "has", "in_log", "lacks_tool"],
+    "Fence": ["call_function", "call_plain_function", "has", "in_log", "lacks_tool", "qualify_name"],
     "Calls": ["plan_close", "recovery", "running", "set_close_timeout", "tasks"],
 }
 """The members that only the package itself needs. The reference leaves them out, and the constructors too."""

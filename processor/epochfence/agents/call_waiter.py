@@ -157,9 +157,9 @@ class CallWaiter:
 def _create_tracker(transaction: Transaction) -> WaiterTracker | None:
     """Track whether a transaction block is still waiting for a call that it made in another task or thread."""
     caller_future = get_running_future()
-    if caller_future is None or caller_future is transaction.future_of_block:
+    if caller_future is None or caller_future is transaction.block_future:
         return None
-    tracker = WaiterTracker(caller_future, transaction.future_of_block)
+    tracker = WaiterTracker(caller_future, transaction.block_future)
     tracker.snapshot()
     return tracker
 

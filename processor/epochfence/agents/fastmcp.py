@@ -33,11 +33,12 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from epochfence.agents.adapter import CallIdentity, ModelCall
+from epochfence.agents.adapter import CallIdentity
 from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.call_sites import ModelToolCall, create_model_tool_call
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.errors import extra
 from epochfence.system.usage_hints import explain_arguments
@@ -78,11 +79,11 @@ class _ServedCall:
 
     request_handle: object  # unique to the client's request
     server: object
-    call: ModelCall
+    call: ModelToolCall
     is_nested: bool
     nested_counts: Counter[str] = field(default_factory=Counter)
 
-    def add_child(self, call: ModelCall, server: object, *, has_key: bool) -> "_ServedCall":
+    def add_child(self, call: ModelToolCall, server: object, *, has_key: bool) -> "_ServedCall":
         """Count a call made during this one. Give it an identity of its own, unless it is this call being forwarded."""
         digest = _hash_call(call)
         occurrence = self.nested_counts[digest]
@@ -92,7 +93,7 @@ class _ServedCall:
         nested_call = _to_nested_call(call, self.call, digest, occurrence, has_key)
         return _ServedCall(self.request_handle, server, nested_call, is_nested=True)
 
-    def remove_child(self, call: ModelCall) -> None:
+    def remove_child(self, call: ModelToolCall) -> None:
         """Stop counting a call that had no effect, so that its retry gets the same identity."""
         self.nested_counts[_hash_call(call)] -= 1
 
@@ -177,7 +178,9 @@ def _find_task_call_site(fence: FenceInterface) -> call_sites.CallSite | None:
     delivery = sys.modules["docket.dependencies"].current_execution.get()
     # The task id is stable across redeliveries and requests for input.
     identity = CallIdentity(scope="mcp task", step=task.task_id, tool_call_id="task")
-    call = ModelCall(lambda: identity, name="", asks=(InputRequiredResult,), conversation=lambda: None)
+    call = create_model_tool_call(
+        lambda: identity, name="", interrupt_types=(InputRequiredResult,), conversation=lambda: None
+    )
     return _SITE_BY_DELIVERY.setdefault(delivery, call_sites.create_model_call_site(fence, call))
 
 
@@ -189,18 +192,20 @@ def _find_parent(request_handle: object) -> _ServedCall | None:
     return current if current is not None and current.request_handle is request_handle else None
 
 
-def _is_forwarded_client_call(call: ModelCall, server: object, parent: _ServedCall) -> bool:
+def _is_forwarded_client_call(call: ModelToolCall, server: object, parent: _ServedCall) -> bool:
     """Whether this is still the client's own call, as when `trips_book` reaches a mounted server as `book`."""
     if server is parent.server or call.arguments != parent.call.arguments:
         return False
     return f"_{parent.call.name}".endswith(f"_{call.name}") and not parent.is_nested
 
 
-def _hash_call(call: ModelCall) -> str:
+def _hash_call(call: ModelToolCall) -> str:
     return hashlib.sha256(json.dumps([call.name, call.arguments], sort_keys=True, default=repr).encode()).hexdigest()
 
 
-def _to_nested_call(call: ModelCall, parent: ModelCall, digest: str, occurrence: int, has_key: bool) -> ModelCall:
+def _to_nested_call(
+    call: ModelToolCall, parent: ModelToolCall, digest: str, occurrence: int, has_key: bool
+) -> ModelToolCall:
     """Nested calls share the request's idempotency key, so identify them by parent, content and occurrence instead."""
     identity = CallIdentity(parent.identity().call_id, step=digest, tool_call_id="inside", ordinal=occurrence)
     # Version 0.2.0 did use the key, so a retry may find the first occurrence logged under it.

@@ -48,7 +48,7 @@ from epochfence.agents.legacy.whole_runs import LegacyRunMixin
 from epochfence.agents.result_conversion import is_in_database_transaction
 from epochfence.agents.runtime_tools import build_runtime_tools, to_runtime_tool
 from epochfence.agents.scope import call_sites, host_warnings
-from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
+from epochfence.agents.scope.call_sites import CallIdentity, ModelToolCall
 from epochfence.agents.scope.model_calls import find_undelivered_calls, get_result_or_raise
 from epochfence.agents.scope.transactions import TransactionBlock
 from epochfence.agents.sync_wrappers import call_wrapper
@@ -405,23 +405,27 @@ class Fence(LegacyRunMixin):
 
     def _index_tools_by_log_name(self) -> dict[str, FencedTool]:
         """Include each tool's former names (`was`), under which older calls were logged."""
-        return {self.in_log(name): tool for tool in self.tools.values() for name in (tool.name, *tool.was)}
+        return {
+            self.qualify_name(name): tool for tool in self.tools.values() for name in (tool.name, *tool.former_names)
+        }
 
     # ---- adapter interface -------------------------------------------------------------------------------------------
 
     def tool_of(self, given: object) -> FencedTool | None:
         """Find this fence's tool by function, framework tool object or name. Return None if there is no match."""
         if isinstance(given, str):
-            alias_matches = (tool for tool in self.tools.values() if given in (tool.function.__name__, *tool.was))
+            alias_matches = (
+                tool for tool in self.tools.values() if given in (tool.function.__name__, *tool.former_names)
+            )
             return self.tools.get(given) or next(alias_matches, None)
         tool = find_fenced_tool(given)
         return tool if tool is not None and self.has(tool) else None
 
-    def in_log(self, tool: str) -> str:
+    def qualify_name(self, tool: str) -> str:
         """Return a tool's name as stored in the log, such as "shop/book" for the agent "shop"."""
         return self._agent_prefix + tool
 
-    async def around(self, call: ModelCall, handler: Callable[[], Awaitable[Any]]) -> Any:
+    async def around(self, call: ModelToolCall, handler: Callable[[], Awaitable[Any]]) -> Any:
         """Run a framework's `handler` for a model's tool call, and return its result.
 
         1. Run `handler`. Fenced functions called inside derive their ids from `call`. If the framework reports a
@@ -454,7 +458,7 @@ class Fence(LegacyRunMixin):
             describe_effects = partial(describe_nested_effects, self._create_missed_reader(), site, not_done)
             raise await self._bridge.run(describe_effects, call.name) from not_done.__cause__
 
-    def around_blocking(self, call: ModelCall, handler: Callable[[], Any]) -> Any:
+    def around_blocking(self, call: ModelToolCall, handler: Callable[[], Any]) -> Any:
         """Blocking version of `around`."""
         site = call_sites.create_model_call_site(self, call)
         if site.exclusive_run is not None:
@@ -597,6 +601,9 @@ class Fence(LegacyRunMixin):
         except NotDone as error:
             not_done = error
         raise call.results.to_caller_error(not_done, is_in_transaction=is_in_transaction)
+
+    # Released names.
+    in_log = qualify_name
 
 
 def _bind_arguments(tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:

@@ -64,14 +64,14 @@ _NOT_STARTED_ERRORS = (BusyError, KeyConflictError, OuterCallEndedError, _Before
 
 def serialize_before(tool: FencedTool, value: Any) -> dict[str, Any]:
     """Serialize the value returned by `before`. Raises UsageError if part of it would be omitted from the log."""
-    json_value, shape, type_tag = tool.form_of_before.serialize(value)
+    json_value, shape, type_tag = tool.before_codec.serialize(value)
     if has_omitted_fields(shape):
         tool.warn_once("before= gave a secret or an excluded field, which is not stored: no undo could restore it")
         raise UsageError("the value of before= has a secret or an excluded field, which the log does not store")
     return {"value": json_value, "shape": shape, "kind": type_tag}
 
 
-def _is_called_directly(tool: FencedTool, model_call: call_sites.ModelCall | None) -> bool:
+def _is_called_directly(tool: FencedTool, model_call: call_sites.ModelToolCall | None) -> bool:
     """Whether the model asked for this very tool, say `book`, and not for a `plan_trip` that calls `book`."""
     return model_call is not None and model_call.tool is not None and model_call.tool.name == tool.name
 

@@ -87,7 +87,7 @@ class WrapOptions:
             value = await call_function(original_lookup, call)
             if value is None:
                 return None
-            self.declaration.require_answer(value)  # `convert` would hide an ambiguous value such as []
+            self.declaration.validate_lookup_result(value)  # `convert` would hide an ambiguous value such as []
             return convert(value)
 
         return replace(self, declaration=replace(self.declaration, lookup=lookup), original_lookup=original_lookup)

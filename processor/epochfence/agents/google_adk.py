@@ -30,7 +30,7 @@ from functools import partial
 from typing import Any
 
 from epochfence.agents import Fence, NotDone, restoring
-from epochfence.agents.adapter import CallIdentity, ModelCall, current_model_call
+from epochfence.agents.adapter import CallIdentity, current_model_call
 from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error
 from epochfence.agents.history import rules as history_rules
@@ -52,13 +52,15 @@ from epochfence.agents.history.adk_restoring import (
     prepare_agent_contents,
     restore_result,
 )
-from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
+from epochfence.agents.history.rules import ContentReader, Message, MessageKind, RequestedCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, is_exclusive
-from epochfence.agents.restoring import BOOKMARK, History, Restore
+from epochfence.agents.restoring import BOOKMARK, History, Restore, create_history
+from epochfence.agents.scope.call_sites import create_model_tool_call
 from epochfence.agents.tool_copies import route_adk_tool
 from epochfence.agents.tool_options import find_fenced_tool
 from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.errors import extra
+from epochfence.system.attribute_alias import replace_fields
 from epochfence.system.usage_hints import explain_arguments
 
 with extra("google-adk"):
@@ -93,7 +95,7 @@ class FencePlugin(BasePlugin):
         super().__init__("epochfence")
         warn_if_not_fence("FencePlugin", fence)
         self._fence = fence
-        self._restore = restoring.checked(restore)
+        self._restore = restoring.validate_mode(restore)
 
     async def before_run_callback(self, *, invocation_context: Any) -> None:
         """Set up an exclusive run, and patch the hooks in which ADK would wrap SupersededError in a RuntimeError."""
@@ -129,13 +131,13 @@ class FencePlugin(BasePlugin):
         if not unanswered:
             return
         tools = {tool.name: tool for tool in await agent.canonical_tools(context)}
-        history = replace(_build_history(context.session, events, context, tools), unanswered=unanswered)
-        additions = await restoring.restored(self._fence, history)
-        logged_calls = additions.in_place
+        history = replace_fields(_build_history(context.session, events, context, tools), unanswered_calls=unanswered)
+        additions = await restoring.fetch_additions(self._fence, history)
+        logged_calls = additions.recovered_results
         if not logged_calls:
             return
         parts = []
-        for model_call, logged_call in additions.for_each(unanswered):
+        for model_call, logged_call in additions.pair_with_results(unanswered):
             if logged_call is None:
                 result = {"error": history_rules.get_placeholder_result()}
             else:
@@ -152,7 +154,7 @@ class FencePlugin(BasePlugin):
         llm_request.contents = prepare_agent_contents(llm_request.contents, context.session)
         events = drop_rewound(context.session.events)
         history = _build_history(context.session, events, context, llm_request.tools_dict)
-        additions = await restoring.restored(self._fence, history, self._restore)
+        additions = await restoring.fetch_additions(self._fence, history, self._restore)
         if self._restore == "nothing":
             return
         await add_to_session_and_request(additions, context, llm_request)
@@ -169,7 +171,10 @@ class FencePlugin(BasePlugin):
         if self._restore == "nothing" or not message_events or message_events[-1].error_code:
             return
         last_event = message_events[-1]
-        if classify_event(last_event) in (MessageKind.MODEL, MessageKind.ANSWER) and last_event.is_final_response():
+        if (
+            classify_event(last_event) in (MessageKind.MODEL, MessageKind.TOOL_RESULT)
+            and last_event.is_final_response()
+        ):
             history = replace(_build_history(session, events), turn=_find_turn(events, invocation_context))
             await restoring.end_turn(self._fence, history, history.bookmark)
 
@@ -227,7 +232,7 @@ def _build_rewind_history(session: Session, events: list[Event]) -> History:
     message_events = [event for event in events[max(bookmark_indexes, default=0) :] if event.content]
     messages: list[Message[Any]] = []
     for event in message_events:
-        calls = [AskedCall(call.id or "", call.name or "", arguments={}) for call in event.get_function_calls()]
+        calls = [RequestedCall(call.id or "", call.name or "", arguments={}) for call in event.get_function_calls()]
         messages.append(Message(classify_event(event), event, calls))
     # A rewind cuts just before a user message. Add a dummy one, so that trailing unanswered calls are retained.
     if messages and messages[-1].calls:
@@ -271,13 +276,13 @@ async def _run_fenced(tool: BaseTool, run: Any, *, args: dict[str, Any], tool_co
         return await handler()
     identity = partial(_build_identity, tool_context, (tool.name, args))
     tool_call_id = tool_context.function_call_id or ""
-    call = ModelCall(
+    call = create_model_tool_call(
         identity,
         tool.name,
         tool_call_id,
         args,
         tool=fence.tool_of(tool),
-        asks=(AdkInterrupt,),  # a result of this type requests user input, and means no effect
+        interrupt_types=(AdkInterrupt,),  # a result of this type requests user input, and means no effect
         turn=lambda: _find_turn(drop_rewound(tool_context.session.events), tool_context),
         exclusive_run=_find_exclusive_run(tool_context),
     )
@@ -317,20 +322,26 @@ def _build_history(
     # Calls of agents running in parallel are not missing, even if they have no result yet.
     accounted_for: list[Any] = [*list_results(since_bookmark), *_list_parallel_calls(events, context)]
     visible_events = [event for event in events if FOR_OTHER_AGENTS_KEY not in (event.custom_metadata or {})]
-    return History(
+    return create_history(
         conversation_of(session),
         bookmark=None if bookmark_index is None else events[bookmark_index].actions.state_delta[BOOKMARK],
-        answered=[(item.id, item.name) for item in accounted_for],
-        said=[get_text(part) for event in visible_events if event.content for part in event.content.parts or ()],
+        seen_results=[(item.id, item.name) for item in accounted_for],
+        visible_texts=[
+            get_text(part) for event in visible_events if event.content for part in event.content.parts or ()
+        ],
         tool_call_ids={call.id or "" for event in events for call in event.get_function_calls()},
         tools=tools,
         keeps_ids=False,  # restored calls get new ids, which `is_restored_id` recognizes
-        successes=[call_id for event in events for call_id in (event.custom_metadata or {}).get(_SUCCESSES_KEY, ())],
+        restored_success_ids=[
+            call_id for event in events for call_id in (event.custom_metadata or {}).get(_SUCCESSES_KEY, ())
+        ],
         turn=_find_turn(events, context),
-        answers_to=lambda call_id: [item.response for item in list_results(since_bookmark) if item.id == call_id],
+        get_unverified_results=lambda call_id: [
+            item.response for item in list_results(since_bookmark) if item.id == call_id
+        ],
         inserts_earlier_calls=True,  # calls of past turns are restored before the user's message
-        begins_run=True,  # only a new run adds a user message
-        bypassed=find_denied_calls(events, since_bookmark),  # their results did not come from the tool
+        is_first_request=True,  # only a new run adds a user message
+        unverified_result_ids=find_denied_calls(events, since_bookmark),  # their results did not come from the tool
         list_calls=partial(list_calls, visible_events, context),
     )
 

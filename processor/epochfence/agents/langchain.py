@@ -47,7 +47,7 @@ from types import SimpleNamespace
 from typing import Annotated, Any, NotRequired, TypeAlias
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter import CallIdentity, ErrorAnswer, ModelCall
+from epochfence.agents.adapter import CallIdentity, ErrorAnswer
 from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import langchain_replay, langchain_turns, langgraph_runs
@@ -65,6 +65,7 @@ from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.turns import TurnIds
 from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.call_sites import ModelToolCall, create_model_tool_call
 from epochfence.agents.scope.langchain_retries import track_retries
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import exclusive_runs
@@ -124,7 +125,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         super().__init__()
         warn_if_not_fence("FenceMiddleware", fence)
         self._fence = fence
-        self._restore = restoring.checked(restore)
+        self._restore = restoring.validate_mode(restore)
 
     # ---- tool calls --------------------------------------------------------------------------------------------------
 
@@ -192,17 +193,17 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         """A subclass of BaseTool may have fenced both `_run` and `_arun`. `method` is the one that will be called."""
         return self._fence.tool_of(getattr(tool, method, None)) or self._fence.tool_of(tool)
 
-    def _build_model_call(self, request: ToolCallRequest, tool: FencedTool | None) -> ModelCall:
+    def _build_model_call(self, request: ToolCallRequest, tool: FencedTool | None) -> ModelToolCall:
         tool_call = request.tool_call
         langgraph_runs.record_call(request.runtime.config, tool_call["id"] or "", tool_call["name"])
-        return ModelCall(
+        return create_model_tool_call(
             partial(_build_identity, request),
             tool_call["name"],
             tool_call["id"] or "",
             tool_call["args"],
             tool=tool,
-            asks=(GraphBubbleUp,),  # an interrupt requests user input before the tool has any effect
-            rebuild=tuple if has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
+            interrupt_types=(GraphBubbleUp,),  # an interrupt requests user input before the tool has any effect
+            rebuild_result=tuple if has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
             turn=partial(langchain_turns.find_turn, request.state, request.runtime.config),
             exclusive_run=langgraph_runs.find_exclusive_run(request.runtime.config),
         )
@@ -222,7 +223,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         if node_run is None:
             return ExtendedModelResponse(await handler(request))
         with _bubble_up_fatal_errors():
-            node_run.set_additions(await restoring.restored(self._fence, node_run.history, self._restore))
+            node_run.set_additions(await restoring.fetch_additions(self._fence, node_run.history, self._restore))
         if replay_message := node_run.start_replay(_find_return_direct_tools(tools)):
             return ExtendedModelResponse(ModelResponse([replay_message]))
         try:
@@ -245,7 +246,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         if node_run is None:
             return ExtendedModelResponse(handler(request))
         with _bubble_up_fatal_errors():
-            node_run.set_additions(restoring.restored_blocking(self._fence, node_run.history, self._restore))
+            node_run.set_additions(restoring.fetch_additions_blocking(self._fence, node_run.history, self._restore))
         if replay_message := node_run.start_replay(_find_return_direct_tools(tools)):
             return ExtendedModelResponse(ModelResponse([replay_message]))
         try:
@@ -277,7 +278,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             if node_run is None:
                 return {"messages": [await model.ainvoke(list(get_messages(state)), config)]}
             with _bubble_up_fatal_errors():
-                node_run.set_additions(await restoring.restored(self._fence, node_run.history, self._restore))
+                node_run.set_additions(await restoring.fetch_additions(self._fence, node_run.history, self._restore))
             if replay_message := node_run.start_replay():
                 return {"messages": [replay_message]}
             reply = await model.ainvoke(node_run.build_model_input(get_messages(state)), config)
@@ -289,7 +290,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             if node_run is None:
                 return {"messages": [model.invoke(list(get_messages(state)), config)]}
             with _bubble_up_fatal_errors():
-                node_run.set_additions(restoring.restored_blocking(self._fence, node_run.history, self._restore))
+                node_run.set_additions(restoring.fetch_additions_blocking(self._fence, node_run.history, self._restore))
             if replay_message := node_run.start_replay():
                 return {"messages": [replay_message]}
             reply = model.invoke(node_run.build_model_input(get_messages(state)), config)

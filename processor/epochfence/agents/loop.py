@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, Literal, NamedTuple
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter import CallIdentity, ModelCall
+from epochfence.agents.adapter import CallIdentity
 from epochfence.agents.adapter_hints import warn_if_not_fence, warn_if_not_functions, warn_if_wrong_messages
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import ordering, provider_messages, rules
@@ -33,7 +33,8 @@ from epochfence.agents.history.provider_messages import (
 )
 from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.history.turns import Turn, TurnIds, create_exclusive_run, find_current_turn
-from epochfence.agents.restoring import History, Restore, Restored
+from epochfence.agents.restoring import History, HistoryAdditions, Restore, create_history
+from epochfence.agents.scope.call_sites import ModelToolCall
 from epochfence.agents.tool_collection import list_tools
 from epochfence.agents.values.answers import NOT_STORED, serialize_result
 from epochfence.agents.values.model_arguments import InvalidArgumentsError, validate_arguments
@@ -155,7 +156,7 @@ class ToolLoop:
         self._format = _FORMATS[api]
         self._render = render
         self._writer = LoopMessageWriter(messages, self._format, render)
-        self._restore_mode = restoring.checked(restore)
+        self._restore_mode = restoring.validate_mode(restore)
         self._exclusive_run = create_exclusive_run(exclusive=exclusive)
         self._turn_ids = TurnIds.declared(turn, after, self._exclusive_run)
         self._validate = validate
@@ -176,13 +177,13 @@ class ToolLoop:
     async def restore(self) -> None:
         """Add missing calls and notices to the messages. Call before each model request. Raises FenceAwayError."""
         history = self._build_history()
-        self._apply_additions(history, await restoring.restored(self._fence, history, self._restore_mode))
+        self._apply_additions(history, await restoring.fetch_additions(self._fence, history, self._restore_mode))
 
     @explain_arguments("loop.restore_blocking()")
     def restore_blocking(self) -> None:
         """Blocking version of `restore`."""
         history = self._build_history()
-        self._apply_additions(history, restoring.restored_blocking(self._fence, history, self._restore_mode))
+        self._apply_additions(history, restoring.fetch_additions_blocking(self._fence, history, self._restore_mode))
 
     def _find_turn(self, messages: list[Message[Any]]) -> Turn | None:
         return find_current_turn(messages, CONTENT_READER, self._turn_ids)
@@ -203,29 +204,29 @@ class ToolLoop:
             # The bookmark covers older results. A new one counts only if `call` returned it: the application may have
             # written "timed out" itself, and then the model still has to learn the real outcome.
             result_counts &= self._returned_results
-        return History(
+        return create_history(
             self._conversation,
             bookmark,
-            answered=list(result_counts.elements()),
+            seen_results=list(result_counts.elements()),
             # Notices that already appear in these texts are not repeated.
-            said=[get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL],
+            visible_texts=[get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL],
             tool_call_ids=tool_by_id,
             list_calls=lambda: [(call.tool_call_id, call.name) for message in messages for call in message.calls],
             tools=self._tools,
-            unanswered=ordering.find_unanswered_calls(messages),
+            unanswered_calls=ordering.find_unanswered_calls(messages),
             keeps_ids=False,  # restored calls get new tool_call_ids
             turn=self._find_turn(messages),
             inserts_earlier_calls=True,
-            has_answer=partial(self._writer.has_result, messages),
+            has_result=partial(self._writer.has_result, messages),
             messages=messages,
-            begins_run=is_first_request,
+            is_first_request=is_first_request,
             # Results that this loop did not produce, such as a user's denial, may not show what really happened. These
             # two let `restoring` check them: their contents, and the ids of those that the model has yet to read.
-            answers_to=partial(list_results, messages) if is_first_request else None,
-            bypassed=ordering.find_unread_result_ids(messages) - executed_tool_by_id.keys(),
+            get_unverified_results=partial(list_results, messages) if is_first_request else None,
+            unverified_result_ids=ordering.find_unread_result_ids(messages) - executed_tool_by_id.keys(),
         )
 
-    def _apply_additions(self, history: History, additions: Restored) -> None:
+    def _apply_additions(self, history: History, additions: HistoryAdditions) -> None:
         self._bookmark = additions.bookmark
         self._has_restored = True
         self._returned_results.clear()
@@ -275,7 +276,7 @@ class ToolLoop:
 
     def _prepare_call(
         self, name: str, arguments: str | Mapping[str, Any], response_id: str, tool_call_id: str
-    ) -> tuple[ModelCall, Callable[[], Any]]:
+    ) -> tuple[ModelToolCall, Callable[[], Any]]:
         if not response_id:
             raise UsageError("response_id is empty. If the provider sends none, make a uuid4 for each response")
         function = self._tools.get(name)
@@ -292,7 +293,7 @@ class ToolLoop:
         except InvalidArgumentsError as error:
             raise build_no_effect_error(name, outcome=None, message=str(error)) from None
         reply = self._get_reply_context(response_id)
-        call = ModelCall(
+        call = ModelToolCall(
             identity=partial(CallIdentity, self._conversation, reply.step, tool_call_id or "none"),
             name=name,
             tool_call_id=tool_call_id or "",
@@ -317,7 +318,7 @@ class ToolLoop:
     def _has_only_new_results(self, snapshot: list[Any]) -> bool:
         added = self._format.wrap_all(self._messages[len(snapshot) :])
         is_unchanged = self._messages[: len(snapshot)] == snapshot
-        return is_unchanged and all(message.kind is MessageKind.ANSWER for message in added)
+        return is_unchanged and all(message.kind is MessageKind.TOOL_RESULT for message in added)
 
     def _build_position_key(self, messages: list[Message[Any]], turn: Turn | None) -> str:
         """Identify the latest reply by its turn and sequence number, because some servers send constant ids."""
@@ -328,7 +329,7 @@ class ToolLoop:
             return f"{turn_hash} {kinds[last_user_index:].count(MessageKind.MODEL)}"
         texts = None if turn is None else turn.texts()
         # Without turn ids, a digest of the user's messages identifies the turn.
-        key = None if texts is None else texts.trim_to_base().with_salt(self._conversation).request.key
+        key = None if texts is None else texts.trim_to_base().with_salt(self._conversation).current.key
         return f"{key} {kinds.count(MessageKind.MODEL)}"
 
     # ---- after the final reply --------------------------------------------------------------------------------------
@@ -388,7 +389,7 @@ def _index_calls_and_results(
     result_counts: Counter[_IdAndTool] = Counter()
     for message in messages:
         tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
-        answered_id = message.answers
+        answered_id = message.tool_call_id
         if answered_id is not None and not rules.is_placeholder_result(get_text(message.item)):
             name = tool_by_id.get(answered_id) or fallback_tool_by_id.get(answered_id, "")
             result_counts[answered_id, name] += 1

@@ -39,7 +39,7 @@ from weakref import WeakKeyDictionary
 
 from pydantic import BaseModel, TypeAdapter, ValidationError
 
-from epochfence.agents.adapter import CallIdentity, ErrorAnswer, ModelCall
+from epochfence.agents.adapter import CallIdentity, ErrorAnswer
 from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.missed_calls import Audience
@@ -56,6 +56,7 @@ from epochfence.agents.mcp_versions import (
     get_subject,
     is_error,
 )
+from epochfence.agents.scope.call_sites import ModelToolCall, create_model_tool_call
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.advice.rules import Advice
 from epochfence.calls.advice.texts import ADVICE
@@ -140,7 +141,7 @@ class McpToolRequest:
         access_token = get_access_token()
         scope = "mcp" if access_token is None else f"mcp {access_token.client_id} {get_subject(access_token) or ''}"
         request_id = key or self._get_or_create_id(request_handle)
-        qualified_tool_name = fence.in_log(name)
+        qualified_tool_name = fence.qualify_name(name)
         self.identity = CallIdentity(scope, request_id, qualified_tool_name)
         self.conversation = conversation
         if conversation is not None and access_token is not None:
@@ -151,22 +152,22 @@ class McpToolRequest:
         """Return a generated request id that stays the same across server-side retries."""
         return self._id_by_request.setdefault(request_handle, call_ids.mint())
 
-    def to_model_call(self, arguments: dict[str, Any] | None) -> ModelCall:
+    def to_model_call(self, arguments: dict[str, Any] | None) -> ModelToolCall:
         request_id = self.identity.step
-        return ModelCall(
+        return create_model_tool_call(
             lambda: self.identity,
             self._name,
             request_id,
             arguments or {},
             tool=self._fence.tool_of(self._name),
-            asks=(InputRequiredResult,),  # this result requests client input, before any effect
+            interrupt_types=(InputRequiredResult,),  # this result requests client input, before any effect
             undo_if_cancelled=not self.has_idempotency_key,
-            refuse_changes=True,  # reusing the key with other arguments is an error
-            rebuild=_rebuild_result,
+            rejects_changed_arguments=True,  # reusing the key with other arguments is an error
+            rebuild_result=_rebuild_result,
             conversation=lambda: self.conversation,
         )
 
-    async def run_fenced(self, call: ModelCall, handler: Callable[[], Awaitable[Any]]) -> Any:
+    async def run_fenced(self, call: ModelToolCall, handler: Callable[[], Awaitable[Any]]) -> Any:
         """Run the server's own `handler` for this request, and return its result.
 
         The `@fenced` tool logs its call itself. `Fence.around` gives it this request's identity, and rolls it back if
@@ -206,8 +207,8 @@ class McpToolRequest:
             return []
         bookmarks[self.conversation] = missed.bookmark
         # Skip updates that depend on the client's history. A tool result may quote untrusted text, such as arguments.
-        updates = missed.news
-        unredacted_texts = [update.for_a_tool for update in updates if update.audience is Audience.EVERY]
+        updates = missed.updates
+        unredacted_texts = [update.unredacted_text for update in updates if update.audience is Audience.EVERY]
         return [TextContent(type="text", text=text) for text in unredacted_texts]
 
     async def run(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Awaitable[Any]]) -> Any:

@@ -45,7 +45,7 @@ from typing import Any
 from weakref import WeakKeyDictionary, finalize
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter import CallIdentity, ModelCall, current_model_call
+from epochfence.agents.adapter import CallIdentity, current_model_call
 from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import openai_agents_items
@@ -53,6 +53,7 @@ from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.provider_messages import parse_arguments
 from epochfence.agents.history.turns import Turn, TurnIds, create_exclusive_run
 from epochfence.agents.restoring import History, Restore
+from epochfence.agents.scope.call_sites import ModelToolCall
 from epochfence.agents.tool_copies import find_invoker
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.calls import exclusive_runs
@@ -174,7 +175,7 @@ def _wrap_tool(
         # Cached, because the identity includes the run's request count, which a sub-agent would increase.
         identity = cache(partial(_build_identity, context, scope))
         turn = _find_turn(context)
-        call = ModelCall(
+        call = ModelToolCall(
             identity,
             context.tool_name,
             context.tool_call_id,
@@ -302,7 +303,9 @@ def fenced_run(
         raise UsageError("group_id differs from the conversation id: omit group_id, because fenced_run sets it")
     user_filter = options.pop("call_model_input_filter", None)
     turn_ids = TurnIds.declared(turn, after, create_exclusive_run(exclusive=exclusive))
-    input_filter = _RestoringFilter(fence, conversation, session, restoring.checked(restore), turn_ids, user_filter)
+    input_filter = _RestoringFilter(
+        fence, conversation, session, restoring.validate_mode(restore), turn_ids, user_filter
+    )
     return RunConfig(call_model_input_filter=input_filter, **options)
 
 
@@ -345,7 +348,7 @@ class _RestoringFilter:
         with _propagate_fatal_errors():
             if self.restore == "nothing":
                 _CURRENT_RESTORER.set(None)
-                await restoring.restored(self.fence, History(self.conversation, turn=restorer.turn), "nothing")
+                await restoring.fetch_additions(self.fence, History(self.conversation, turn=restorer.turn), "nothing")
                 return data.model_data.input  # only the turn was recorded
             _CURRENT_RESTORER.set(restorer)
             _install_end_hook(data.agent)

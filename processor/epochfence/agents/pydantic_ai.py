@@ -38,7 +38,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter import MissedCall, ModelCall
+from epochfence.agents.adapter import MissedCall
 from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.framework_tools import FENCED_NAME_KEY, build_unknown_tool_error, call_fenced_stub
@@ -69,15 +69,17 @@ from epochfence.agents.history.pydantic_ai_history import (
     to_list,
     wrap_message,
 )
-from epochfence.agents.history.rules import AskedCall
+from epochfence.agents.history.rules import RequestedCall
 from epochfence.agents.history.turns import TurnIds, is_exclusive
 from epochfence.agents.identity.pydantic_ai_identity import build_identity, legacy_list_identities
-from epochfence.agents.restoring import BOOKMARK, History, Restore, Restored
+from epochfence.agents.restoring import BOOKMARK, History, HistoryAdditions, Restore
+from epochfence.agents.scope.call_sites import create_model_tool_call
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.clients.misuse import require_attribute
 from epochfence.errors import extra
+from epochfence.system.attribute_alias import replace_fields
 from epochfence.system.usage_hints import explain_arguments
 
 with extra("pydantic-ai"):
@@ -126,7 +128,7 @@ class FenceCapability(AbstractCapability[Any]):
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         warn_if_not_fence("FenceCapability", fence)
         self._fence = fence
-        self._restore = restoring.checked(restore)
+        self._restore = restoring.validate_mode(restore)
 
     def get_ordering(self) -> CapabilityOrdering:
         """The fence is innermost, so that retries happen outside of it."""
@@ -159,7 +161,9 @@ class FenceCapability(AbstractCapability[Any]):
         if not unanswered:
             return False
         calls = await self._fence.calls_of(ctx.conversation_id)
-        calls_in_effect = [AskedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.stands]
+        calls_in_effect = [
+            RequestedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.may_have_effect
+        ]
         return any(matching.is_same_call(pending, logged) for pending in unanswered for logged in calls_in_effect)
 
     async def wrap_tool_execute(
@@ -170,15 +174,15 @@ class FenceCapability(AbstractCapability[Any]):
             return await handler(args)
         tool = self._fence.tool_of(_find_tool_function(ctx, call.tool_name) or call.tool_name)
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
-        model_call = ModelCall(
+        model_call = create_model_tool_call(
             partial(build_identity, ctx, call, is_renamed=is_renamed),
             call.tool_name,
             call.tool_call_id,
             args,
             tool=tool,
-            asks=_INTERRUPT_TYPES,  # raised to ask for user input, before any effect
-            rebuild=_rebuild_result,
-            earlier=partial(legacy_list_identities, ctx, call, is_renamed=is_renamed),
+            interrupt_types=_INTERRUPT_TYPES,  # raised to ask for user input, before any effect
+            rebuild_result=_rebuild_result,
+            legacy_identities=partial(legacy_list_identities, ctx, call, is_renamed=is_renamed),
             conversation=lambda: ctx.conversation_id,
             turn=lambda: find_turn(ctx.messages, self._get_turn_ids(ctx)),
             exclusive_run=self._exclusive_run,
@@ -201,8 +205,8 @@ class FenceCapability(AbstractCapability[Any]):
         reapply_results(ctx.messages, request_context)
         reapply_notices(ctx.messages, request_context)
         history = self._describe_history(ctx, request_context)
-        additions = await restoring.restored(self._fence, history, self._restore)
-        filled_results = await self._fill_in_results(history.unanswered, additions, ctx, request_context)
+        additions = await restoring.fetch_additions(self._fence, history, self._restore)
+        filled_results = await self._fill_in_results(history.unanswered_calls, additions, ctx, request_context)
         await self._add_calls_and_notice(additions, last_message, ctx, request_context)
         set_metadata(BOOKMARK, additions.bookmark, ctx.messages[-1])
         set_metadata(FILLED_RESULTS_KEY, filled_results, ctx.messages[-1])
@@ -211,7 +215,7 @@ class FenceCapability(AbstractCapability[Any]):
         # bookmark on the response would wrongly mark the browser's history as up to date.
         has_restored = any(message.run_id == ctx.run_id and is_restored(message) for message in ctx.messages)
         response: ModelResponse = await handler(request_context)
-        set_metadata(NOTICE_KEY, additions.note, response)
+        set_metadata(NOTICE_KEY, additions.notice, response)
         set_metadata(FILLED_RESULTS_KEY, filled_results, response)
         if not has_restored:
             set_metadata(BOOKMARK, additions.bookmark, response)
@@ -224,34 +228,44 @@ class FenceCapability(AbstractCapability[Any]):
         history = build_history(ctx.conversation_id, ctx.messages, tools, self._get_turn_ids(ctx))
         is_first_request_of_run = ctx.messages[find_last_response_index(ctx.messages)].run_id != ctx.run_id
         if is_first_request_of_run:
-            return replace(history, answers_to=partial(list_results, ctx.messages), begins_run=True)
+            return replace_fields(
+                history, get_unverified_results=partial(list_results, ctx.messages), is_first_request=True
+            )
         return history
 
     async def _add_calls_and_notice(
-        self, additions: Restored, last_message: ModelRequest, ctx: RunContext[Any], outgoing: ModelRequestContext
+        self,
+        additions: HistoryAdditions,
+        last_message: ModelRequest,
+        ctx: RunContext[Any],
+        outgoing: ModelRequestContext,
     ) -> None:
         """Append lost calls. Those of an earlier turn go before the prompt, or they would look like its response."""
         before_prompt: list[ModelMessage] = []
         after_prompt: list[ModelMessage] = []
         for call in additions.calls:
-            messages = before_prompt if call.is_earlier else after_prompt
+            messages = before_prompt if call.is_from_earlier_turn else after_prompt
             result = await self._restore_result(call, additions, ctx)
             messages += build_call_messages(call, result, ctx, last_message.instructions)
         if before_prompt:
             insert_before_prompt(before_prompt, ctx, outgoing)
-        if additions.note:
-            add_notice(len(ctx.messages) - 1, additions.note, ctx.messages, outgoing)
+        if additions.notice:
+            add_notice(len(ctx.messages) - 1, additions.notice, ctx.messages, outgoing)
         outgoing.messages = [*outgoing.messages, *after_prompt]
         ctx.messages.extend(after_prompt)
 
     async def _fill_in_results(
-        self, unanswered: Sequence[AskedCall], additions: Restored, ctx: RunContext[Any], outgoing: ModelRequestContext
+        self,
+        unanswered: Sequence[RequestedCall],
+        additions: HistoryAdditions,
+        ctx: RunContext[Any],
+        outgoing: ModelRequestContext,
     ) -> str | None:
         """If a lost result was recovered, complete the last response's unanswered calls. Return the results' JSON."""
-        if not additions.in_place:  # the recovered results for `unanswered`
+        if not additions.recovered_results:
             return None
         results = []
-        for model_call, call in additions.for_each(unanswered):
+        for model_call, call in additions.pair_with_results(unanswered):
             if call is None:
                 text = history_rules.get_placeholder_result()
                 results.append(ToolReturnPart(model_call.name, text, model_call.tool_call_id, outcome="interrupted"))
@@ -260,12 +274,14 @@ class FenceCapability(AbstractCapability[Any]):
         index = find_last_response_index(ctx.messages)
         insert_results(index, results, ctx.messages, outgoing)
         response = replace(ctx.messages[index])
-        store_successes(additions.in_place, response)
+        store_successes(additions.recovered_results, response)
         replace_message(index, response, ctx.messages, outgoing)
         without_metadata = [replace(result, metadata=None) for result in results]
         return ModelMessagesTypeAdapter.dump_json([ModelRequest(without_metadata)]).decode()
 
-    async def _restore_result(self, call: MissedCall, additions: Restored, ctx: RunContext[Any]) -> ToolReturnPart:
+    async def _restore_result(
+        self, call: MissedCall, additions: HistoryAdditions, ctx: RunContext[Any]
+    ) -> ToolReturnPart:
         """Build a restored call's result. `ToolReturn.content` is merged in, to keep it out of the user role."""
         make_part = partial(ToolReturnPart, call.name, tool_call_id=call.tool_call_id)
         if call.error is not None:
@@ -273,12 +289,12 @@ class FenceCapability(AbstractCapability[Any]):
         tool = self._fence.tool_of(_find_tool_function(ctx, call.name))
         # If the name now refers to a different function, replaying would actually execute it.
         if tool is None or tool.name != call.tool:
-            return make_part(additions.left_out(call))  # says that the call was done, without its result
+            return make_part(additions.describe_without_result(call))
         try:
             result = await _replay_through_hooks(call, ctx)
         except Exception as error:  # noqa: BLE001 - a hook may raise anything
             restoring.warn_hook_failed(call, error)
-            return make_part(additions.left_out(call))
+            return make_part(additions.describe_without_result(call))
         if not isinstance(result, ToolReturn):
             return make_part(result)
         if not result.content:
@@ -371,6 +387,6 @@ async def _replay_through_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
     validated = ValidatedToolCall(
         call_part, manager.tools[call.name], context, args_valid=True, validated_args=dict(call.arguments)
     )
-    result = _rebuild_result(call.answer) if isinstance(call.answer, dict | list) else call.answer
+    result = _rebuild_result(call.result) if isinstance(call.result, dict | list) else call.result
     with recorded_result.replay_result(call.tool, result):
         return await manager.execute_tool_call(validated, wrap_validation_errors=False)

@@ -3,15 +3,14 @@
 An agent books a seat and crashes before its messages are saved. Unless the call is added back to the history, the model
 may book again. Likewise, it must learn that a booking which it sees has been undone. So a framework adapter:
 
-1. Calls `restored` before each model request. That reads the log from the history's *bookmark*, the position up to
-   which it is known to be current. `_build_additions` turns what was missed into tool calls and a text notice.
+1. Calls `fetch_additions` before each model request. That reads the log from the history's *bookmark*, the position
+   up to which it is known to be current. `_build_additions` turns what was missed into tool calls and a text notice.
 2. Adds those to the history, with the new bookmark.
 3. Calls `end_turn` after the model's final reply to a user message, which ends that *turn*.
 
 `rollback_to` does the reverse: when the user returns to an earlier message, it undoes the calls made since.
 
-A `call_id` names a call in the log, and a `tool_call_id` names it in the history. In public names, an "answer" is a
-tool result and a "note" is a notice.
+A `call_id` names a call in the log, and a `tool_call_id` names it in the history.
 """
 
 import re
@@ -32,7 +31,7 @@ from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.overridden_results import ResultGetter
 from epochfence.agents.history.rewind_position import RetainedHistory
 from epochfence.agents.history.rewinding import fetch_end_bookmark
-from epochfence.agents.history.rules import AskedCall, Message
+from epochfence.agents.history.rules import Message, RequestedCall
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.recall import RECALL_TOOL_NAME
@@ -43,6 +42,7 @@ from epochfence.calls.rollback import NotUndone, UnknownConversationError
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
+from epochfence.system.attribute_alias import Alias, replace_fields, resolve_aliases
 
 log = Logger()
 
@@ -70,14 +70,14 @@ class History:
     - `tool_call_ids`: all ids in the history. Providers reject duplicates.
     - `unanswered`: calls without a result. If the log has the result, it is filled in at the original call.
     - `list_calls`: returns (tool_call_id, tool name) of each call the model sees, oldest first. Used only for notices.
-    - `turn`: the result of `turn_of`. It lets notices point out that a call belongs to an earlier turn.
+    - `turn`: the current turn (see `adapter.turn_of`). It lets notices say that a call belongs to an earlier turn.
     - `begins_run`: whether this is the run's first model request. Only then can the user's message be a resend.
 
     How calls may be restored:
 
     - `tools`: the names of the model's tools, or None for any. Calls to other tools are restored as notices.
     - `keeps_ids`: if False, every restored call gets a new id that `restored_ids.is_restored_id` recognizes.
-    - `inserts_earlier_calls`: also return earlier turns' calls in `Restored.calls`, to go before the user's message.
+    - `inserts_earlier_calls`: also return earlier turns' calls in the additions, to go before the user's message.
 
     To avoid restoring a success twice:
 
@@ -98,21 +98,34 @@ class History:
     conversation: str | None
     bookmark: str | None = None
     answered: Sequence[tuple[str, str]] = ()
+    seen_results = Alias[Sequence[tuple[str, str]]]("answered")
     said: Sequence[str] = ()
+    visible_texts = Alias[Sequence[str]]("said")
     tool_call_ids: Collection[str] = ()
     tools: Collection[str] | None = None
-    unanswered: Sequence[AskedCall] = ()
+    unanswered: Sequence[RequestedCall] = ()
+    unanswered_calls = Alias[Sequence[RequestedCall]]("unanswered")
     keeps_ids: bool = True
     successes: Collection[str] = ()
+    restored_success_ids = Alias[Collection[str]]("successes")
     turn: Turn | None = None
     inserts_earlier_calls: bool = False
     has_answer: Callable[[MissedCall], bool] | None = None
+    has_result = Alias[Callable[[MissedCall], bool] | None]("has_answer")
     messages: Sequence[Message[Any]] = ()
     has_all_calls: bool = False
     answers_to: ResultGetter | None = None
+    get_unverified_results = Alias[ResultGetter | None]("answers_to")
     begins_run: bool = False
+    is_first_request = Alias[bool]("begins_run")
     bypassed: Collection[str] = ()
+    unverified_result_ids = Alias[Collection[str]]("bypassed")
     list_calls: Callable[[], Sequence[tuple[str, str]]] = tuple
+
+
+def create_history(*args: Any, **fields: Any) -> History:
+    """Like `History(...)`, but also accepts the aliases of its fields as keywords."""
+    return History(*args, **resolve_aliases(History, fields))
 
 
 @dataclass(frozen=True)
@@ -121,45 +134,56 @@ class Restored:
 
     - `note`: a notice to append to the latest user or tool message, or "".
     - `calls`: calls to add, with their results.
-    - `in_place`: results for calls in `History.unanswered`.
+    - `in_place`: results for calls in `History.unanswered_calls`.
 
-    Results must go through the framework's tool output hooks. If those cannot run, send `left_out(call)` instead.
+    Results must go through the framework's tool output hooks. If they cannot, send `describe_without_result(call)`.
     """
 
     bookmark: str | None = None
     calls: list[MissedCall] = field(default_factory=list)
     note: str = ""
+    notice = Alias[str]("note")
     in_place: list[MissedCall] = field(default_factory=list)
+    recovered_results = Alias[list[MissedCall]]("in_place")
     can_recall: bool = False
     """Whether the model has the tool returned by `recall_tool`."""
 
-    def as_note(self) -> "Restored":
+    def with_calls_as_notice(self) -> "HistoryAdditions":
         """Return a copy with the calls moved into the notice, for providers that reject injected tool calls."""
-        return replace(self.with_lines([call.note for call in self.calls]), calls=[])
+        return replace(self.with_notice_lines([call.notice for call in self.calls]), calls=[])
 
-    def with_lines(self, lines: Sequence[str]) -> "Restored":
+    def with_notice_lines(self, lines: Sequence[str]) -> "HistoryAdditions":
         """Return a copy with these lines appended to the notice, without duplicates."""
         # Strip the header line and the hint. Both are added back below.
-        existing_lines = [line for line in self.note.splitlines()[1:] if line != _RECALL_HINT]
+        existing_lines = [line for line in self.notice.splitlines()[1:] if line != _RECALL_HINT]
         all_lines = list(dict.fromkeys([*existing_lines, *lines]))
         if all_lines and self.can_recall:
             all_lines.append(_RECALL_HINT)
         return replace(self, note=history_rules.build_notice(all_lines))
 
-    def for_each(self, unanswered: Sequence[AskedCall]) -> list[tuple[AskedCall, MissedCall | None]]:
-        """Pair each unanswered call with its match in `in_place`, or with None if it needs a placeholder result."""
+    def pair_with_results(self, unanswered: Sequence[RequestedCall]) -> list[tuple[RequestedCall, MissedCall | None]]:
+        """Pair each unanswered call with its match in `recovered_results`, or with None if it needs a placeholder."""
         calls: list[MissedCall | None] = [None] * len(unanswered)
-        for call in self.in_place:
+        for call in self.recovered_results:
             free_indexes = (index for index, assigned in enumerate(calls) if assigned is None)
             calls[next(index for index in free_indexes if _is_same_call(unanswered[index], call))] = call
         return list(zip(unanswered, calls, strict=True))
 
-    def left_out(self, call: MissedCall) -> str:
+    def describe_without_result(self, call: MissedCall) -> str:
         """Return the text that replaces a result which did not pass the framework's tool output hooks."""
-        lines = [call.note, "Its answer is left out."]
+        lines = [call.notice, "Its answer is left out."]
         if self.can_recall:
             lines.append(_RECALL_HINT)
         return "\n".join(lines)
+
+    # Released names.
+    as_note = with_calls_as_notice
+    with_lines = with_notice_lines
+    for_each = pair_with_results
+    left_out = describe_without_result
+
+
+HistoryAdditions = Restored
 
 
 def warn_hook_failed(call: MissedCall, error: Exception) -> None:
@@ -168,25 +192,25 @@ def warn_hook_failed(call: MissedCall, error: Exception) -> None:
     log.warning(message, tool=call.tool, call_id=call.call_id, error=type(error).__name__)
 
 
-def checked(restore: Restore) -> Restore:
+def validate_mode(restore: Restore) -> Restore:
     """Validate and return an adapter's `restore` option. Raises UsageError."""
     if restore not in get_args(Restore):
         raise UsageError(f'restore must be "calls", "notes" or "nothing", not {restore!r:.40}')
     return restore
 
 
-async def restored(fence: Fence, history: History, restore: Restore = "calls") -> Restored:
+async def fetch_additions(fence: Fence, history: History, restore: Restore = "calls") -> HistoryAdditions:
     """Fetch what the history needs before the next model request. Raises FenceAwayError and SupersededError."""
     if query := _prepare_missed_query(fence, history, restore):
         return _build_additions(await fence._bridge.run(query, _OPERATION_NAME), history, restore)
-    return Restored(history.bookmark)
+    return HistoryAdditions(history.bookmark)
 
 
-def restored_blocking(fence: Fence, history: History, restore: Restore = "calls") -> Restored:
-    """Blocking version of `restored`."""
+def fetch_additions_blocking(fence: Fence, history: History, restore: Restore = "calls") -> HistoryAdditions:
+    """Blocking version of `fetch_additions`."""
     if query := _prepare_missed_query(fence, history, restore):
         return _build_additions(fence._bridge.run_blocking(query, _OPERATION_NAME), history, restore)
-    return Restored(history.bookmark)
+    return HistoryAdditions(history.bookmark)
 
 
 def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> Callable[[], Any] | None:
@@ -201,12 +225,12 @@ def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> C
         history.bookmark,
         _ResultMatcher(history).consume,
         history.turn,
-        has_open_calls=bool(history.unanswered),
+        has_open_calls=bool(history.unanswered_calls),
         answered_ids={tool_call_id for tool_call_id, _ in _count_results(history)},
-        get_results=history.answers_to,
+        get_results=history.get_unverified_results,
         stopped=fence._bridge.step_outcomes.cancelled_model_calls,
-        is_first_request=history.begins_run,
-        bypassed=history.bypassed,
+        is_first_request=history.is_first_request,
+        unverified_result_ids=history.unverified_result_ids,
     )
 
 
@@ -251,7 +275,7 @@ def _create_turn_log(fence: Fence, history: History, bookmark: str | None) -> Tu
     is_sub_agent = current_model_call() is not None
     if history.conversation is None or history.turn is None or is_sub_agent:
         return None
-    agent_prefix = fence.in_log("")
+    agent_prefix = fence.qualify_name("")
     return TurnLog(fence._bridge.runtime.log, agent_prefix, history.conversation, history.turn, bookmark)
 
 
@@ -330,17 +354,17 @@ def _find_last_retained_call(calls: Sequence[ListedCall], missed: Missed) -> str
     later_ids = set[str]()
     last_retained_id = None
     for call in calls:
-        has_later_parent = call.outer in later_ids
+        has_later_parent = call.parent_id in later_ids
         # The application's own calls have no `name` and appear in no history, so only their order can decide.
         if call.call_id in missed_ids or has_later_parent or (later_ids and not call.name):
             later_ids.add(call.call_id)
-        elif call.stands and parse_call_kind(call.call_id) != TRANSACTION:
+        elif call.may_have_effect and parse_call_kind(call.call_id) != TRANSACTION:
             last_retained_id = call.call_id
     return last_retained_id
 
 
 def _count_results(history: History) -> Counter[tuple[str, str]]:
-    return Counter((_LEGACY_ID_SUFFIX.sub("", tool_call_id), name) for tool_call_id, name in history.answered)
+    return Counter((_LEGACY_ID_SUFFIX.sub("", tool_call_id), name) for tool_call_id, name in history.seen_results)
 
 
 class _ResultMatcher:
@@ -358,13 +382,13 @@ class _ResultMatcher:
         return self._unmatched[tool_call_id, name] >= 0
 
 
-def _build_additions(missed: Missed, history: History, restore: Restore) -> Restored:
+def _build_additions(missed: Missed, history: History, restore: Restore) -> HistoryAdditions:
     builder = _AdditionsBuilder(missed, history, restore)
     for call in missed.calls:
         builder.add_missing_call(call)
-    for update in missed.news:
+    for update in missed.updates:
         builder.add_state_change(update)
-    return _repeat_for_resent_message(builder.build(), missed.of_earlier_tries, history, restore)
+    return _repeat_for_resent_message(builder.build(), missed.earlier_attempt_calls, history, restore)
 
 
 class _NoticeLine(NamedTuple):
@@ -380,28 +404,30 @@ class _AdditionsBuilder:
         self._history = history
         self._restores_calls = restore == "calls"
         # Avoid scanning the whole history when there is nothing to report.
-        has_updates = bool(missed.calls or missed.news)
-        self._history_text = "\n".join(history.said) if has_updates else ""
+        has_updates = bool(missed.calls or missed.updates)
+        self._history_text = "\n".join(history.visible_texts) if has_updates else ""
         self._used_ids: set[str] = set(history.tool_call_ids) if has_updates else set()
-        self._unanswered = list(history.unanswered)
-        self._additions = Restored(missed.bookmark, can_recall=RECALL_TOOL_NAME in (history.tools or ()))
+        self._unanswered = list(history.unanswered_calls)
+        self._additions = HistoryAdditions(missed.bookmark, can_recall=RECALL_TOOL_NAME in (history.tools or ()))
         self._lines: list[_NoticeLine] = []
 
     def add_missing_call(self, call: MissedCall) -> None:
         history = self._history
-        if _is_already_reported(call.note, self._history_text):
+        if _is_already_reported(call.notice, self._history_text):
             return
-        if _has_other_result(call) and _has_success(history, call):
+        if call.has_other_result and _has_success(history, call):
             return
         model_call = next((candidate for candidate in self._unanswered if _is_same_call(candidate, call)), None)
-        existing_id = call.tool_call_id if _has_other_result(call) else None
+        existing_id = call.tool_call_id if call.has_other_result else None
         if model_call is not None and self._restores_calls and _is_callable_by_model(history, call):
             self._unanswered.remove(model_call)
-            self._additions.in_place.append(call)
+            self._additions.recovered_results.append(call)
         elif _was_restored_before(call, self._used_ids):
             self._lines.append(_NoticeLine(_format_notice(call), existing_id))
         else:
-            new_id = _choose_tool_call_id(call, self._used_ids, keeps_id=history.keeps_ids and not call.is_earlier)
+            new_id = _choose_tool_call_id(
+                call, self._used_ids, keeps_id=history.keeps_ids and not call.is_from_earlier_turn
+            )
             self._add_call_or_notice(call, new_id, existing_id)
 
     def add_state_change(self, update: PendingUpdate) -> None:
@@ -410,11 +436,11 @@ class _AdditionsBuilder:
         success_id = restored_ids.make_success_id(update.call_id)
         is_restored = not self._used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
         is_relevant = _needs_update(update, self._history_text, has_call=existing_id is not None)
-        if not is_relevant or _is_already_reported(update.note, self._history_text):
+        if not is_relevant or _is_already_reported(update.notice, self._history_text):
             return
-        success = update.answered
+        success = update.succeeded_call
         if success is None:
-            self._lines.append(_NoticeLine(update.note, existing_id))
+            self._lines.append(_NoticeLine(update.notice, existing_id))
         elif not is_restored and not _has_success(self._history, success):
             self._add_call_or_notice(success, success_id, existing_id)
 
@@ -423,55 +449,49 @@ class _AdditionsBuilder:
         if not self._restores_calls or not _can_insert_call(self._history, call):
             self._lines.append(_NoticeLine(notice, existing_id))
             return
-        is_from_earlier_turn = call.is_earlier
-        if is_from_earlier_turn:
+        if call.is_from_earlier_turn:
             new_id = restored_ids.to_earlier_turn_id(new_id)
         self._used_ids.add(new_id)
-        self._additions.calls.append(replace(call, tool_call_id=new_id, note=notice))
-        if _has_other_result(call):  # the history now has this call twice, so a notice links the two
+        self._additions.calls.append(replace_fields(call, tool_call_id=new_id, notice=notice))
+        if call.has_other_result:  # the history now has this call twice, so a notice links the two
             self._lines.append(_NoticeLine(notice, existing_id))
-        elif is_from_earlier_turn:  # it goes before the user's message, where trimming may drop it
+        elif call.is_from_earlier_turn:  # it goes before the user's message, where trimming may drop it
             self._lines.append(_NoticeLine(notice))
 
-    def build(self) -> Restored:
+    def build(self) -> HistoryAdditions:
         # Notices cite positions ("your last call of book"). Omit those that newly inserted calls would shift.
-        shifted_tools = {call.name for call in self._additions.calls if call.is_earlier}
+        shifted_tools = {call.name for call in self._additions.calls if call.is_from_earlier_turn}
         visible_calls = self._history.list_calls() if self._lines else ()
         calls = [(tool_call_id, tool) for tool_call_id, tool in visible_calls if tool not in shifted_tools]
         lines = [notice_lines.prefix_call_reference(line.tool_call_id, line.text, calls) for line in self._lines]
-        return self._additions.with_lines(lines)
+        return self._additions.with_notice_lines(lines)
 
 
 def _repeat_for_resent_message(
-    additions: Restored, calls: Sequence[MissedCall], history: History, restore: Restore
-) -> Restored:
+    additions: HistoryAdditions, calls: Sequence[MissedCall], history: History, restore: Restore
+) -> HistoryAdditions:
     """If the user resends "book it", an append-only history has the booking only before that message. Add it after."""
     restored_call_ids = {call.call_id for call in additions.calls}
     copies = []
     lines = []
     for call in calls:
-        if call.call_id in restored_call_ids or call.note in additions.note:
+        if call.call_id in restored_call_ids or call.notice in additions.notice:
             continue
         existing_id = call.tool_call_id if call.tool_call_id in history.tool_call_ids else None
-        lines.append(notice_lines.format_earlier_attempt_line(existing_id, call.note))
+        lines.append(notice_lines.format_earlier_attempt_line(existing_id, call.notice))
         if restore == "calls" and _is_callable_by_model(history, call):
             ids = (restored_ids.make_restored_id(f"copy {number} of {call.call_id}") for number in count())
             new_id = next(candidate for candidate in ids if candidate not in history.tool_call_ids)
-            copies.append(replace(call, tool_call_id=new_id, note=lines[-1], is_closed=True))
-    return replace(additions, calls=[*copies, *additions.calls]).with_lines(lines)
-
-
-def _has_other_result(call: MissedCall) -> bool:
-    """Whether the history already has this call, but with a result such as "Stopped" instead of the real one."""
-    return call.is_closed
+            copies.append(replace_fields(call, tool_call_id=new_id, notice=lines[-1], has_other_result=True))
+    return replace(additions, calls=[*copies, *additions.calls]).with_notice_lines(lines)
 
 
 def _format_notice(call: MissedCall) -> str:
-    return notice_lines.format_earlier_turn_line(call.note) if call.is_earlier else call.note
+    return notice_lines.format_earlier_turn_line(call.notice) if call.is_from_earlier_turn else call.notice
 
 
 def _has_success(history: History, call: MissedCall) -> bool:
-    return call.call_id in history.successes or (history.has_answer is not None and history.has_answer(call))
+    return call.call_id in history.restored_success_ids or (history.has_result is not None and history.has_result(call))
 
 
 def _is_already_reported(sentence: str, history_text: str) -> bool:
@@ -480,7 +500,7 @@ def _is_already_reported(sentence: str, history_text: str) -> bool:
 
 def _can_insert_call(history: History, call: MissedCall) -> bool:
     can_precede_user_message = history.inserts_earlier_calls and history.turn is not None and history.turn.is_unanswered
-    is_from_current_turn = not call.is_earlier
+    is_from_current_turn = not call.is_from_earlier_turn
     return _is_callable_by_model(history, call) and (is_from_current_turn or can_precede_user_message)
 
 
@@ -489,8 +509,8 @@ def _is_callable_by_model(history: History, call: MissedCall) -> bool:
     return is_requested_by_model and (history.tools is None or call.name in history.tools)
 
 
-def _is_same_call(model_call: AskedCall, call: MissedCall) -> bool:
-    return matching.is_same_call(model_call, AskedCall(call.tool_call_id, call.name, call.arguments))
+def _is_same_call(model_call: RequestedCall, call: MissedCall) -> bool:
+    return matching.is_same_call(model_call, RequestedCall(call.tool_call_id, call.name, call.arguments))
 
 
 def _was_restored_before(call: MissedCall, used_ids: Collection[str]) -> bool:
@@ -511,7 +531,13 @@ def _find_id_in_history(update: PendingUpdate, history: History) -> str | None:
 
 
 def _needs_update(update: PendingUpdate, history_text: str, *, has_call: bool) -> bool:
-    call_tag = update.mark  # such as "(call 1a2b3c4d)", which an earlier notice would contain
+    call_tag = update.call_tag  # such as "(call 1a2b3c4d)", which an earlier notice would contain
     if update.audience is Audience.EVERY or call_tag in history_text:
         return True
     return update.audience is Audience.HAS_CALL and has_call
+
+
+# Released names.
+checked = validate_mode
+restored = fetch_additions
+restored_blocking = fetch_additions_blocking

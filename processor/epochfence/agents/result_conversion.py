@@ -73,7 +73,7 @@ class ResultConverter:
         bridge: RuntimeBridge,
         invocation: ToolInvocation,
         waiter: CallWaiter,
-        model_call: call_sites.ModelCall | None,
+        model_call: call_sites.ModelToolCall | None,
         *,
         is_direct: bool,
     ) -> None:
@@ -153,7 +153,7 @@ class ResultConverter:
             self._raise_result_not_stored(call_result, reason=stored[NOT_STORED])
         # Without a return annotation, a duplicate gives application code plain JSON, such as a list for a tuple. The
         # first call must do the same, or code that works at first would break on a retry.
-        needs_json_form = self._model_call is None and not self._tool.forms["return"].is_annotated
+        needs_json_form = self._model_call is None and not self._tool.codecs["return"].is_annotated
         if has_original and not _is_duplicate(call_result) and not needs_json_form:
             return self._invocation.return_value
         return self._deserialize(stored, call_result.outcome.call_id)
@@ -167,7 +167,7 @@ class ResultConverter:
         return local_payload is not None and outcome.payload in (local_payload, TOO_LARGE_PAYLOAD)
 
     def _deserialize(self, stored: dict[str, Any], call_id: str) -> Any:
-        rebuild = None if self._model_call is None else self._model_call.rebuild
+        rebuild = None if self._model_call is None else self._model_call.rebuild_result
         deserialize = deserialize_result_for_model if self._is_direct else _deserialize_result
         try:
             return deserialize(self._tool, stored, for_framework=self._model_call is not None, rebuild=rebuild)
@@ -288,7 +288,7 @@ def _deserialize_result(
     The stored *shape* names the types that JSON loses, such as `{"dict": {"price": "Decimal"}}`. `for_framework` is set
     if the result is for a model's tool request. `rebuild` then converts an unannotated result to the framework's type.
     """
-    codec = tool.forms["return"]
+    codec = tool.codecs["return"]
     json_value = stored.get("returned")
     shape = stored.get("shape")
     type_tag = stored.get("kind")

@@ -40,11 +40,11 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
             result = await _run_callback(tool.lookup, tool, effect)
         if result is None:
             return None
-        tool.require_answer(result)  # raises for a value that may mean "not found"
+        tool.validate_lookup_result(result)  # raises for a value that may mean "not found"
         try:
-            stored, payload = serialize_lookup_result(tool.forms["return"], result)
+            stored, payload = serialize_lookup_result(tool.codecs["return"], result)
         except NoBodyError:
-            tool.reject_finding(f"a {type(result).__name__} without a JSON form")  # raises UsageError
+            tool.reject_lookup_result(f"a {type(result).__name__} without a JSON form")  # raises UsageError
         if tool.refused is not None and to_sync_bool(tool.refused(result)):  # the user's test for a definite failure
             raise NoEffect(stored | {"refused": True})
         return payload
@@ -69,12 +69,15 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
 def build_runtime_tools(tool: FencedTool, agent_prefix: str) -> list[Tool]:
     """Return the runtime's `Tool`, followed by a copy per former name to undo the calls logged under that name."""
     current = to_runtime_tool(tool, agent_prefix)
-    return [current, *(replace(current, name=agent_prefix + name, target_scope=current.name) for name in tool.was)]
+    return [
+        current,
+        *(replace(current, name=agent_prefix + name, target_scope=current.name) for name in tool.former_names),
+    ]
 
 
 async def _run_callback(function: Callable[[Undo], Any], tool: FencedTool, effect: Effect) -> Any:
     """Run an undo or lookup. If it read an unrecoverable argument, escalate even if it caught that error."""
-    undo = tool.undo_of(effect)  # the callback's argument
+    undo = tool.build_undo(effect)  # the callback's argument
     assert isinstance(undo.args, UndoArguments)
     try:
         result = await call_function(function, undo)

@@ -62,7 +62,9 @@ class ToolInvocation:
         self.site = site  # where the call is made: the model's tool calls and fenced calls that enclose it
         self._waiter_tracker = waiter_tracker
         model_calls = () if site is None else site.model_calls
-        self.interrupt_types = tuple(interrupt for enclosing in model_calls for interrupt in enclosing.call.asks)
+        self.interrupt_types = tuple(
+            interrupt for enclosing in model_calls for interrupt in enclosing.call.interrupt_types
+        )
 
         # Set by the attempts.
         self._run: ToolExecution | None = None  # the runtime's state of the call
@@ -123,7 +125,7 @@ class ToolInvocation:
     def _drain_if_lazy(self, value: Any) -> Any:
         """Drain an unannotated tool's generator into a list, so that its code runs within the attempt."""
         is_lazy = inspect.isgenerator(value) or isinstance(value, map)
-        return list(value) if is_lazy and not self.tool.forms["return"].is_annotated else value
+        return list(value) if is_lazy and not self.tool.codecs["return"].is_annotated else value
 
     def _bind_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
         """Bind the arguments, restoring the logged value of any that an earlier attempt mutated."""
@@ -167,7 +169,7 @@ class ToolInvocation:
         self.success_payload = None
         if isinstance(value, self.interrupt_types):
             raise NoEffect({"asks": True})
-        codec = self.tool.forms["return"]  # based on the return annotation
+        codec = self.tool.codecs["return"]  # based on the return annotation
         stored, payload = serialize_result(codec, value)
         if was_awaitable:
             stored, payload = mark_awaited(stored)
@@ -187,7 +189,7 @@ class ToolInvocation:
 
     def _warn_if_lossy(self, value: Any, stored: dict[str, Any]) -> None:
         """Warn if a repeated call, which has only the `stored` JSON, would not get `value` back."""
-        codec = self.tool.forms["return"]
+        codec = self.tool.codecs["return"]
         if NOT_STORED in stored:
             self.tool.warn_once(
                 "this tool's answer cannot be stored, so a repeated call and the undo do not get it",

@@ -7,7 +7,7 @@ deployment has changed `book`. Its argument must therefore be rebuilt from what 
 2. The application opens a `Fence`, which runs tools and logs their calls. It gets each `FencedTool` from
    `find_fenced_tool`, and registers itself in `OPEN_FENCES` and the tool's `fences`, where a call of `book` finds it.
 3. Each call's arguments and result are serialized with the tool's codecs, and stored.
-4. To undo a call, or to search the backend for its lost result, `undo_of` decodes the stored values into an `Undo`.
+4. To undo a call, or to search the backend for its lost result, `build_undo` decodes the stored values into an `Undo`.
 
 An undo with altered values could change the wrong data. So if today's code cannot restore a value, `PersonNeeded` is
 raised, which escalates the call to an operator.
@@ -36,6 +36,7 @@ from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.tool_errors.declaration import ErrorMatcher, NoEffectDeclaration
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
+from epochfence.system.attribute_alias import Alias
 from epochfence.wire.call_uuid import HasUuid
 
 log = Logger()
@@ -80,14 +81,14 @@ class Undo(HasUuid):
         arguments = run.arguments or b""
         key = run.call_idempotency_key
         effect = Effect(run.call_id, arguments, key, answer=run.evidence, before=None, labels={}, is_last=True, run=run)
-        return tool.undo_of(effect)
+        return tool.build_undo(effect)
 
 
 class FenceInterface(Protocol):  # the subset of `Fence` that fenced calls depend on
     def has(self, tool: "FencedTool") -> bool:
         """Whether the fence was opened with this tool, or with an earlier definition of it."""
 
-    def in_log(self, tool: str) -> str:
+    def qualify_name(self, tool: str) -> str:
         """Return the tool's name as stored in the log, including the agent prefix."""
 
     def lacks_tool(self, name_in_log: str) -> bool:
@@ -135,6 +136,7 @@ class FencedTool:
     """Messages already logged by `warn_once`."""
     was: tuple[str, ...] = ()
     """Former names, whose logged calls this tool inherits."""
+    former_names = Alias[tuple[str, ...]]("was")
     in_doubt: InDoubt = "undo"
     max_attempts: int | None = None
     has_settle: bool = False
@@ -208,12 +210,12 @@ class FencedTool:
         return self.parameters.signature
 
     @property
-    def forms(self) -> dict[str, ValueCodec]:
+    def codecs(self) -> dict[str, ValueCodec]:
         """The codec for each parameter, and for the result under the key `return`."""
         return self.parameters.codecs
 
     @cached_property
-    def form_of_before(self) -> ValueCodec:
+    def before_codec(self) -> ValueCodec:
         """The codec for the value returned by `before`. If the tool has no `before`, it uses no type annotation."""
         return ValueCodec(self.before or self.function, "return" if self.before else "")
 
@@ -227,7 +229,7 @@ class FencedTool:
         """Default values by parameter name."""
         return self.parameters.defaults
 
-    def by_name(self, logged: Mapping[str, Any]) -> dict[str, Any]:
+    def flatten_arguments(self, logged: Mapping[str, Any]) -> dict[str, Any]:
         """Return a logged call's arguments with `**kwargs` flattened, and without metadata keys such as "@types"."""
         return self.parameters.flatten({name: value for name, value in logged.items() if not name.startswith("@")})
 
@@ -243,7 +245,7 @@ class FencedTool:
 
     # ---- rebuilding a call from the log ------------------------------------------------------------------------------
 
-    def undo_of(self, effect: Effect) -> Undo:
+    def build_undo(self, effect: Effect) -> Undo:
         """Decode `effect`, the serialized call, into the argument for `undo` and `lookup`.
 
         Raises PersonNeeded if the current code cannot read the call.
@@ -253,35 +255,44 @@ class FencedTool:
         stored_result = parse_json_object(effect.result)
         # JSON has no bytes, so they were stored in base64. "shape" has the type information that locates them.
         result = decode_bytes(stored_result.get("returned"), stored_result.get("shape"))
-        return Undo(args, result, effect.idempotency_key, effect.run, self.old_state(effect.before), effect.labels)
+        return Undo(args, result, effect.idempotency_key, effect.run, self.decode_before(effect.before), effect.labels)
 
-    def old_state(self, body: bytes | None) -> Any:
+    def decode_before(self, body: bytes | None) -> Any:
         """Deserialize the stored `before` value. Raises PersonNeeded if the current types would alter it."""
         stored = parse_json_object(body)
         if not stored:
             return None
         try:
             value = StoredValue(stored["value"], stored.get("shape"), stored.get("kind"))
-            return self.form_of_before.deserialize_checked(value)
+            return self.before_codec.deserialize_checked(value)
         except ValueChangedError as error:
             raise PersonNeeded(f"the value of before= is in the log, but {error}") from None
 
     # ---- validating what `lookup` returns ----------------------------------------------------------------------------
 
-    def require_answer(self, found: object) -> None:
+    def validate_lookup_result(self, found: object) -> None:
         """Raise UsageError if `lookup` returned an ambiguous value, such as `[]`, False or an iterator.
 
         A lookup reports "not found" with None, and an accepted value becomes the result of a successful call. A search
         that returns `[]` for "no match" would thus confirm a booking that was never made.
         """
         if may_mean_absent(found):
-            self.reject_finding(f"an empty or unread {type(found).__name__}")
+            self.reject_lookup_result(f"an empty or unread {type(found).__name__}")
 
-    def reject_finding(self, what: str) -> NoReturn:
+    def reject_lookup_result(self, what: str) -> NoReturn:
         """Warn and raise UsageError for an invalid `lookup` result, described by `what`. The effect stays unknown."""
         advice = "return the tool's answer, or None if the backend has no effect of the call"
         self.warn_once(f"a lookup has returned {what}, so the effect is unknown", what_to_do=advice)
         raise UsageError(f"the lookup of {self.name} has returned {what}: {advice}")
+
+    # Released names.
+    by_name = flatten_arguments
+    undo_of = build_undo
+    old_state = decode_before
+    require_answer = validate_lookup_result
+    reject_finding = reject_lookup_result
+    forms = Alias[dict[str, ValueCodec]]("codecs")
+    form_of_before = Alias[ValueCodec]("before_codec")
 
 
 def find_fenced_tool(obj: object) -> FencedTool | None:

@@ -46,6 +46,7 @@ from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.attribute_alias import Alias
 
 log = Logger()
 
@@ -100,7 +101,7 @@ class Transaction:
         # Set by the context manager on entry.
         self.enclosing: Transaction | None = None
         """The parent transaction, if this one is nested."""
-        self.future_of_block: object = None
+        self.block_future: object = None
         """The task, or the thread's future, that entered the block."""
 
         # Filled while the block runs.
@@ -353,6 +354,9 @@ class Transaction:
             final_state = outcome_type(state.call_id, state.incarnation, state.epoch, reason=state.reason)
             return CallResult(final_state, call_result.execution), not_undone
         return call_result, None
+
+    # Released names.
+    future_of_block = Alias[object]("block_future")
 
 
 def _build_call_id(*parts: str) -> str:

@@ -8,7 +8,7 @@ import pytest
 from epochfence.agents.adapter import turn_of
 from epochfence.agents.history import text_turns as turns
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind
-from epochfence.agents.history.turn_digests import build_text_turn
+from epochfence.agents.history.turn_digests import hash_history
 from epochfence.protocol.conventions.request_metadata import RequestView
 
 USER, MODEL = MessageKind.USER, MessageKind.MODEL
@@ -113,8 +113,8 @@ def test_older_replies_and_attachments_are_read_only_for_a_rule_that_needs_them(
     read, opened = [], []
     content = ContentReader(lambda text: read.append(text) or text, lambda text: opened.append(text) or [text])
     messages = [Message(kind, f"{kind.name} {number}") for number in range(50) for kind in (USER, MODEL)]
-    turn = build_text_turn(messages, content)
+    turn = hash_history(messages, content)
     turn.trim_to_base().with_salt("chat").to_receipt(None)
     assert sorted(text for text in read if "MODEL" in text) == ["MODEL 48", "MODEL 49"]
     assert sorted(opened) == ["USER 48", "USER 49"]
-    assert list(turn.answered) == [build_text_turn(messages[:end], content).request for end in range(2, 100, 2)]
+    assert list(turn.answered) == [hash_history(messages[:end], content).current for end in range(2, 100, 2)]

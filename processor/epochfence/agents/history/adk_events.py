@@ -11,7 +11,7 @@ from typing import Any
 from epochfence.agents.history import restored_ids
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.provider_messages import parse_arguments
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.rules import Message, MessageKind, RequestedCall
 from epochfence.errors import extra
 
 with extra("google-adk"):
@@ -53,7 +53,7 @@ def list_results(events: Sequence[Event]) -> list[FunctionResponse]:
     return [result for result in results if result.response != {"error": history_rules.get_placeholder_result()}]
 
 
-def find_unanswered_calls(events: Sequence[Event], context: Context) -> list[AskedCall]:
+def find_unanswered_calls(events: Sequence[Event], context: Context) -> list[RequestedCall]:
     """Return the calls without a result in the agent's last message, if the user has sent a message since.
 
     Otherwise the run is resuming, and ADK retries these calls itself. Long-running calls may still be pending.
@@ -67,7 +67,7 @@ def find_unanswered_calls(events: Sequence[Event], context: Context) -> list[Ask
         return []
     excluded_ids = {result.id for result in list_results(later_events)} | set(event.long_running_tool_ids or ())
     calls = [call for call in event.get_function_calls() if call.id not in excluded_ids]
-    return [AskedCall(call.id or "", call.name or "", call.args or {}) for call in calls]
+    return [RequestedCall(call.id or "", call.name or "", call.args or {}) for call in calls]
 
 
 def _find_last_model_message(events: Sequence[Event], context: Context) -> int | None:
@@ -124,12 +124,12 @@ def to_message(content: Content, notices: Collection[str]) -> Message[Content]:
         if part is not None and restored_ids.is_restored_id(part.id):
             return Message(restored_ids.classify_restored_id(part.id), content)
     if any(part.function_response for part in parts):
-        return Message(MessageKind.ANSWER, content)
+        return Message(MessageKind.TOOL_RESULT, content)
     text = (parts[0].text or "") if len(parts) == 1 else ""
     if text in notices:
-        return Message(MessageKind.NOTE, build_text_content("user", text), note=text)
+        return Message(MessageKind.NOTICE, build_text_content("user", text), note=text)
     kind = history_rules.classify_text(MessageKind.MODEL if content.role == "model" else MessageKind.USER, text)
-    return Message(kind, content, note=text if kind is MessageKind.NOTE else "")
+    return Message(kind, content, note=text if kind is MessageKind.NOTICE else "")
 
 
 def build_text_content(role: str, text: str) -> Content:

@@ -134,7 +134,7 @@ def _get_tool_name(logged: LoggedCall, tool: FencedTool | None) -> str:
 def _decode_arguments(logged: LoggedCall, tool: FencedTool | None) -> dict[str, Any]:
     arguments = parse_json_object(logged.call.arguments)
     if tool is not None:
-        return tool.by_name(arguments)
+        return tool.flatten_arguments(arguments)
     return {name: value for name, value in arguments.items() if not name.startswith("@")}  # "@" keys are metadata
 
 

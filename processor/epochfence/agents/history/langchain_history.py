@@ -26,7 +26,7 @@ from epochfence.agents.history.langchain_messages import (
 )
 from epochfence.agents.history.langchain_turns import find_turn_in_messages, get_text
 from epochfence.agents.history.langgraph_runs import get_namespace, get_step_calls, get_thread_id
-from epochfence.agents.restoring import BOOKMARK, History
+from epochfence.agents.restoring import BOOKMARK, History, create_history
 from epochfence.errors import extra
 from epochfence.system.lazy_list import LazyList
 
@@ -81,23 +81,25 @@ def describe_messages(
     bookmark, start, is_bookmark_only_in_state = _locate_bookmark(recent, bookmark)
     after_bookmark = recent[start:]
     answered = _list_answered_calls(after_bookmark, config)
-    return History(
+    return create_history(
         conversation=get_thread_id(config),
         bookmark=bookmark,
-        answered=answered,
-        said=LazyList(partial(_list_texts, stored, stable_count, recent)),
+        seen_results=answered,
+        visible_texts=LazyList(partial(_list_texts, stored, stable_count, recent)),
         tool_call_ids=LazyList(partial(_list_tool_call_ids, stored, stable_count, recent)),
         tools=tools,
-        unanswered=ordering.find_unanswered_calls(recent_wrapped),
-        successes=_find_restored_successes(stored[stable_count:], {tool_call_id for tool_call_id, _ in answered}),
+        unanswered_calls=ordering.find_unanswered_calls(recent_wrapped),
+        restored_success_ids=_find_restored_successes(
+            stored[stable_count:], {tool_call_id for tool_call_id, _ in answered}
+        ),
         turn=find_turn_in_messages(stored, config),
         inserts_earlier_calls=True,  # a lost call that predates the latest user message is inserted before it
         # A rollback to this state uses `messages` to find where the state ends in the log. If there is a bookmark, it
         # assumes that the first message carries it.
         messages=() if is_bookmark_only_in_state else recent_wrapped[start:],
         # The results to check against the log, and the ids of those among them that the model has yet to read.
-        answers_to=partial(_get_unverified_results, after_bookmark),
-        bypassed=_select_unverified(after_bookmark, ordering.find_unread_result_ids(recent_wrapped)),
+        get_unverified_results=partial(_get_unverified_results, after_bookmark),
+        unverified_result_ids=_select_unverified(after_bookmark, ordering.find_unread_result_ids(recent_wrapped)),
         list_calls=partial(_list_calls, stored),
     )
 

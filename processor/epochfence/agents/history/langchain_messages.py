@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 from uuid import uuid4
 
 from epochfence.agents.history import restored_ids, rules
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.rules import Message, MessageKind, RequestedCall
 from epochfence.agents.restoring import BOOKMARK
 from epochfence.errors import extra
 
@@ -112,16 +112,18 @@ def wrap_messages(messages: Sequence[BaseMessage]) -> list[WrappedMessage]:
 
 def _wrap_message(message: BaseMessage) -> WrappedMessage:
     if isinstance(message, ToolMessage):
-        return Message(MessageKind.ANSWER, message, answers=message.tool_call_id)
+        return Message(MessageKind.TOOL_RESULT, message, answers=message.tool_call_id)
     text = message.content if isinstance(message.content, str) else ""
     if isinstance(message, AIMessage):
-        calls = [AskedCall(call["id"], call["name"], call["args"]) for call in message.tool_calls if call["id"]]
-        calls += [AskedCall(call["id"], call["name"] or "", {}) for call in message.invalid_tool_calls if call["id"]]
+        calls = [RequestedCall(call["id"], call["name"], call["args"]) for call in message.tool_calls if call["id"]]
+        calls += [
+            RequestedCall(call["id"], call["name"] or "", {}) for call in message.invalid_tool_calls if call["id"]
+        ]
         return Message(rules.classify_text(MessageKind.MODEL, text), message, calls)
     if not isinstance(message, HumanMessage):
         return Message(MessageKind.OTHER, message)
     kind = rules.classify_text(MessageKind.USER, text)
-    return Message(kind, message, note=text if kind is MessageKind.NOTE else "")
+    return Message(kind, message, note=text if kind is MessageKind.NOTICE else "")
 
 
 def _wrap_replay_message(replay_message: AIMessage, following: Sequence[BaseMessage]) -> list[WrappedMessage]:
@@ -166,9 +168,9 @@ def _mark_fenced(result: ToolMessage) -> ToolMessage:
 
 def unwrap_message(message: WrappedMessage) -> Any:
     """Return the LangChain message (`item`), with any notice for the model (`note`) appended to its content."""
-    if not message.note or message.kind is MessageKind.NOTE:
+    if not message.notice or message.kind is MessageKind.NOTICE:
         return message.item
     content = message.item.content
     if isinstance(content, str):
-        return message.item.model_copy(update={"content": rules.append_notice(content, message.note)})
-    return message.item.model_copy(update={"content": [*content, {"type": "text", "text": message.note}]})
+        return message.item.model_copy(update={"content": rules.append_notice(content, message.notice)})
+    return message.item.model_copy(update={"content": [*content, {"type": "text", "text": message.notice}]})

@@ -20,7 +20,6 @@ provider rejects the replayed calls in step 3, `fall_back_to_notice` turns them 
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import replace
 from itertools import takewhile
 from operator import is_
 from typing import Any
@@ -44,9 +43,10 @@ from epochfence.agents.history.langgraph_streams import hide_from_message_stream
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.history.turns import TurnIds
-from epochfence.agents.restoring import History, Restored
+from epochfence.agents.restoring import History, HistoryAdditions
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.errors import extra
+from epochfence.system.attribute_alias import replace_fields
 from epochfence.system.bounded_dict import BoundedDict
 
 with extra("langchain"):
@@ -91,8 +91,7 @@ class ModelNodeRun:
         self.history = self._describe_history(state, tools)
 
         # Updated by `set_additions` and `fall_back_to_notice`.
-        self.additions = Restored()
-        """What the history lacks: entire `calls`, results for calls that it has (`in_place`), and a notice (`note`)."""
+        self.additions = HistoryAdditions()
         self._can_send_as_stored = False
         self._rejected_replays: list[BaseMessage] = []
 
@@ -106,11 +105,11 @@ class ModelNodeRun:
         bookmark = self._choose_bookmark(state, has_model_replied=has_model_replied)
         history = describe_messages(self._stored, bookmark, self._config, tools, self._stable_count)
         if has_model_replied:
-            # `bypassed` lists results that may be a user's refusal to approve a call. Asking for approval ends a graph
+            # An unverified result may be a user's refusal to approve a call. Asking for approval ends a graph
             # run and the user's response starts a new one, so no refusal can appear in the middle of a run.
-            return replace(history, bypassed=(), begins_run=False)
+            return replace_fields(history, unverified_result_ids=(), is_first_request=False)
         follows_replay = bool(self._filter_since_last_reply(_REPLAYED_FROM_THIS_TURN))
-        return replace(history, begins_run=not follows_replay)
+        return replace_fields(history, is_first_request=not follows_replay)
 
     def _choose_bookmark(self, state: Any, *, has_model_replied: bool) -> str | None:
         """Return the log position that the history reflects, or None to use the one saved on its last model reply.
@@ -121,9 +120,9 @@ class ModelNodeRun:
         may_be_truncated = not has_model_replied and _has_turn_ids(self._config)
         return None if may_be_truncated else get_bookmark(state)
 
-    def set_additions(self, additions: Restored) -> None:
+    def set_additions(self, additions: HistoryAdditions) -> None:
         """Store what the history lacks. Call this before any other method."""
-        self.additions = additions.with_lines(self._collect_due_notices())
+        self.additions = additions.with_notice_lines(self._collect_due_notices())
         self._can_send_as_stored = _are_identical(self._arrange(self._recent), self._recent)
 
     def _collect_due_notices(self) -> list[str]:
@@ -136,7 +135,7 @@ class ModelNodeRun:
           would look like two calls.
         """
         notices = _collect_notices(self._filter_since_last_reply(_REPLAYED_FROM_EARLIER_TURN))
-        user_and_tool_text = "\n".join(self.history.said) if notices else ""
+        user_and_tool_text = "\n".join(self.history.visible_texts) if notices else ""
         due = [notice for notice in notices if notice not in user_and_tool_text]
         from_this_turn = _list_replay_metadata(self._filter_since_last_reply(_REPLAYED_FROM_THIS_TURN))
         return due + [metadata[_NOTICE] for metadata in from_this_turn if metadata.get(_HAS_OTHER_RESULT)]
@@ -159,7 +158,7 @@ class ModelNodeRun:
         self._pending_replays[self._agent_key] = pending | {call.tool_call_id: call for call in calls}
         if exclusive_run is not None:
             _REPLAYED_IDS_BY_EXCLUSIVE_RUN.setdefault(exclusive_run, set()).update(call.tool_call_id for call in calls)
-        return _build_replay_message(calls, self.additions.in_place)
+        return _build_replay_message(calls, self.additions.recovered_results)
 
     def _find_replayed_ids(self, pending: dict[str, MissedCall], exclusive_run: ExclusiveRun | None) -> Collection[str]:
         """Return the tool_call_ids that have had their one replay. Normally these are all the pending ones.
@@ -199,7 +198,7 @@ class ModelNodeRun:
             return False
         self._rejected_replays = replayed
         self._can_send_as_stored = False
-        self.additions = self.additions.as_note().with_lines(_collect_notices(replayed))
+        self.additions = self.additions.with_calls_as_notice().with_notice_lines(_collect_notices(replayed))
         return True
 
     def finish(self) -> list[Any]:
@@ -230,27 +229,29 @@ class ModelNodeRun:
 
         Providers require a result for every tool call, so a call for which the log has none gets a placeholder.
         """
-        in_place = {call.tool_call_id: call for call in self.additions.in_place}
+        recovered_results = {call.tool_call_id: call for call in self.additions.recovered_results}
         added: list[BaseMessage] = []
         for tool_call in reversed(ordering.find_unanswered_calls(messages)):
-            if (call := in_place.pop(tool_call.tool_call_id, None)) is not None:
+            if (call := recovered_results.pop(tool_call.tool_call_id, None)) is not None:
                 added.append(self._build_fallback_result(call))
             else:
                 text = rules.get_placeholder_result()
                 added.append(_build_tool_message(tool_call.name, tool_call.tool_call_id, text, is_error=True))
         if ordering.needs_bridge([*messages, *wrap_messages(added)]):
             added.append(AIMessage(rules.BRIDGE))
-        if self.additions.note:
-            added.append(HumanMessage(self.additions.note))
+        if self.additions.notice:
+            added.append(HumanMessage(self.additions.notice))
         for calls in _group_by_turn(self.additions.calls):
-            added += [_build_replay_message(calls, in_place=()), *map(self._build_fallback_result, calls)]
+            added += [_build_replay_message(calls, recovered_results=()), *map(self._build_fallback_result, calls)]
         return wrap_messages([hide_from_message_stream(message, self._config) for message in added])
 
     def _build_fallback_result(self, call: MissedCall) -> ToolMessage:
         """Return the call's error, or else its description. The real result is withheld, as no hook has seen it."""
         if call.error is not None:
             return _build_tool_message(call.name, call.tool_call_id, str(call.error), is_error=True)
-        return _build_tool_message(call.name, call.tool_call_id, self.additions.left_out(call), is_error=False)
+        return _build_tool_message(
+            call.name, call.tool_call_id, self.additions.describe_without_result(call), is_error=False
+        )
 
 
 def _has_turn_ids(config: RunnableConfig) -> bool:
@@ -279,14 +280,14 @@ def find_replayed_call(fence: Fence, config: RunnableConfig, tool_call_id: str |
 
 
 def _select_calls_to_replay(
-    additions: Restored, replayed_ids: Collection[str], return_direct_tools: Collection[str]
+    additions: HistoryAdditions, replayed_ids: Collection[str], return_direct_tools: Collection[str]
 ) -> list[MissedCall]:
     """Select the successful calls for one replay message. The node's next execution replays any other group.
 
     Each call is replayed at most once, and never if its tool would end the graph run. Whatever is still missing in
     step 3 gets `_build_fallback_result`.
     """
-    missing = [*additions.in_place, *additions.calls]
+    missing = [*additions.recovered_results, *additions.calls]
     not_replayed = [call for call in missing if call.tool_call_id not in replayed_ids]
     replayable = [call for call in not_replayed if call.error is None and call.name not in return_direct_tools]
     return _group_by_turn(replayable)[0] if replayable else []
@@ -294,8 +295,8 @@ def _select_calls_to_replay(
 
 def _group_by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
     """Split earlier-turn from current-turn calls, which go on opposite sides of the user message."""
-    earlier = [call for call in calls if call.is_earlier]
-    current = [call for call in calls if not call.is_earlier]
+    earlier = [call for call in calls if call.is_from_earlier_turn]
+    current = [call for call in calls if not call.is_from_earlier_turn]
     return [group for group in (earlier, current) if group]
 
 
@@ -311,17 +312,17 @@ def _collect_notices(replayed: Sequence[BaseMessage]) -> list[str]:
     return [metadata[_NOTICE] for metadata in _list_replay_metadata(replayed)]
 
 
-def _build_replay_message(calls: Sequence[MissedCall], in_place: Sequence[MissedCall]) -> AIMessage:
-    in_place_ids = {call.tool_call_id for call in in_place}
+def _build_replay_message(calls: Sequence[MissedCall], recovered_results: Sequence[MissedCall]) -> AIMessage:
+    in_place_ids = {call.tool_call_id for call in recovered_results}
     tool_calls = [{"name": call.name, "args": call.arguments, "id": call.tool_call_id} for call in calls]
     replay_metadata = {}
     for call in calls:
         success = call.call_id if call.error is None else None
         replay_metadata[call.tool_call_id] = {
-            _NOTICE: call.note,
+            _NOTICE: call.notice,
             "in_place": call.tool_call_id in in_place_ids,
             "success": success,
-            _HAS_OTHER_RESULT: call.is_closed,
+            _HAS_OTHER_RESULT: call.has_other_result,
         }
     return AIMessage("", tool_calls=tool_calls, response_metadata={REPLAY_KEY: replay_metadata})
 

@@ -14,7 +14,7 @@ from epochfence.agents.history import rules
 from epochfence.agents.history.langchain_messages import REPLAY_KEY, WrappedMessage, get_messages, to_messages
 from epochfence.agents.history.langgraph_runs import find_exclusive_run
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind
-from epochfence.agents.history.turn_digests import build_text_turn
+from epochfence.agents.history.turn_digests import hash_history
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.errors import extra
 
@@ -53,7 +53,7 @@ def find_turn_in_messages(messages: list[BaseMessage], config: RunnableConfig) -
         return None
     # A resent user message gets a new id, so retries are recognized by digests of the dialogue's text. These must cover
     # the whole dialogue, whereas `turn` was built from two messages at most.
-    get_digests = cache(lambda: build_text_turn([*_iter_dialogue_reversed(messages)][::-1], _CONTENT_READER))
+    get_digests = cache(lambda: hash_history([*_iter_dialogue_reversed(messages)][::-1], _CONTENT_READER))
     return replace(turn, texts=get_digests)
 
 

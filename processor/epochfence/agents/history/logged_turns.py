@@ -2,7 +2,7 @@
 
 A *turn* is a user message and the response to it. When a user edits a message, the application keeps only the turns
 before it, and rewind_position.py must find the last kept one in the log. There, the conversation is a list of tool
-calls, numbered by *position*. The kept messages arrive as a `TextTurn`, which has one `Exchange` of digests per turn.
+calls, numbered by *position*. The kept messages arrive as a `HistoryDigests`, which has one `TurnDigests` per turn.
 """
 
 from bisect import bisect_left
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from epochfence.agents.history.turn_digests import Exchange, TextTurn, digests_conflict
+from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests, digests_conflict
 from epochfence.protocol.conventions.ledgers import TurnReceipt
 
 ToolCallKey = tuple[str, str]
@@ -69,10 +69,10 @@ class LoggedTurn:
     def reply(self) -> str:
         return self.receipt.reply_digest if self.receipt else ""
 
-    def has_other_attachments(self, exchange: Exchange) -> bool:
+    def has_other_attachments(self, exchange: TurnDigests) -> bool:
         return self.receipt is not None and digests_conflict(self.receipt.attachments_digest, exchange.attachments)
 
-    def has_same_user_text(self, exchange: Exchange) -> bool:
+    def has_same_user_text(self, exchange: TurnDigests) -> bool:
         return self.receipt is not None and self.receipt.text_digest == exchange.text
 
 
@@ -104,7 +104,7 @@ def reconstruct_turns(log: LoggedConversation) -> list[LoggedTurn]:
     return turns
 
 
-def filter_by_reply(turns: list[LoggedTurn], exchange: Exchange) -> list[LoggedTurn]:
+def filter_by_reply(turns: list[LoggedTurn], exchange: TurnDigests) -> list[LoggedTurn]:
     """If some turn's reply matches exactly, exclude the turns that have a different one."""
     if not exchange.reply or all(turn.reply != exchange.reply for turn in turns):
         return turns
@@ -112,7 +112,7 @@ def filter_by_reply(turns: list[LoggedTurn], exchange: Exchange) -> list[LoggedT
 
 
 def match_by_user_text(
-    digests: TextTurn | None, candidates: list[LoggedTurn], turns: list[LoggedTurn]
+    digests: HistoryDigests | None, candidates: list[LoggedTurn], turns: list[LoggedTurn]
 ) -> list[LoggedTurn]:
     """Return the candidates that could be the last kept turn.
 
@@ -133,13 +133,13 @@ def match_by_user_text(
     return matches + [turn for turn in later if turn.has_same_user_text(last_kept) or _have_same_base(turn, first)]
 
 
-def _started_from(logged: LoggedTurn | None, digests: TextTurn) -> bool:
+def _started_from(logged: LoggedTurn | None, digests: HistoryDigests) -> bool:
     """Return whether the logged turn was started with this history as its input."""
     if logged is None:
         return False
-    if digests.is_unanswered and logged.key == digests.request.key:
+    if digests.is_unanswered and logged.key == digests.current.key:
         return True
-    base = digests.base if digests.is_unanswered else digests.request
+    base = digests.base if digests.is_unanswered else digests.current
     receipt = logged.receipt
     return (
         bool(base.key)

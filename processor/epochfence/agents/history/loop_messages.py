@@ -1,7 +1,7 @@
 """Write lost tool calls back into the message list of a `ToolLoop`, in its provider's format.
 
 After a crash, the log may have a booking that the messages lack. `restoring` compares the two, and returns the
-additions (`Restored`), with a `MissedCall` for each lost call. This module turns them into messages.
+additions (`HistoryAdditions`), with a `MissedCall` for each lost call. This module turns them into messages.
 """
 
 from collections.abc import Callable
@@ -17,8 +17,8 @@ from epochfence.agents.history.provider_messages import (
     get_content,
     get_text,
 )
-from epochfence.agents.history.rules import AskedCall, Message
-from epochfence.agents.restoring import History, Restored
+from epochfence.agents.history.rules import Message, RequestedCall
+from epochfence.agents.restoring import History, HistoryAdditions
 
 
 class LoopMessageWriter:
@@ -31,12 +31,12 @@ class LoopMessageWriter:
         self._format = message_format
         self._render = render
 
-    def insert(self, history: History, additions: Restored) -> None:
+    def insert(self, history: History, additions: HistoryAdditions) -> None:
         """Append what is missing, then let `arrange_messages` move it to where providers accept it."""
         message_format = self._format
         added = []
         # 1. Results for calls that have none. Newest first: if an id repeats, a result goes to its latest open call.
-        for unanswered, missed in reversed(additions.for_each(history.unanswered)):
+        for unanswered, missed in reversed(additions.pair_with_results(history.unanswered_calls)):
             text = rules.get_placeholder_result() if missed is None else self._render_restored_result(missed, additions)
             added.append(message_format.build_result(unanswered.tool_call_id, text))
         # 2. A filler assistant message, which some providers require between a tool result and a user message.
@@ -44,11 +44,11 @@ class LoopMessageWriter:
         if message_format.needs_bridge and ordering.needs_bridge([*history.messages, *message_format.wrap_all(added)]):
             added.append(bridge)
         # 3. Notices, such as "book(seat=12) was undone".
-        if additions.note:
-            added.append(build_text_item("user", additions.note))
+        if additions.notice:
+            added.append(build_text_item("user", additions.notice))
         # 4. Calls that the messages have lost entirely.
         for missed in additions.calls:
-            added.append(message_format.build_call(AskedCall(missed.tool_call_id, missed.name, missed.arguments)))
+            added.append(message_format.build_call(RequestedCall(missed.tool_call_id, missed.name, missed.arguments)))
             text = self._render_restored_result(missed, additions)
             added.append(message_format.build_result(missed.tool_call_id, text))
         messages = [*history.messages, *message_format.wrap_all(added)]
@@ -69,18 +69,18 @@ class LoopMessageWriter:
         results = list_results(messages, call.tool_call_id)
         if not call.is_direct or not results:  # direct: made by the model, not inside another tool
             return False
-        restored = normalize(self._render_restored_result(call, Restored()))
+        restored = normalize(self._render_restored_result(call, HistoryAdditions()))
         return all(normalize(result) == restored for result in results)
 
-    def _render_restored_result(self, missed: MissedCall, additions: Restored) -> str | list[Any]:
+    def _render_restored_result(self, missed: MissedCall, additions: HistoryAdditions) -> str | list[Any]:
         if missed.error is not None:
             return str(missed.error)
         try:
-            return self._render(missed.name, missed.answer)
+            return self._render(missed.name, missed.result)
         except Exception as error:  # noqa: BLE001 - `render` is application code
             restoring.warn_hook_failed(missed, error)
-            return additions.left_out(missed)  # describes the call without its result
+            return additions.describe_without_result(missed)
 
 
 def list_results(messages: list[Message[Any]], tool_call_id: str) -> list[Any]:
-    return [get_content(message.item) for message in messages if message.answers == tool_call_id]
+    return [get_content(message.item) for message in messages if message.tool_call_id == tool_call_id]

@@ -18,7 +18,7 @@ Sub-agents, and applications without an adapter (`read_for_application`), need o
 
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
@@ -49,6 +49,7 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Kept
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.request_metadata import RequestView
+from epochfence.system.attribute_alias import replace_fields
 
 _Entries = Sequence[LedgerRecord[ledgers.ConversationEntry]]
 
@@ -103,7 +104,7 @@ class MissedCallsReader:
         get_results: ResultGetter | None = None,
         stopped: Container[str] = (),
         is_first_request: bool = False,
-        bypassed: Container[str] = (),
+        unverified_result_ids: Container[str] = (),
     ) -> Missed:
         """Return what an adapter's history is missing. Without a `turn`, run only steps 3 and 5.
 
@@ -111,7 +112,7 @@ class MissedCallsReader:
         - `answered_ids`: the tool_call_ids with results. `get_results` returns their contents.
         - `stopped`: the model's tool calls whose caller was cancelled, by site_id (unique, unlike a tool_call_id).
         - `is_first_request`: this agent run has not called the model yet.
-        - `bypassed`: the tool_call_ids whose new result may have been written without running the tool.
+        - `unverified_result_ids`: the tool_call_ids whose new result may have been written without running the tool.
         """
         if self.site is not None and self.site.model_calls:
             return await self._read_for_sub_agent(self.site, bookmark, is_known)
@@ -134,7 +135,7 @@ class MissedCallsReader:
             # After the turn's first model request, only a cancelled call can have been saved as "Stopped".
             only_site_ids = None if turn.is_unanswered else stopped
             stopped_ids = await self._fetch_stopped_ids(entries, get_results, only_site_ids, turn_log, head)
-            denied_ids = await self._fetch_denied_ids(entries, get_results, bypassed)
+            denied_ids = await self._fetch_denied_ids(entries, get_results, unverified_result_ids)
         overridden_ids = stopped_ids | denied_ids
 
         # 3. Compare the ledger with the history.
@@ -156,7 +157,9 @@ class MissedCallsReader:
         missed = _mark_earlier_and_overridden(missed, {logged.call.call_id for logged in earlier}, overridden_ids)
         if is_first_request and _may_be_fresh_retry(turn):
             attempted_ids = await turn_log.fetch_earlier_attempt_ids(head)
-            return replace(missed, of_earlier_tries=await self._fetch_successes(conversation, attempted_ids))
+            return replace_fields(
+                missed, earlier_attempt_calls=await self._fetch_successes(conversation, attempted_ids)
+            )
         return missed
 
     async def _fetch_stopped_ids(
@@ -178,10 +181,10 @@ class MissedCallsReader:
         return await fetch_overridden_ids(self.runtime.log, requests, get_results)
 
     async def _fetch_denied_ids(
-        self, entries: _Entries, get_results: ResultGetter, bypassed: Container[str]
+        self, entries: _Entries, get_results: ResultGetter, unverified_result_ids: Container[str]
     ) -> set[str]:
         """Return the calls that the history shows as denied by the user, but that another attempt of the turn ran."""
-        requests = find_bypassed_requests(entries, self.agent, bypassed)
+        requests = find_bypassed_requests(entries, self.agent, unverified_result_ids)
         if not requests:
             return set()
         return await fetch_overridden_ids(self.runtime.log, requests, get_results)
@@ -258,8 +261,8 @@ class MissedCallsReader:
         in_effect = [logged for logged in completed if isinstance(logged.state, Committed | Kept)]
         await self.runtime.record_reported(conversation, [*unseen.lost, *in_effect])
         # A notice is always shown. A correction is shown only if the history has its mark, such as "(call 1a2b3c4d)".
-        notices = [update.note for update in updates if update.audience is Audience.EVERY]
-        corrections = {update.mark: update.note for update in updates if update.audience is not Audience.EVERY}
+        notices = [update.notice for update in updates if update.audience is Audience.EVERY]
+        corrections = {update.call_tag: update.notice for update in updates if update.audience is not Audience.EVERY}
         return Missed(unseen.bookmark, calls, notices, corrections, updates)
 
     async def _fetch_paths(self, conversation: str, call_ids: set[str]) -> dict[str, CallPath]:
@@ -293,8 +296,13 @@ def _get_root_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
 
 def _mark_earlier_and_overridden(missed: Missed, earlier: Container[str], overridden: Container[str]) -> Missed:
     def flag(call: MissedCall) -> MissedCall:
-        return replace(call, is_earlier=call.call_id in earlier, is_closed=call.call_id in overridden)
+        return replace_fields(
+            call, is_from_earlier_turn=call.call_id in earlier, has_other_result=call.call_id in overridden
+        )
 
     # `news` are one-line updates on calls. `answered` is set if a call that the model saw pending has succeeded.
-    updates = [replace(update, answered=update.answered and flag(update.answered)) for update in missed.news]
-    return replace(missed, calls=list(map(flag, missed.calls)), news=updates)
+    updates = [
+        replace_fields(update, succeeded_call=update.succeeded_call and flag(update.succeeded_call))
+        for update in missed.updates
+    ]
+    return replace_fields(missed, calls=list(map(flag, missed.calls)), updates=updates)

@@ -7,7 +7,7 @@ The adapter can add such items only in the SDK's input filter, whose changes las
 stored, in the run's session or else in the log. For every request, the filter calls `RequestRestorer.build_input`:
 
 1. `insert_additions` puts earlier additions back. Each is anchored by the digest of the items before it.
-2. `restoring.restored` compares the items with the log, and returns what is still missing.
+2. `restoring.fetch_additions` compares the items with the log, and returns what is still missing.
 3. `_store_missing_items` turns that into a new addition, and stores it before the model can act on it.
 """
 
@@ -26,14 +26,15 @@ from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.openai_agents_missing import FILLER, Item, build_missing_items
 from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
 from epochfence.agents.history.rules import MessageKind
-from epochfence.agents.history.turn_digests import TextTurn
+from epochfence.agents.history.turn_digests import HistoryDigests
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
-from epochfence.agents.restoring import History, Restore, Restored
+from epochfence.agents.restoring import History, HistoryAdditions, Restore, create_history
 from epochfence.agents.scope.call_sites import current_model_call
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.errors import extra
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import HistoryAddition
+from epochfence.system.attribute_alias import replace_fields
 from epochfence.system.bounded_dict import BoundedDict
 
 with extra("openai-agents"):
@@ -140,15 +141,17 @@ class RequestRestorer:
         tools = {tool.name for tool in self._data.agent.tools}
         history = build_history(self._conversation, unchecked.bookmark, unchecked.stored_items, full_input, tools)
         history = self._mark_possible_denials(history, unchecked, invoked)
-        history = replace(history, turn=self.turn, inserts_earlier_calls=True, begins_run=not is_same_turn)
+        history = replace_fields(history, turn=self.turn, inserts_earlier_calls=True, is_first_request=not is_same_turn)
         # Calls that a handoff removed on purpose come back only as a notice.
-        restored = await restoring.restored(self._fence, history, "notes" if kind is _InputKind.HANDED_OFF else restore)
+        missing = await restoring.fetch_additions(
+            self._fence, history, "notes" if kind is _InputKind.HANDED_OFF else restore
+        )
 
-        added = await self._store_missing_items(restored, full_input)
+        added = await self._store_missing_items(missing, full_input)
         if added:
             additions.append(HistoryAddition(self._prefix_digests[-1], added))
-        self._bookmark = restored.bookmark
-        self._cache_request(restored.bookmark, additions)
+        self._bookmark = missing.bookmark
+        self._cache_request(missing.bookmark, additions)
         return self._arrange_for_provider(full_input + added)
 
     def _classify_input(self, previous: _ModelRequest) -> _InputKind:
@@ -189,7 +192,7 @@ class RequestRestorer:
             items = self._items if tool_call_id in maybe_denied_ids else unchecked.stored_items
             return _get_results(items, tool_call_id)
 
-        return replace(history, answers_to=get_results, bypassed=maybe_denied_ids)
+        return replace_fields(history, get_unverified_results=get_results, unverified_result_ids=maybe_denied_ids)
 
     def _arrange_for_provider(self, items: list[Item]) -> list[Item]:
         # Without a session, the matching calls may be stored by the provider.
@@ -227,12 +230,12 @@ class RequestRestorer:
         """Append the items to the conversation's ledger (a list in the log), anchored at the end of the input."""
         fence = self._fence
         addition = HistoryAddition(self._prefix_digests[-1], items, replaces=replaces)
-        ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(fence.in_log(""), self._conversation))
+        ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(fence.qualify_name(""), self._conversation))
         await fence._bridge.run(lambda: ledger.append(addition, keep_ms=_ADDITION_RETENTION_MS), "the conversation")
 
     def _carry_over_notices(self, previous: _ModelRequest) -> list[HistoryAddition]:
         items = [item for addition in previous.additions for item in addition.items]
-        notices = [item for item in items if _FORMAT.wrap(item).kind is MessageKind.NOTE and item not in self._items]
+        notices = [item for item in items if _FORMAT.wrap(item).kind is MessageKind.NOTICE and item not in self._items]
         return [HistoryAddition(self._prefix_digests[-1], notices)]
 
     async def _load_full_history(self, full_input: list[Item]) -> list[Item]:
@@ -242,8 +245,8 @@ class RequestRestorer:
         stored: list[Item] = await self._session.get_items(limit=_ALL_ITEMS)
         return stored if len(stored) >= len(self._items) else full_input
 
-    async def _store_missing_items(self, restored: Restored, full_input: list[Item]) -> list[Item]:
-        added = await build_missing_items(self._data, restored, full_input)
+    async def _store_missing_items(self, missing: HistoryAdditions, full_input: list[Item]) -> list[Item]:
+        added = await build_missing_items(self._data, missing, full_input)
         if not added:
             return added
         if self._session is not None:
@@ -254,17 +257,21 @@ class RequestRestorer:
         except EntryTooLargeError:
             # Each result fit in the log on its own, so store them separately.
             for index, item in enumerate(added):
-                added[index] = await self._store_item(item, restored)
+                added[index] = await self._store_item(item, missing)
         return added
 
-    async def _store_item(self, item: Item, restored: Restored) -> Item:
+    async def _store_item(self, item: Item, missing: HistoryAdditions) -> Item:
         try:
             await self._store_addition([item])
         except EntryTooLargeError:
-            calls = [call for call in (*restored.in_place, *restored.calls) if call.tool_call_id == item.get("call_id")]
+            calls = [
+                call
+                for call in (*missing.recovered_results, *missing.calls)
+                if call.tool_call_id == item.get("call_id")
+            ]
             if "output" not in item or not calls:
                 raise
-            item = {**item, "output": restored.left_out(calls[0])}  # describes the call without its result
+            item = {**item, "output": missing.describe_without_result(calls[0])}
             await self._store_addition([item])
         return item
 
@@ -287,7 +294,7 @@ class RequestRestorer:
 
 async def load_additions(fence: Fence, conversation: str) -> list[HistoryAddition]:
     """Return the additions that sessionless runs in any process stored for this conversation, oldest first."""
-    ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(fence.in_log(""), conversation))
+    ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(fence.qualify_name(""), conversation))
 
     async def read() -> list[HistoryAddition]:
         additions: list[HistoryAddition] = []
@@ -345,12 +352,12 @@ def _find_turn(items: Sequence[Item], ids: TurnIds | None = None) -> Turn | None
     return find_current_turn(_FORMAT.wrap_all(items), CONTENT_READER, ids)
 
 
-def _merge_last_call(turn: Turn, latest_turn: Turn) -> TextTurn | None:
+def _merge_last_call(turn: Turn, latest_turn: Turn) -> HistoryDigests | None:
     """Return the text digests of `turn`, updated with the last tool call of `latest_turn`."""
-    text_turn, latest = turn.texts(), latest_turn.texts()
-    if text_turn is None or latest is None:
-        return text_turn
-    return replace(text_turn, request=text_turn.request._replace(tool_call=latest.request.tool_call))
+    history_digests, latest = turn.texts(), latest_turn.texts()
+    if history_digests is None or latest is None:
+        return history_digests
+    return replace(history_digests, current=history_digests.current._replace(tool_call=latest.current.tool_call))
 
 
 def _get_results(items: Sequence[Item], tool_call_id: str) -> list[Any]:
@@ -381,15 +388,15 @@ def build_history(
             tool_by_id[item["call_id"]] = item["name"]
         elif item.get("type") == "function_call_output" and not rules.is_placeholder_result(get_text(item)):
             answered.append((item["call_id"], tool_by_id.get(item["call_id"], "")))
-    return History(
+    return create_history(
         conversation,
         bookmark,
-        answered,
+        seen_results=answered,
         # Notices found in these texts are not repeated.
-        said=[get_text(item) for item in (*unchecked_items, *full_input) if item.get("role") != "assistant"],
+        visible_texts=[get_text(item) for item in (*unchecked_items, *full_input) if item.get("role") != "assistant"],
         tool_call_ids={item["call_id"] for item in calls},
         tools=tools,
-        unanswered=ordering.find_unanswered_calls(map(_FORMAT.wrap, full_input)),
+        unanswered_calls=ordering.find_unanswered_calls(map(_FORMAT.wrap, full_input)),
         keeps_ids=False,  # restored calls get new tool_call_ids
         list_calls=lambda: [(item["call_id"], item["name"]) for item in calls],
     )

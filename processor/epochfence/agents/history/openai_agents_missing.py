@@ -1,12 +1,10 @@
 """Build the OpenAI Agents items for what the log has and the model's input lacks, say after a crash.
 
-`RequestRestorer` stores and inserts them. `Restored` says what is missing:
+`RequestRestorer` stores and inserts them. `HistoryAdditions` says what is missing:
 
-- `in_place`: the input has the call, but not its result.
+- `recovered_results`: the input has the call, but not its result.
 - `calls`: the input has neither.
-- `note`: a notice for the model, for example that a booking has been undone.
-
-`Restored.left_out(call)` is a text that describes a call without its result.
+- `notice`: a notice for the model, for example that a booking has been undone.
 """
 
 import json
@@ -16,8 +14,8 @@ from epochfence.agents import restoring
 from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.provider_messages import ResponsesFormat
-from epochfence.agents.history.rules import AskedCall
-from epochfence.agents.restoring import Restored
+from epochfence.agents.history.rules import RequestedCall
+from epochfence.agents.restoring import HistoryAdditions
 from epochfence.errors import extra
 
 with extra("openai-agents"):
@@ -34,45 +32,47 @@ _FORMAT = ResponsesFormat()
 FILLER = {"role": "assistant", "content": rules.BRIDGE}
 
 
-async def build_missing_items(data: CallModelData[Any], restored: Restored, full_input: list[Item]) -> list[Item]:
-    calls = [*restored.in_place, *restored.calls]
-    result_by_call_id = {call.call_id: await _render_result(data, call, restored) for call in calls}
+async def build_missing_items(
+    data: CallModelData[Any], missing: HistoryAdditions, full_input: list[Item]
+) -> list[Item]:
+    calls = [*missing.recovered_results, *missing.calls]
+    result_by_call_id = {call.call_id: await _render_result(data, call, missing) for call in calls}
     messages = [_FORMAT.wrap(item) for item in full_input]
-    in_place = {call.tool_call_id: result_by_call_id[call.call_id] for call in restored.in_place}
+    recovered_results = {call.tool_call_id: result_by_call_id[call.call_id] for call in missing.recovered_results}
     added = []
     for tool_call in reversed(ordering.find_unanswered_calls(messages)):
-        result = in_place.pop(tool_call.tool_call_id, rules.get_placeholder_result())
+        result = recovered_results.pop(tool_call.tool_call_id, rules.get_placeholder_result())
         added.append(_build_output(tool_call, result))
     if ordering.needs_bridge([*messages, *map(_FORMAT.wrap, added)]):
         added.append(dict(FILLER))
-    if restored.note:
-        added.append({"role": "user", "content": restored.note})
-    for call in restored.calls:
-        tool_call = AskedCall(call.tool_call_id, call.name, call.arguments)
+    if missing.notice:
+        added.append({"role": "user", "content": missing.notice})
+    for call in missing.calls:
+        tool_call = RequestedCall(call.tool_call_id, call.name, call.arguments)
         added.append(_build_call(tool_call).model_dump(exclude_unset=True))
         added.append(_build_output(tool_call, result_by_call_id[call.call_id]))
     return added
 
 
-def _build_call(tool_call: AskedCall) -> Any:
+def _build_call(tool_call: RequestedCall) -> Any:
     return ResponseFunctionToolCall(**_FORMAT.build_call(tool_call))
 
 
-def _build_output(tool_call: AskedCall, result: Any) -> Item:
+def _build_output(tool_call: RequestedCall, result: Any) -> Item:
     return ItemHelpers.tool_call_output_item(_build_call(tool_call), result)
 
 
-async def _render_result(data: CallModelData[Any], call: MissedCall, restored: Restored) -> Any:
+async def _render_result(data: CallModelData[Any], call: MissedCall, missing: HistoryAdditions) -> Any:
     if call.error is not None:
         return str(call.error)
     try:
-        return await _apply_guardrails(data, call, restored)
+        return await _apply_guardrails(data, call, missing)
     except Exception as error:  # noqa: BLE001 - a guardrail may raise anything
         restoring.warn_hook_failed(call, error)
-        return restored.left_out(call)
+        return missing.describe_without_result(call)
 
 
-async def _apply_guardrails(data: CallModelData[Any], call: MissedCall, restored: Restored) -> Any:
+async def _apply_guardrails(data: CallModelData[Any], call: MissedCall, missing: HistoryAdditions) -> Any:
     """Run the output guardrails. A tripwire only withholds the result, as raising would fail every later run."""
     agent = data.agent
     tool = next(tool for tool in agent.tools if tool.name == call.name)
@@ -84,9 +84,9 @@ async def _apply_guardrails(data: CallModelData[Any], call: MissedCall, restored
         agent=agent,
     )
     for guardrail in getattr(tool, "tool_output_guardrails", None) or ():
-        verdict = await guardrail.run(ToolOutputGuardrailData(context=context, agent=agent, output=call.answer))
+        verdict = await guardrail.run(ToolOutputGuardrailData(context=context, agent=agent, output=call.result))
         if verdict.behavior["type"] == "reject_content":
-            return f"{call.note}\n{verdict.behavior['message']}"
+            return f"{call.notice}\n{verdict.behavior['message']}"
         if verdict.behavior["type"] != "allow":
-            return restored.left_out(call)
-    return call.answer
+            return missing.describe_without_result(call)
+    return call.result

@@ -8,9 +8,9 @@ from collections.abc import Collection, Sequence
 from typing import Any, TypeGuard
 
 from epochfence.agents.history import rules as history_rules
-from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
+from epochfence.agents.history.rules import ContentReader, Message, MessageKind, RequestedCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
-from epochfence.agents.restoring import BOOKMARK, History
+from epochfence.agents.restoring import BOOKMARK, History, create_history
 from epochfence.errors import extra
 
 with extra("pydantic-ai"):
@@ -44,19 +44,21 @@ def build_history(
     denials = [part for part in after_bookmark if isinstance(part, ToolReturnPart) and part.outcome == "denied"]
     calls = [part for message in messages for part in message.parts if isinstance(part, ToolCallPart)]
     ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
-    return History(
+    return create_history(
         conversation,
         bookmark,
-        answered=[(part.tool_call_id, part.tool_name or "") for part in after_bookmark if is_result(part)],
+        seen_results=[(part.tool_call_id, part.tool_name or "") for part in after_bookmark if is_result(part)],
         # Searched for notices, so that none is repeated.
-        said=[text for message in messages for part in message.parts for text in list_texts(part)],
+        visible_texts=[text for message in messages for part in message.parts for text in list_texts(part)],
         tool_call_ids={call.tool_call_id for call in calls},
         tools=tools,
-        unanswered=find_unanswered_calls(messages),
-        successes=[call_id for message in messages for call_id in (message.metadata or {}).get(SUCCESSES_KEY, ())],
+        unanswered_calls=find_unanswered_calls(messages),
+        restored_success_ids=[
+            call_id for message in messages for call_id in (message.metadata or {}).get(SUCCESSES_KEY, ())
+        ],
         turn=find_turn(messages, ids),
         inserts_earlier_calls=ends_with_prompt,
-        bypassed={denial.tool_call_id for denial in denials},  # results that may not come from the tool
+        unverified_result_ids={denial.tool_call_id for denial in denials},
         list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
     )
 
@@ -83,14 +85,14 @@ def wrap_message(message: ModelMessage) -> list[Message[Any]]:
     """Convert a response, or each part of a request, to the framework-independent `Message`."""
     if isinstance(message, ModelResponse):
         kind = MessageKind.RESTORED if is_restored(message) else MessageKind.MODEL
-        calls = [AskedCall(call.tool_call_id, call.tool_name, {}) for call in message.tool_calls]
+        calls = [RequestedCall(call.tool_call_id, call.tool_name, {}) for call in message.tool_calls]
         return [Message(kind, message, calls)]
     parts: list[Message[Any]] = []
     for part in message.parts:
         if isinstance(part, UserPromptPart):
             parts.append(Message(history_rules.classify_text(MessageKind.USER, get_prompt_text(part)), part))
         elif isinstance(part, ToolReturnPart | RetryPromptPart):
-            parts.append(Message(MessageKind.ANSWER, part, answers=part.tool_call_id))
+            parts.append(Message(MessageKind.TOOL_RESULT, part, answers=part.tool_call_id))
         else:
             parts.append(Message(MessageKind.OTHER, part))
     return parts
@@ -111,13 +113,13 @@ def find_last_response_index(messages: Sequence[ModelMessage]) -> int:
     return max((index for index, message in enumerate(messages) if isinstance(message, ModelResponse)), default=0)
 
 
-def find_unanswered_calls(messages: Sequence[ModelMessage]) -> list[AskedCall]:
+def find_unanswered_calls(messages: Sequence[ModelMessage]) -> list[RequestedCall]:
     """Return the last response's calls that have no result. The model has already seen placeholders for older ones."""
     calls = []
     for message in messages[find_last_response_index(messages) :]:
         for part in message.parts:
             if isinstance(part, ToolCallPart):
-                calls.append(AskedCall(part.tool_call_id, part.tool_name, part.args_as_dict()))
+                calls.append(RequestedCall(part.tool_call_id, part.tool_name, part.args_as_dict()))
             elif is_result(part):
                 answered = next((call for call in calls if call.tool_call_id == part.tool_call_id), None)
                 calls = [call for call in calls if call is not answered]

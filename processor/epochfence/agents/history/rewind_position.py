@@ -34,9 +34,9 @@ from epochfence.agents.history.logged_turns import (
 )
 from epochfence.agents.history.restored_ids import list_restored_ids
 from epochfence.agents.history.rules import Message, MessageKind
-from epochfence.agents.history.turn_digests import Exchange, TextTurn
+from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests
 
-_TOOL_RESULT = MessageKind.ANSWER
+_TOOL_RESULT = MessageKind.TOOL_RESULT
 _DIALOGUE_KINDS = (MessageKind.USER, MessageKind.MODEL, _TOOL_RESULT, MessageKind.RESTORED)
 """RESTORED is a call or result that the history had lost, and that epochfence added back from the log."""
 
@@ -45,8 +45,8 @@ _DIALOGUE_KINDS = (MessageKind.USER, MessageKind.MODEL, _TOOL_RESULT, MessageKin
 class RetainedHistory:
     """The messages that the application keeps after the rewind."""
 
-    digests: TextTurn | None
-    """One `Exchange` of digests per turn, comparable with the log's. None if there is no user text to hash.
+    digests: HistoryDigests | None
+    """One `TurnDigests` per turn, comparable with the log's. None if there is no user text to hash.
 
     `request` is the newest turn, which may be unanswered, and `base` is the last answered one before it.
     """
@@ -63,9 +63,9 @@ class RetainedHistory:
         return [message for message in self.messages if message.kind in _DIALOGUE_KINDS]
 
     @property
-    def last_kept(self) -> Exchange:
+    def last_kept(self) -> TurnDigests:
         """The last kept turn. An unanswered user message at the end does not count: it is about to be rerun."""
-        return self.digests.last_retained if self.digests else Exchange(key="", text="")
+        return self.digests.last_retained if self.digests else TurnDigests(key="", text="")
 
     @property
     def last_turn_messages(self) -> list[Message[Any]]:
@@ -80,7 +80,7 @@ class RetainedHistory:
         if not self.result_counts or self.digests is None:
             return False
         # The model has responded, but without text, so its last message was a tool call.
-        return not self.digests.is_unanswered and not self.digests.request.reply
+        return not self.digests.is_unanswered and not self.digests.current.reply
 
 
 def find_history_end(history: RetainedHistory, log: LoggedConversation) -> int | None:
@@ -172,20 +172,20 @@ def _can_rule_out_later_calls(
 
 
 def _turn_keys_rule_out_calls(
-    digests: TextTurn, result_counts: Counter[ToolCallKey], log: LoggedConversation, lower_bound: int
+    digests: HistoryDigests, result_counts: Counter[ToolCallKey], log: LoggedConversation, lower_bound: int
 ) -> bool:
     """Without receipts, only turns with calls leave a trace, so a turn that was not found made no call.
 
     That holds only for an untrimmed history, because a turn is found by its key, a digest of all user messages so far.
     """
-    kept_keys = {None, digests.request.key, *(exchange.key for exchange in digests.answered)}
+    kept_keys = {None, digests.current.key, *(exchange.key for exchange in digests.answered)}
     is_untrimmed = all(call.turn_key in kept_keys for call in log.calls if call.position <= lower_bound)
     may_show_later_call = any(call.tool_call_key in result_counts for call in log.calls if call.position > lower_bound)
     return is_untrimmed and not may_show_later_call
 
 
 def _receipts_rule_out_calls(
-    last_kept: Exchange, log: LoggedConversation, candidates: list[LoggedTurn], lower_bound: int
+    last_kept: TurnDigests, log: LoggedConversation, candidates: list[LoggedTurn], lower_bound: int
 ) -> bool:
     """Return whether some turns resemble the last kept one, and each made no call and ended before the next effect."""
     same_reply = [turn for turn in candidates if turn.reply and turn.reply == last_kept.reply]
@@ -231,6 +231,6 @@ def _count_completed_calls(dialogue: Sequence[Message[Any]]) -> Counter[ToolCall
             pending.update(_count_requested_calls([message]))
             continue
         for tool_call_id, tool in list(pending):
-            if message.answers in (None, tool_call_id):  # None: the message is not a tool result
+            if message.tool_call_id in (None, tool_call_id):  # None: the message is not a tool result
                 completed[tool_call_id, tool] += pending.pop((tool_call_id, tool))
     return completed

@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from epochfence.system.attribute_alias import Alias
 from epochfence.system.usage_hints import explain_arguments
 
 Item = TypeVar("Item")
@@ -58,6 +59,10 @@ class MessageKind(Enum):
     BRIDGE = auto()
     NOTE = auto()
 
+    # Aliases.
+    TOOL_RESULT = ANSWER
+    NOTICE = NOTE
+
 
 class AskedCall(NamedTuple):
     """A tool call that the model requested."""
@@ -67,20 +72,25 @@ class AskedCall(NamedTuple):
     arguments: Mapping[str, Any]
 
 
+RequestedCall = AskedCall
+
+
 @dataclass(slots=True)
 class Message(Generic[Item]):
     """A framework's message (`item`) with the metadata needed to order it."""
 
     kind: MessageKind
     item: Item
-    calls: Sequence[AskedCall] = ()
+    calls: Sequence[RequestedCall] = ()
     """For MODEL: the tool calls that require a result."""
     answers: str | None = None
     """For ANSWER: the tool_call_id that the result belongs to."""
+    tool_call_id = Alias[str | None]("answers")
     is_part: bool = False
     """Whether a following MODEL message continues this reply. Some frameworks use one item per call."""
     note: str = ""
     """For NOTE: its text. After `arrange_messages`, also the notice to append to a USER or ANSWER message."""
+    notice = Alias[str]("note")
 
 
 @dataclass(frozen=True)
@@ -99,7 +109,7 @@ def classify_text(kind: MessageKind, text: str) -> MessageKind:
     if text == CLOSING and kind is MessageKind.MODEL:
         return MessageKind.CLOSING
     if kind is MessageKind.USER and text.startswith(NOTICE_HEADER):
-        return MessageKind.NOTE
+        return MessageKind.NOTICE
     if text == BRIDGE and kind is MessageKind.MODEL:
         return MessageKind.BRIDGE
     return kind

@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import cached_property
 
 from epochfence.agents.history import text_turns
-from epochfence.agents.history.turn_digests import TextTurn
+from epochfence.agents.history.turn_digests import HistoryDigests
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.conversation_calls import count_seen_entries
@@ -33,7 +33,7 @@ class TextReceipts:
     """Serves one model request. `get_text_turn` hashes the history, or returns None if it has no user message."""
 
     def __init__(
-        self, call_log: CallLog, agent: str, conversation: str, get_text_turn: Callable[[], TextTurn | None]
+        self, call_log: CallLog, agent: str, conversation: str, get_text_turn: Callable[[], HistoryDigests | None]
     ) -> None:
         self._receipts = call_log.ledger(ledgers.receipts(agent, conversation))
         self._conversation = conversation
@@ -41,14 +41,14 @@ class TextReceipts:
         self._receipts_head: LedgerHead | None = None
 
     @cached_property
-    def _salted_turn(self) -> TextTurn | None:
+    def _salted_turn(self) -> HistoryDigests | None:
         """The history's digests, salted with the conversation's id like those in the receipts."""
-        text_turn = self._get_text_turn()
-        return None if text_turn is None else text_turn.with_salt(self._conversation)
+        history_digests = self._get_text_turn()
+        return None if history_digests is None else history_digests.with_salt(self._conversation)
 
-    def _salt_last_two_turns(self, text_turn: TextTurn) -> TextTurn:
+    def _salt_last_two_turns(self, history_digests: HistoryDigests) -> HistoryDigests:
         """Like `_salted_turn`, without the cost of hashing the whole history."""
-        return text_turn.trim_to_base().with_salt(self._conversation)
+        return history_digests.trim_to_base().with_salt(self._conversation)
 
     async def _read_newest_first(self, limit: int = _READ_LIMIT) -> list[TurnReceipt]:
         self._receipts_head = self._receipts_head or await self._receipts.fetch_head()
@@ -59,24 +59,24 @@ class TextReceipts:
 
     async def record_end(self, calls_head: LedgerHead | None, bookmark: str | None, reply: str | None) -> None:
         """Append a receipt even if there are no calls yet. It tells this turn from a summary of the chat."""
-        text_turn = self._get_text_turn()
-        if text_turn is None:
+        history_digests = self._get_text_turn()
+        if history_digests is None:
             return
         if reply is not None:
-            text_turn = text_turn.with_reply(reply)
-        receipt = self._salt_last_two_turns(text_turn).to_receipt(bookmark)
+            history_digests = history_digests.with_reply(reply)
+        receipt = self._salt_last_two_turns(history_digests).to_receipt(bookmark)
         if calls_head is not None and calls_head.incarnation is not None:  # the list of calls exists
             receipt = replace(receipt, end_bookmark=Bookmark(calls_head.count).format(calls_head))
         await self._receipts.append(receipt)
 
     async def find_bookmark(self) -> str | None:
         """Return the bookmark of the latest turn that has a reply in the history."""
-        text_turn = self._get_text_turn()
-        if text_turn is None or not text_turn.answered:  # no earlier turn has a reply
+        history_digests = self._get_text_turn()
+        if history_digests is None or not history_digests.answered:  # no earlier turn has a reply
             return None
         # Fast path: that turn usually has the newest receipt.
         for newest in await self._read_newest_first(limit=1):
-            if text_turns.directly_follows(self._salt_last_two_turns(text_turn), newest):
+            if text_turns.directly_follows(self._salt_last_two_turns(history_digests), newest):
                 return newest.bookmark
         assert self._salted_turn is not None
         receipt = text_turns.find_matching_receipt(self._salted_turn, await self._read_newest_first())

@@ -4,11 +4,11 @@ A turn is a user message and everything up to the model's final reply. Suppose t
 "Book seat 12", but the history that the application passes in has no such tool call. If the application saves only
 text, nothing is wrong. If it crashed before saving the turn, the call must be added back, or the model may book again.
 
-To tell these cases apart, each finished turn leaves a *receipt* in the log (`TextTurn.to_receipt`). It holds digests of
+To tell these cases apart, each finished turn leaves a *receipt* in the log. It holds digests of
 the turn's messages, and a *bookmark*: the position in the conversation's list of calls up to which the model has seen
 them. The receipt is written before the application saves the turn, so it does not prove that the turn was saved.
 
-A `TextTurn` is the hashed history, with one `Exchange` per turn. An exchange's `key` hashes all user messages up to it.
+A turn's `key` hashes all user messages up to it.
 A turn's `base` is the last answered exchange before it. Before a model request, `TextReceipts` calls, as needed:
 
 1. `find_matching_receipt`, unless the history carries a bookmark itself. It finds the history's latest saved turn,
@@ -24,12 +24,12 @@ take it for the answer to a new request.
 from collections.abc import Sequence
 from dataclasses import replace
 
-from epochfence.agents.history.turn_digests import Exchange, TextTurn, digests_conflict
+from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests, digests_conflict
 from epochfence.protocol.conventions.ledgers import TurnReceipt
 from epochfence.protocol.conventions.request_metadata import RequestMetadata
 
 
-def find_matching_receipt(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -> TurnReceipt | None:
+def find_matching_receipt(turn: HistoryDigests, newest_first: Sequence[TurnReceipt]) -> TurnReceipt | None:
     """Return the receipt of the latest answered exchange in the history that has one.
 
     A wrong match would hide lost calls behind its bookmark, so reject a receipt that may be from another turn.
@@ -47,7 +47,7 @@ def find_matching_receipt(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -
     return None
 
 
-def _list_candidates(exchange: Exchange, receipts: Sequence[TurnReceipt]) -> list[TurnReceipt]:
+def _list_candidates(exchange: TurnDigests, receipts: Sequence[TurnReceipt]) -> list[TurnReceipt]:
     """Match by key first. An application that drops old messages changes the keys, so also try the id and the text."""
     by_key = [receipt for receipt in receipts if _has_same_key(receipt, exchange)]
     by_id = [
@@ -59,11 +59,11 @@ def _list_candidates(exchange: Exchange, receipts: Sequence[TurnReceipt]) -> lis
     return by_key + by_id + by_text
 
 
-def _has_same_key(receipt: TurnReceipt, exchange: Exchange) -> bool:
+def _has_same_key(receipt: TurnReceipt, exchange: TurnDigests) -> bool:
     return receipt.turn_digest == exchange.key
 
 
-def _may_be_later_turn(receipt: TurnReceipt, exchange: Exchange, turn: TextTurn) -> bool:
+def _may_be_later_turn(receipt: TurnReceipt, exchange: TurnDigests, turn: HistoryDigests) -> bool:
     """Return whether the receipt's turn seems to have started after `exchange`, or after the whole saved history.
 
     Suppose the user says "Book another" twice, and the second turn is lost. Its receipt has the same text as the first
@@ -72,7 +72,7 @@ def _may_be_later_turn(receipt: TurnReceipt, exchange: Exchange, turn: TextTurn)
     return receipt.previous_turn_digest in (turn.base.key, exchange.key)
 
 
-def directly_follows(turn: TextTurn, newest: TurnReceipt) -> bool:
+def directly_follows(turn: HistoryDigests, newest: TurnReceipt) -> bool:
     """Return whether the turn's base matches the newest receipt, so that older receipts need not be read."""
     return (
         bool(newest.reply_digest)
@@ -81,31 +81,33 @@ def directly_follows(turn: TextTurn, newest: TurnReceipt) -> bool:
     )
 
 
-def build_revocation(turn: TextTurn, newest_first: Sequence[TurnReceipt], bookmark: str | None) -> TurnReceipt | None:
+def build_revocation(
+    turn: HistoryDigests, newest_first: Sequence[TurnReceipt], bookmark: str | None
+) -> TurnReceipt | None:
     """If the request repeats the newest receipt's turn, return a copy of that receipt with the history's `bookmark`.
 
     The original's bookmark covers calls that this history has lost. The caller appends the copy, so that later
     searches find it first and do not skip those calls.
     """
-    if newest_first and _has_same_key(newest_first[0], turn.request) and newest_first[0].bookmark != bookmark:
+    if newest_first and _has_same_key(newest_first[0], turn.current) and newest_first[0].bookmark != bookmark:
         return replace(newest_first[0], bookmark=bookmark)
     return None
 
 
-def find_last_finished(turn: TextTurn, newest_first: Sequence[TurnReceipt]) -> TurnReceipt | None:
+def find_last_finished(turn: HistoryDigests, newest_first: Sequence[TurnReceipt]) -> TurnReceipt | None:
     """Return the newest receipt, skipping provably lost attempts at the current request.
 
     Those attempts count as unfinished, so the retry takes over their calls instead of making them again.
     """
     lost_count = _count_lost_turns(turn.base, newest_first)
     for index, receipt in enumerate(newest_first):
-        is_lost_attempt = index < lost_count and _has_same_key(receipt, turn.request)
+        is_lost_attempt = index < lost_count and _has_same_key(receipt, turn.current)
         if not is_lost_attempt:
             return receipt
     return None
 
 
-def _count_lost_turns(last_exchange: Exchange, newest_first: Sequence[TurnReceipt]) -> int:
+def _count_lost_turns(last_exchange: TurnDigests, newest_first: Sequence[TurnReceipt]) -> int:
     """Count the most recent turns that are provably missing from a history ending in `last_exchange`.
 
     For a history that ends in A, these receipts prove that two turns were lost:
@@ -131,7 +133,7 @@ def _count_lost_turns(last_exchange: Exchange, newest_first: Sequence[TurnReceip
     return 0
 
 
-def _matches_only_earlier(last_exchange: Exchange, earlier: TurnReceipt, later: TurnReceipt) -> bool:
+def _matches_only_earlier(last_exchange: TurnDigests, earlier: TurnReceipt, later: TurnReceipt) -> bool:
     digests = [
         (last_exchange.text, earlier.text_digest, later.text_digest),
         (last_exchange.reply, earlier.reply_digest, later.reply_digest),
@@ -143,15 +145,15 @@ def _matches_only_earlier(last_exchange: Exchange, earlier: TurnReceipt, later: 
 
 
 def is_from_earlier_turn(
-    entry: RequestMetadata, turn: TextTurn, *, has_turn_ended: bool, has_older_bookmark: bool
+    entry: RequestMetadata, turn: HistoryDigests, *, has_turn_ended: bool, has_older_bookmark: bool
 ) -> bool:
     """Return whether a logged call, whose digests are in `entry`, belongs before the current turn.
 
     If a turn has ended since the call, the same text may be a new request. It counts as a replay of the old one only if
     the message has the same id, or the history carries a bookmark from before the call.
     """
-    if entry.turn_digest != turn.request.key or digests_conflict(entry.attachments_digest, turn.request.attachments):
+    if entry.turn_digest != turn.current.key or digests_conflict(entry.attachments_digest, turn.current.attachments):
         return True
-    has_same_id = entry.message_digest == turn.request.message_id
+    has_same_id = entry.message_digest == turn.current.message_id
     is_replay = has_older_bookmark or has_same_id
     return has_turn_ended and not is_replay

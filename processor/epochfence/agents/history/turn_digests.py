@@ -1,10 +1,10 @@
 """Identify the turns of a chat history by hashing its text, for applications that supply no turn ids.
 
-A turn is a user message and everything up to the model's final reply. Before each model request, `build_text_turn`
-reduces every turn to an `Exchange` of digests, so that the log never holds the text:
+A turn is a user message and everything up to the model's final reply. Before each model request, `hash_history`
+reduces every turn to its `TurnDigests`, so that the log never holds the text:
 
-    user: "Find a flight"   model: "LH 400"     `base`: the last exchange with a reply, before the request
-    user: "Book seat 12"                        `request`: the current exchange
+    user: "Find a flight"   model: "LH 400"     `base`: the last turn with a reply, before the current one
+    user: "Book seat 12"                        `current`: the current turn
 
 When the turn ends, its digests are logged as a *receipt*. `text_turns` compares later histories with the
 receipts, to detect a turn that the application lost in a crash.
@@ -23,7 +23,7 @@ from epochfence.protocol.conventions.ledgers import TurnReceipt
 from epochfence.protocol.conventions.request_metadata import build_digest_metadata
 
 
-class Exchange(NamedTuple):
+class TurnDigests(NamedTuple):
     """Digests of one user message and the model's response. A missing part has an empty digest."""
 
     key: str
@@ -41,69 +41,69 @@ class Exchange(NamedTuple):
 
 
 @dataclass(frozen=True)
-class TextTurn:
-    """Digests of a history's current turn. Apply `with_salt` before storing them or comparing them with the log."""
+class HistoryDigests:
+    """Digests of a history's turns. Apply `with_salt` before storing them or comparing them with the log."""
 
-    request: Exchange
-    answered: Sequence[Exchange]
-    """The earlier exchanges that have a model reply, oldest first."""
+    current: TurnDigests
+    answered: Sequence[TurnDigests]
+    """The earlier turns that have a model reply, oldest first."""
     is_unanswered: bool
-    """Whether the model has yet to reply to `request`."""
-    previous: Exchange | None = None
-    """The exchange before `request`, with or without a reply."""
+    """Whether the model has yet to reply to `current`."""
+    previous: TurnDigests | None = None
+    """The turn before `current`, with or without a reply."""
 
-    def with_reply(self, text: str) -> "TextTurn":
-        return replace(self, request=self.request._replace(reply=_digest_or_empty(text)))
+    def with_reply(self, text: str) -> "HistoryDigests":
+        return replace(self, current=self.current._replace(reply=_digest_or_empty(text)))
 
-    def with_salt(self, conversation: str) -> "TextTurn":
+    def with_salt(self, conversation: str) -> "HistoryDigests":
         """Return a copy with shortened digests that are specific to this conversation."""
 
         def salt(digest: str) -> str:
             return digest and _digest(f"{conversation}\n{digest}")[:8]
 
-        request, *answered = (Exchange(*map(salt, exchange)) for exchange in (self.request, *self.answered))
-        previous = self.previous and Exchange(*map(salt, self.previous))
-        return TextTurn(request, answered, self.is_unanswered, previous)
+        current, *answered = (TurnDigests(*map(salt, exchange)) for exchange in (self.current, *self.answered))
+        previous = self.previous and TurnDigests(*map(salt, self.previous))
+        return HistoryDigests(current, answered, self.is_unanswered, previous)
 
-    def trim_to_base(self) -> "TextTurn":
-        """Keep only the last answered exchange, which is all that a receipt needs."""
+    def trim_to_base(self) -> "HistoryDigests":
+        """Keep only the last answered turn, which is all that a receipt needs."""
         return replace(self, answered=self.answered[-1:])
 
     def to_fields(self) -> dict[str, str]:
         """Return the digests to log with each call of this turn."""
-        return build_digest_metadata(self.request.key, self.request.message_id, self.request.attachments)
+        return build_digest_metadata(self.current.key, self.current.message_id, self.current.attachments)
 
     def to_receipt(self, bookmark: str | None) -> TurnReceipt:
         """Build the turn's receipt. `bookmark` is the log position that its last model request reflected."""
         return TurnReceipt(
-            turn_digest=self.request.key,
-            text_digest=self.request.text,
+            turn_digest=self.current.key,
+            text_digest=self.current.text,
             previous_turn_digest=self.base.key,
             bookmark=bookmark,
-            reply_digest=self.request.reply,
-            tool_call_digest=self.request.tool_call,
+            reply_digest=self.current.reply,
+            tool_call_digest=self.current.tool_call,
             previous_reply_digest=self.base.reply,
-            attachments_digest=self.request.attachments,
-            message_id_digest=self.request.message_id,
+            attachments_digest=self.current.attachments,
+            message_id_digest=self.current.message_id,
         )
 
     @property
-    def base(self) -> Exchange:
-        """The last answered exchange before the request: where the history ended when this turn started."""
-        return self.answered[-1] if self.answered else Exchange("", "")
+    def base(self) -> TurnDigests:
+        """The last answered turn before the current one: where the history ended when this turn started."""
+        return self.answered[-1] if self.answered else TurnDigests("", "")
 
     @property
-    def last_retained(self) -> Exchange:
-        """The last exchange to keep when rolling back to this history. An unanswered request will be rerun."""
+    def last_retained(self) -> TurnDigests:
+        """The last turn to keep when rolling back to this history. An unanswered request will be rerun."""
         if self.is_unanswered:
             return self.previous or self.base
-        return self.request
+        return self.current
 
 
-class _LazyExchanges(Sequence[Exchange]):
-    """Hashes exchanges on access. Normally only the most recent ones are read."""
+class _LazyTurnDigests(Sequence[TurnDigests]):
+    """Hashes turns on access. Normally only the most recent ones are read."""
 
-    def __init__(self, starts: Sequence[int], exchange_at: Callable[[int], Exchange]) -> None:
+    def __init__(self, starts: Sequence[int], exchange_at: Callable[[int], TurnDigests]) -> None:
         self._starts = starts
         self._exchange_at = exchange_at
 
@@ -116,7 +116,7 @@ class _LazyExchanges(Sequence[Exchange]):
         return self._exchange_at(self._starts[index])
 
 
-def build_text_turn(messages: Sequence[Message[Item]], content: ContentReader[Item]) -> TextTurn | None:
+def hash_history(messages: Sequence[Message[Item]], content: ContentReader[Item]) -> HistoryDigests | None:
     """Return the digests of the current turn, or None if there is no user message."""
     kinds = [message.kind for message in messages]
     starts = [index for index, kind in enumerate(kinds) if kind is MessageKind.USER]
@@ -145,9 +145,9 @@ def build_text_turn(messages: Sequence[Message[Item]], content: ContentReader[It
             previous_turn_start = prior_start
 
     @cache
-    def exchange_at(start: int) -> Exchange:
+    def exchange_at(start: int) -> TurnDigests:
         reply, tool_call_id = _find_response(messages[start + 1 : ends[start]])
-        return Exchange(
+        return TurnDigests(
             key=keys[start],
             text=text_digests[start],
             reply="" if reply is None else _digest_or_empty(content.text(reply.item)),
@@ -156,9 +156,9 @@ def build_text_turn(messages: Sequence[Message[Item]], content: ContentReader[It
             attachments=attachments_at(start),
         )
 
-    return TextTurn(
-        request=exchange_at(starts[-1]),
-        answered=_LazyExchanges(list(filter(has_reply, starts[:-1])), exchange_at),
+    return HistoryDigests(
+        current=exchange_at(starts[-1]),
+        answered=_LazyTurnDigests(list(filter(has_reply, starts[:-1])), exchange_at),
         is_unanswered=not has_reply(starts[-1]),
         previous=None if previous_turn_start is None else exchange_at(previous_turn_start),
     )
@@ -171,8 +171,8 @@ def _find_response(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | N
     for message in messages:
         if message.kind is MessageKind.MODEL:
             reply = message
-        elif message.kind is MessageKind.ANSWER:  # a tool result
-            tool_call_id = message.answers
+        elif message.kind is MessageKind.TOOL_RESULT:
+            tool_call_id = message.tool_call_id
     return reply, tool_call_id
 
 

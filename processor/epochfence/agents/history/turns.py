@@ -5,7 +5,7 @@ answers it, but it must not pass for the answer to a new request. So adapters ca
 `find_current_turn`, and each call is logged with its turn (`Turn.to_fields`). A retry is recognized by:
 
 - Two ids, if the application *declares* them: `turn`, and `after`, the last turn it has stored.
-- Otherwise, digests of the text (`TextTurn`). The framework's message id, if any, only names the turn for rollbacks,
+- Otherwise, digests of the text. The framework's message id, if any, only names the turn for rollbacks,
   because a resent message gets a new id, and an edited one may keep the old one.
 """
 
@@ -15,7 +15,7 @@ from functools import cache, partial
 from typing import Any, Self
 
 from epochfence.agents.history.rules import ContentReader, Item, Message, MessageKind
-from epochfence.agents.history.turn_digests import TextTurn, build_text_turn
+from epochfence.agents.history.turn_digests import HistoryDigests, hash_history
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.turn_order import TurnId, hash_turn_id, validate_turn_id
 from epochfence.errors import UsageError, require_type
@@ -111,7 +111,7 @@ class Turn:
     ids: TurnIds | None
     is_unanswered: bool = False
     """Whether the model has yet to reply to the user message. Only then may lost calls be put before it."""
-    texts: Callable[[], TextTurn | None] = lambda: None
+    texts: Callable[[], HistoryDigests | None] = lambda: None
     """Computes the text digests. Lazy, because it reads the entire history."""
     has_restored_calls: bool = False
     """Whether lost calls have already been put back into the history after the user message."""
@@ -130,12 +130,12 @@ class Turn:
         """Return what to log with each call: the turn's id and, unless declared, digests of the user message."""
         turn_id = None if self.ids is None else hash_turn_id(conversation, self.ids.turn)
         fields = build_turn_metadata(turn_id, is_declared=self.is_declared)
-        if not self.is_declared and (text_turn := self.texts()):
-            fields |= text_turn.trim_to_base().with_salt(conversation).to_fields()
+        if not self.is_declared and (history_digests := self.texts()):
+            fields |= history_digests.trim_to_base().with_salt(conversation).to_fields()
         return fields
 
 
-def turn_of(
+def identify_turn(
     messages: Iterable[tuple[MessageKind, str]],
     *,
     turn: TurnId | None = None,
@@ -153,13 +153,17 @@ def turn_of(
 def find_current_turn(
     messages: Sequence[Message[Item]], content: ContentReader[Item], ids: TurnIds | None = None
 ) -> Turn | None:
-    """Like `turn_of`, for wrapped messages."""
+    """Like `identify_turn`, for wrapped messages."""
     later_kinds = set[MessageKind]()
     for message in reversed(messages):
         if message.kind is MessageKind.USER:
-            get_text_turn = cache(partial(build_text_turn, messages, content))
+            get_text_turn = cache(partial(hash_history, messages, content))
             is_unanswered = MessageKind.MODEL not in later_kinds
             return Turn(ids, is_unanswered, get_text_turn, has_restored_calls=MessageKind.RESTORED in later_kinds)
         later_kinds.add(message.kind)
     # There may be no user message if the provider stores the history. Only declared ids work without its text.
     return Turn(ids) if ids is not None and ids.is_declared else None
+
+
+# Released names.
+turn_of = identify_turn

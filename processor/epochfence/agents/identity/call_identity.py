@@ -7,7 +7,7 @@ same call_id. Before each one, `fenced_call` asks `resolve_identity`, which uses
 2. `_identify_by_model_call`: the id of the model's tool call.
 3. `_identify_by_step`: the call's position in the enclosing *step*, a block such as `fence.step` that is retried whole.
 
-A deploy between the crash and the retry may rename the tool (`tool.was`), change its parameters or upgrade epochfence.
+A deploy between the crash and the retry may rename the tool, change its parameters or upgrade epochfence.
 So an identity also lists the ids that the call may have had before, and a `CallMatcher` recognizes its old arguments.
 """
 
@@ -23,7 +23,7 @@ from epochfence.agents.identity.instance_tags import get_identifying_attributes,
 from epochfence.agents.identity.key_text import format_key, list_former_key_texts
 from epochfence.agents.legacy.identities import is_older_than_0_4_0, list_legacy_key_texts
 from epochfence.agents.scope import call_sites
-from epochfence.agents.scope.call_sites import CallSite, ModelCall
+from epochfence.agents.scope.call_sites import CallSite, ModelToolCall
 from epochfence.agents.tool_options import UNSET, ArgumentsCallback, FenceInterface
 from epochfence.agents.values.arguments import CallArguments, CallbackArguments
 from epochfence.agents.values.stored_arguments import INSTANCE_KEY
@@ -45,7 +45,7 @@ class _KeyIds(NamedTuple):
 
 
 def resolve_identity(
-    fence: FenceInterface, arguments: CallArguments, site: CallSite | None, model_call: ModelCall | None
+    fence: FenceInterface, arguments: CallArguments, site: CallSite | None, model_call: ModelToolCall | None
 ) -> Identity:
     """Return the call's identity, or raise UsageError if it has none.
 
@@ -59,7 +59,7 @@ def resolve_identity(
             f"{tool.name} is fenced, and an undo must not call it, because each run of an undo must reach the "
             "backend. Move its work into a function without @fenced, and call that from both"
         )
-    matcher = CallMatcher(arguments, [fence.in_log(name) for name in tool.was], fence.lacks_tool)
+    matcher = CallMatcher(arguments, [fence.qualify_name(name) for name in tool.former_names], fence.lacks_tool)
     try:
         if site is None:
             raise UsageError(
@@ -81,15 +81,15 @@ def get_call_fingerprint(arguments: CallArguments) -> str:
 
 
 def _identify_by_model_call(
-    arguments: CallArguments, site: CallSite, model_call: ModelCall, matcher: CallMatcher
+    arguments: CallArguments, site: CallSite, model_call: ModelToolCall, matcher: CallMatcher
 ) -> Identity:
     # If an enclosing tool was undone and runs again, its calls must run again too. A salt then gives them new ids.
     call_id = site.apply_salt(model_call.identity()).call_id
     former_ids = []
-    if model_call.earlier is not None and not site.salt:
-        former_ids = [identity.call_id for identity in model_call.earlier()]
+    if model_call.legacy_identities is not None and not site.salt:
+        former_ids = [identity.call_id for identity in model_call.legacy_identities()]
     changed_id = None  # the fallback if `call_id` exists with other arguments; without one, that is an error
-    if not model_call.refuse_changes:
+    if not model_call.rejects_changed_arguments:
         changed_id = call_ids.for_business_key("changed", call_id, arguments.name_in_log, arguments.digest)
     return Identity(
         call_id,
@@ -142,9 +142,9 @@ def _identify_by_key(
     arguments: CallArguments,
     key_function: ArgumentsCallback,
     site: CallSite | None,
-    model_call: ModelCall | None,
+    model_call: ModelToolCall | None,
 ) -> Key:
-    former_names = [fence.in_log(name) for name in arguments.tool.was]
+    former_names = [fence.qualify_name(name) for name in arguments.tool.former_names]
     ids = _derive_key_ids(arguments, key_function, former_names, model_call)
     step = ""
     if site is not None and model_call is None:
@@ -171,7 +171,7 @@ def warn_key_conflict(tool: str, conflict: KeyConflict) -> None:
 
 
 def list_key_call_ids(
-    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], call: ModelCall | None
+    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], call: ModelToolCall | None
 ) -> list[str]:
     """Return a keyed call's call_id, followed by the ids it may have had before a deploy. Raises NoKeyError."""
     ids = _derive_key_ids(arguments, key_function, former_names, call)
@@ -179,7 +179,7 @@ def list_key_call_ids(
 
 
 def _derive_key_ids(
-    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], model_call: ModelCall | None
+    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], model_call: ModelToolCall | None
 ) -> _KeyIds:
     """An id is derived from the tool's name and the key's text, so combine every name with every past spelling."""
     secrets = arguments.hidden_texts
@@ -199,7 +199,9 @@ def _derive_key_ids(
     return _KeyIds(current, former, before_0_4_0=list(dict.fromkeys(legacy_ids)))
 
 
-def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelCall | None) -> list[Any]:
+def _compute_keys(
+    arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelToolCall | None
+) -> list[Any]:
     """Return the current key, then those for the arguments as older releases passed them. Raises NoKeyError."""
     keys = []
     cause = None
@@ -228,7 +230,7 @@ def _list_defaulted_parameters(arguments: CallArguments, key: Any) -> list[str]:
 
 
 def _legacy_raw_key_texts(
-    arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelCall | None, name: str
+    arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelToolCall | None, name: str
 ) -> list[str]:
     """An older release derived the key from the model's raw arguments."""
     if model_call is not None and model_call.was_unconverted:
@@ -238,7 +240,7 @@ def _legacy_raw_key_texts(
     return []
 
 
-def _legacy_argument_layouts(arguments: CallArguments, model_call: ModelCall | None) -> list[dict[str, Any]]:
+def _legacy_argument_layouts(arguments: CallArguments, model_call: ModelToolCall | None) -> list[dict[str, Any]]:
     layouts: list[dict[str, Any]] = []
     if arguments.tool.parameters.kwargs_name is not None:
         layouts.append(CallbackArguments(arguments.tool.with_defaults(arguments.passed), arguments.instance))

@@ -129,7 +129,7 @@ def _are_equivalent(arguments: CallArguments, name: str, current: Any, logged: A
     """Return whether two JSON values differ only because one was not validated, like "7" and 7."""
     if {type(current), type(logged)} == {int, str} and str(current) == str(logged):
         return True
-    codec = arguments.tool.forms.get(name)
+    codec = arguments.tool.codecs.get(name)
     # If the JSON is equal, the difference that the caller found is in the classes.
     if codec is None or current == logged:
         return False

@@ -61,7 +61,7 @@ def _must_start_immediately(site: call_sites.CallSite | None) -> bool:
     """Return True in a task spawned from a transaction block, which could exit while the call awaits its digests."""
     if site is None or site.transaction is None:
         return False
-    return get_running_future() is not site.transaction.future_of_block
+    return get_running_future() is not site.transaction.block_future
 
 
 def _get_order_lock() -> asyncio.Lock:

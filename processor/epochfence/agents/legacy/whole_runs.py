@@ -30,7 +30,7 @@ from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.identity.call_identity import NoKeyError
 from epochfence.agents.scope import call_sites
-from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelCall
+from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelToolCall
 from epochfence.agents.scope.model_calls import unwrap_result
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
 from epochfence.agents.tool_errors.stored_errors import format_error_for_model
@@ -201,7 +201,7 @@ class FrameworkExecution:
         if isinstance(response, ErrorAnswer):  # the framework reports a failure, although the function has run
             self.error = AnsweredWithError(str(response.answer))
             raise self.error
-        codec = self.tool.forms["return"]
+        codec = self.tool.codecs["return"]
         stored, _ = serialize_result(codec, self.returned)
         payload = stored | ({} if response is self.returned else {"answer": response})
         means_no_effect = self.tool.refused
@@ -267,7 +267,7 @@ class LegacyRunMixin(ABC):
 
     def unfenced_tool(self, identity: Callable[[], CallIdentity]) -> AbstractContextManager[None]:
         """Return a context manager for running an unfenced tool. Each fenced function inside is a separate call."""
-        return self._enter_model_call(ModelCall(identity, name=""))
+        return self._enter_model_call(ModelToolCall(identity, name=""))
 
     async def run(
         self,
@@ -280,7 +280,7 @@ class LegacyRunMixin(ABC):
         undo_if_cancelled: bool = False,
     ) -> Any:
         """Run `execute` at most once for the call, and return its result as JSON. See `around` for the options."""
-        call = ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
+        call = ModelToolCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
         with self._enter_model_call(call):
             return await self._run_execution(tool, arguments, execute, asks)
 
@@ -295,7 +295,7 @@ class LegacyRunMixin(ABC):
         undo_if_cancelled: bool = False,
     ) -> Any:
         """Blocking version of `run`."""
-        call = ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
+        call = ModelToolCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
         with self._enter_model_call(call):
             return self._run_execution_blocking(tool, arguments, execute, asks)
 
@@ -320,7 +320,7 @@ class LegacyRunMixin(ABC):
 
         return asyncio.run_coroutine_threadsafe(wait_until_written(), self._bridge.owner.loop)
 
-    def _enter_model_call(self, call: ModelCall) -> AbstractContextManager[None]:
+    def _enter_model_call(self, call: ModelToolCall) -> AbstractContextManager[None]:
         return call_sites.enter_site(call_sites.create_model_call_site(cast(FenceInterface, self), call))
 
     async def _run_execution(

@@ -40,6 +40,7 @@ from epochfence.protocol.conventions.request_metadata import (
     build_model_call_metadata,
     build_step_metadata,
 )
+from epochfence.system.attribute_alias import Alias, resolve_aliases
 from epochfence.system.usage_hints import explain_arguments
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -81,7 +82,7 @@ class ModelCall:
     - `conversation`: returns the conversation if it differs from the scope, or None if there is none.
     - `turn`: returns the turn in which the model made the call, as in `History.turn`.
     - `was_unconverted`: an older release passed `arguments` to the tool unconverted, and derived the key from them.
-    - `exclusive_run`: the agent run passed to `turn_of`, if only a conversation's newest run may start calls.
+    - `exclusive_run`: the current agent run, if only a conversation's newest run may start calls.
     """
 
     identity: Callable[[], CallIdentity]
@@ -90,14 +91,26 @@ class ModelCall:
     arguments: Mapping[str, Any] | None = None
     tool: FencedTool | None = None
     asks: tuple[type, ...] = ()
+    interrupt_types = Alias[tuple[type, ...]]("asks")
     undo_if_cancelled: bool = False
     refuse_changes: bool = False
+    rejects_changed_arguments = Alias[bool]("refuse_changes")
     rebuild: Callable[[Any], Any] | None = None
+    rebuild_result = Alias[Callable[[Any], Any] | None]("rebuild")
     earlier: Callable[[], Iterable[CallIdentity]] | None = None
+    legacy_identities = Alias[Callable[[], Iterable[CallIdentity]] | None]("earlier")
     conversation: Callable[[], str | None] | None = None
     turn: Callable[[], Turn | None] | None = None
     was_unconverted: bool = False
     exclusive_run: ExclusiveRun | None = None
+
+
+ModelToolCall = ModelCall
+
+
+def create_model_tool_call(*args: Any, **fields: Any) -> ModelToolCall:
+    """Like `ModelToolCall(...)`, but also accepts the aliases of its fields as keywords."""
+    return ModelToolCall(*args, **resolve_aliases(ModelToolCall, fields))
 
 
 @dataclass(frozen=True)
@@ -176,7 +189,7 @@ class EnclosedCall(Protocol):
 class RunningModelCall:
     """A model's tool call while its framework runs it."""
 
-    call: ModelCall
+    call: ModelToolCall
     fenced_calls: list[EnclosedCall] = field(default_factory=list)
     fatal_error: FenceAwayError | SupersededError | None = None
     """An error that must stop the agent, even if a tool or a sub-agent has caught it."""
@@ -439,7 +452,7 @@ def enter_step(
         open_block.close()
 
 
-def create_model_call_site(fence: FenceInterface, call: ModelCall) -> CallSite:
+def create_model_call_site(fence: FenceInterface, call: ModelToolCall) -> CallSite:
     """Create the site for a model's tool call. Sub-agents inherit the outermost call's conversation."""
     parent_site = get_parent_site()
     parent_calls = () if parent_site is None else parent_site.model_calls
@@ -516,7 +529,7 @@ def current_conversation() -> str | None:
     return None if site is None else site.conversation()
 
 
-def current_model_call() -> ModelCall | None:
+def current_model_call() -> ModelToolCall | None:
     """Return the innermost enclosing model tool call, or None."""
     site = get_current_site()
     if site is not None and site.model_calls:

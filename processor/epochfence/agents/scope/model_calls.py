@@ -17,7 +17,7 @@ def unwrap_result(result: Any) -> Any:
 def find_undelivered_calls(model_call: RunningModelCall, result: Any, error: Exception | None) -> list[EnclosedCall]:
     """Return the calls to roll back because the model will not get their results. Also sets `has_failed`."""
     # A fatal error ends the whole run, and an `asks` error only pauses it for user input.
-    if model_call.fatal_error is not None or isinstance(error, model_call.call.asks):
+    if model_call.fatal_error is not None or isinstance(error, model_call.call.interrupt_types):
         return []
     model_call.has_failed = error is not None or isinstance(result, ErrorAnswer)
     last_direct = [call for call in model_call.fenced_calls if call.is_direct][-1:]

@@ -99,7 +99,7 @@ class TransactionBlock:
         own_call = self._transaction.outer
         assert own_call is not None
         self.call_id = own_call.call_id
-        self._transaction.future_of_block = get_running_future()
+        self._transaction.block_future = get_running_future()
         site = call_sites.create_transaction_site(self._fence, self._transaction, parent_site)
         covers_consumer = self._covers_reader is True
         block = Block(frame, covers_consumer=covers_consumer, is_declared=covers_consumer)
@@ -147,7 +147,7 @@ class TransactionBlock:
         self._open_block.close()
         self._checks.on_exit(self._open_block.block, self._transaction, error)
         # Break the reference cycle through the task's exception.
-        self._transaction.future_of_block = None
+        self._transaction.block_future = None
         del self._bridge.unscoped_calls[self]
 
     def _finish_replay(self, error: BaseException | None) -> None:
