@@ -26,7 +26,8 @@ from epochfence.protocol.conventions.relations import UNDO_PREFIX, is_undo, to_u
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status, Verdict
 from epochfence.stories.call_view import CallView
-from epochfence.stories.sentences import format_group_reason, matches_tool_name
+from epochfence.stories.group_reasons import format_group_reason
+from epochfence.stories.sentences import matches_tool_name
 from epochfence.stories.states import State
 
 _BATCH_SIZE = 2_000

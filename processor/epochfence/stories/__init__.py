@@ -3,9 +3,9 @@
 A `Story.sentence` may read: "book timed out after 5 s and succeeded 2 s later. It is undone."
 
 - State: `call_data` holds what is known about one call, including one of the seven `states`. `call_view` folds
-  decisions into it. `dispatches` and `progress` track the work that clients still have to do.
-- Text: `story` extends that view with `sentences`, suggested `commands`, decoded `bodies` and the `backend_uuid`, for
-  the CLI, web pages and alerts. `causes` groups escalated calls, and `resolutions` says who closed one.
+  decisions into it, using `tool_results` and `undo_results`. `dispatches` and `progress` track outstanding work.
+- Text: `story` extends that view with `sentences`, a `narrative`, suggested `commands`, decoded `bodies` and the
+  `backend_uuid`. `group_reasons` and `causes` group similar calls, and `resolutions` says who closed one.
 - Diagnostics: `rejections` finds misconfigured senders, and `repeated_undos` undos that ran twice. `probe_report` holds
   the results of testing a tool and its undo.
 """

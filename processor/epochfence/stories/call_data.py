@@ -1,4 +1,4 @@
-"""What is known about one tool call and its *answer* (what the tool returned), for alerts and audit reports.
+"""What is known about one tool call, for alerts and audit reports.
 
 The log has a series of decisions about each call. The subclass `CallView` reads them and fills in these fields. For a
 booking that times out:
@@ -6,23 +6,18 @@ booking that times out:
 | what happens            | `state`      | fields that are set                        |
 |-------------------------|--------------|--------------------------------------------|
 | the call opens          | RUNNING      | `tool`, `arguments`, `opened_at_ms`        |
-| it is given up          | BEING_UNDONE | `given_up_at_ms`, `given_up_by`            |
-| its answer arrives late | BEING_UNDONE | `answer`, `answered_at_ms`, `tool_outcome` |
+| it is aborted           | BEING_UNDONE | `aborted_at_ms`, `abort_cause`             |
+| its result arrives late | BEING_UNDONE | `answer`, `answered_at_ms`, `tool_outcome` |
 | its undo fails once     | BEING_UNDONE | `undo_failures`, `undo_error`              |
 | its undo succeeds       | UNDONE       | `closed_by`                                |
 
-A given-up call can also end as KEPT, with its effect left in place. Either a person (`Closer.PERSON`) chooses that,
-or the agent's runtime (`Closer.AGENT`) accepts a late success, which it does for tools with `in_doubt="finish"`.
+An aborted call ends as KEPT instead if an operator or the agent decides to leave its effect in place.
 
-A slow booking can also go through after its undo has closed the call. If the processor requests no second undo, it
-only *reports* that effect, and a person must act.
-
-A call that has succeeded is rolled back by a second call, with its own `CallData`. `with_undo` merges the two.
-
-The fields' names and order are fixed, because the public subclass `Story` exposes them.
+The fields' names and order are public API. Where an `Alias` follows a field, the code uses that clearer name.
 """
 
 from dataclasses import KW_ONLY, dataclass, field, replace
+from enum import StrEnum
 from typing import Any, ClassVar, Self
 
 from epochfence.protocol.conventions import relations
@@ -35,12 +30,21 @@ from epochfence.stories.states import State, state_after_rollback
 from epochfence.system.attribute_alias import Alias
 
 
+class AbortCause(StrEnum):
+    TIMEOUT = "timeout"
+    WATCHDOG = "watchdog"  # the processor timed the call out, because its client did not
+    CANCELLED = "cancelled"
+    OPERATOR = "operator"
+    ERROR = "error"  # the tool raised, so its outcome is unknown
+    ROLLBACK = "request"  # the call succeeded, and its undo was requested later
+
+
 @dataclass(slots=True)
 class CallData:
     """The state of one call. Times are broker timestamps in ms."""
 
     KEEPS_BODIES: ClassVar[bool] = False
-    """Whether to store `arguments` and `answer`, which may be large. Only the `Story` subclass does."""
+    """Whether to store `arguments` and `answer`, which may be large."""
 
     call_id: str
     incarnation: int | None = None
@@ -51,7 +55,7 @@ class CallData:
     """From the ToolCall. Decisions do not repeat them."""
     arguments: bytes | None = None
     answer: bytes | None = None
-    """The payload of the tool's answer, even if it arrived late."""
+    """The payload of the tool's result, even if it arrived late."""
     idempotency_key: str = ""
     timeout_ms: int | None = None
     opened_at_ms: int | None = None
@@ -60,10 +64,10 @@ class CallData:
     given_up_at_ms: int | None = None
     aborted_at_ms = Alias[int | None]("given_up_at_ms")
     given_up_by: str | None = None
-    """`timeout`, `watchdog`, `cancelled`, `operator`, `error`, or `request` for a rollback."""
+    """The value of an `AbortCause`."""
     abort_cause = Alias[str | None]("given_up_by")
     tool_outcome: Outcome | None = None
-    """SUCCESS or FAILURE if the tool sent an answer, on time or late. UNKNOWN if it raised."""
+    """SUCCESS or FAILURE if the tool returned, on time or late. UNKNOWN if it raised."""
     answered_at_ms: int | None = None
     tool_error: str | None = None
     undo_failures: int = 0
@@ -72,18 +76,18 @@ class CallData:
     has_undo: bool = True
     """False if the ToolCall or the process that runs undos says that the tool has no undo."""
     is_reported: bool = False
-    """Whether there is a reported effect for which no undo has been requested yet."""
+    """Whether the tool may have taken effect after the call closed, with no undo dispatched for that yet."""
     has_unhandled_effect = Alias[bool]("is_reported")
     is_only_flagged: bool = False
-    """Whether a reported effect must be undone by hand, because the call was decided under the first protocol rules."""
+    """Whether no undo can be dispatched for that effect, because the processor dropped the arguments."""
     needs_manual_undo = Alias[bool]("is_only_flagged")
     resolved_by: str | None = None
-    """The unverified name that a person gave with `resolve --done` or `--keep`."""
+    """The unverified name of the operator who closed the call with `epochfence resolve`."""
     operator_name = Alias[str | None]("resolved_by")
     note: str | None = None
-    """That person's comment."""
+    """That operator's comment."""
     undo_call_id: str | None = None
-    """The call that rolls back this successful call."""
+    """A successful call is rolled back by a second call, with this id. `with_undo` merges the two."""
     holds_up_others: bool = False
     """Whether its undo is part of a sequence (a rollback, or a parent's undo), so that others wait for it."""
     blocks_other_undos = Alias[bool]("holds_up_others")
@@ -103,9 +107,9 @@ class CallData:
     status: Status | None = None
     """The processor's own status of the call. `state` is the interpretation for users."""
     live_epoch: int = 0
-    """A counter that rises when an attempt is abandoned. Answers from earlier epochs are rejected as late."""
+    """A counter that rises when an attempt is abandoned. Results from earlier epochs are rejected as late."""
     unsettled: bool = False
-    """Whether the effect of such a late answer still awaits its undo."""
+    """Whether the effect of such a late result still awaits its undo."""
 
     @property
     def conversation(self) -> str | None:
@@ -127,26 +131,13 @@ class CallData:
         """When the call opened or, if that was not seen, when its state last changed."""
         return self.changed_at_ms if self.opened_at_ms is None else self.opened_at_ms
 
-    # ---- the tool and its answer -------------------------------------------------------------------------------------
+    # ---- the tool's outcome ------------------------------------------------------------------------------------------
 
     did_not_start: bool = False
-    is_finishing: bool = False
-    """Whether the runtime is to complete the call after a timeout (`in_doubt="finish"`) instead of undoing it."""
-    uses_forward_recovery = Alias[bool]("is_finishing")
-    answer_source: FinishedBy | None = None
-    """How a success was obtained after the outcome had been unknown."""
-    recovery_source = Alias[FinishedBy | None]("answer_source")
-    is_resent: bool = False
-    """Whether the successful attempt was sent because a lookup had found no effect."""
-    is_finished: bool = False
-    """Whether the runtime accepted that success as the call's answer."""
-    is_recovered = Alias[bool]("is_finished")
-    kept_answer_seq: int | None = None
-    """If the runtime kept the call, the `seq` of the decision whose `dispatch.evidence` holds the answer."""
 
     @property
     def executes_tool(self) -> bool:
-        """False for an undo, a transaction and a rollback. They send no request of their own."""
+        """False for an undo, a transaction and a rollback, which are logged as calls but only act on other calls."""
         return not relations.is_undo(self.call_id) and relations.get_block_kind(self.call_id, self.tool) is None
 
     @property
@@ -156,22 +147,38 @@ class CallData:
 
     @property
     def is_outcome_unverified(self) -> bool:
-        """Whether the tool's outcome is unknown and no person has resolved the call."""
+        """Whether the tool's outcome is unknown and no operator has resolved the call."""
         return not self.has_definite_outcome and self.closed_by is not Closer.PERSON
 
     @property
+    def has_accepted_success(self) -> bool:
+        """Whether the call counts as successful, so that it has an effect that can be rolled back."""
+        return self.state is State.DONE or self.kept_by is Closer.AGENT
+
+    # ---- forward recovery --------------------------------------------------------------------------------------------
+    # A tool can opt to have the agent obtain its result after a timeout, instead of running its undo.
+
+    is_finishing: bool = False
+    uses_forward_recovery = Alias[bool]("is_finishing")
+    answer_source: FinishedBy | None = None
+    """Where the success came from: a late result, a retry, or a lookup in the backend."""
+    recovery_source = Alias[FinishedBy | None]("answer_source")
+    is_resent: bool = False
+    """Whether the successful attempt was sent because a lookup had found no effect."""
+    is_finished: bool = False
+    """Whether the agent accepted that success as the call's result."""
+    is_recovered = Alias[bool]("is_finished")
+    kept_answer_seq: int | None = None
+    """If the agent kept the call, the `seq` of the decision that holds its result."""
+
+    @property
     def is_recovering(self) -> bool:
-        """Whether the caller has stopped waiting, but the runtime is still waiting for the answer."""
+        """Whether the caller has stopped waiting, but the agent is still trying to obtain the result."""
         return self.state is State.RUNNING and self.status is not Status.INFLIGHT and self.uses_forward_recovery
 
     @property
-    def has_accepted_success(self) -> bool:
-        """Whether the call has an answer, and an effect that can be rolled back."""
-        return self.state is State.DONE or self.kept_by is Closer.AGENT
-
-    @property
     def recovered_by(self) -> FinishedBy | None:
-        """How `in_doubt="finish"` obtained the answer. None if it has not, or if the tool returned in time."""
+        """How forward recovery obtained the result. None if it has not, or if the tool returned in time."""
         if not self.is_recovered:
             return None
         return self.recovery_source or FinishedBy.LATE_ANSWER
@@ -179,21 +186,21 @@ class CallData:
     # ---- the undo ----------------------------------------------------------------------------------------------------
 
     given_up_why: str | None = None
-    """Why the call was first given up, in text that is safe to show to a model."""
+    """Why the call was first aborted, in text that is safe to show to a model."""
     abort_reason = Alias[str | None]("given_up_why")
     undo_failure: UndoFailure | None = None
     """The kind of the undo's latest failure."""
     undo_failed_at_ms: int | None = field(default=None, metadata={"exclude": True})
     """When the undo last failed. `exclude` keeps it out of the file in which calls are saved for publishing."""
     closed_by: Closer | None = None
-    """Who closed the given-up call: its undo, a person or the runtime. Reset when a new epoch starts."""
+    """Who closed the aborted call: its undo, an operator (PERSON) or the agent. Reset when a new epoch starts."""
     has_needed_a_person: bool = False
-    """Whether the call was escalated to a person since it opened, or since a late effect reopened it."""
+    """Whether it has been in NEEDS_A_PERSON since it opened, or since a late effect reopened it."""
     was_escalated = Alias[bool]("has_needed_a_person")
 
     @property
     def kept_by(self) -> Closer | None:
-        """PERSON or FENCE if the call is kept. Otherwise None."""
+        """PERSON or AGENT if the call is kept. Otherwise None."""
         if self.state is not State.KEPT:
             return None
         return self.closed_by or Closer.PERSON
@@ -210,17 +217,18 @@ class CallData:
         """False if the tool has no undo, or the only remaining effect belongs to a nested call without one."""
         return self.has_undo and self.undo_failure is not UndoFailure.INNER_NO_UNDO
 
-    # ---- an effect that is reported after the call has closed --------------------------------------------------------
+    # ---- an effect after the call has closed -------------------------------------------------------------------------
+    # For example, a slow booking goes through after its undo has found nothing to cancel.
 
     reported_in_epoch: int | None = None
-    """The live epoch at the latest report. Cleared when an undo in a later epoch succeeds."""
+    """The live epoch when the effect became known. Cleared when an undo in a later epoch succeeds."""
     unhandled_effect_epoch = Alias[int | None]("reported_in_epoch")
     was_not_final: bool = False
-    """Whether a success was reported after an undo had closed the call."""
     succeeded_after_undo = Alias[bool]("was_not_final")
     has_arguments: bool = False
+    """Whether the latest dispatch carried arguments, even if they are not stored here."""
     lost_arguments: bool = False
-    """Whether the processor dropped the arguments, which an undo needs, on closing the call. Its first rules did."""
+    """Whether the processor dropped them on closing the call, as version 1 of its rules does. An undo needs them."""
 
     # ---- unpickling, matching and merging ----------------------------------------------------------------------------
 
@@ -257,7 +265,7 @@ class CallData:
             state=state_after_rollback(undo.state),
             changed_at_ms=undo.changed_at_ms,
             given_up_at_ms=undo.opened_at_ms,
-            given_up_by="request",
+            given_up_by=AbortCause.ROLLBACK.value,
             undo_failures=undo.undo_failures,
             undo_error=undo.undo_error,
             undo_failure=undo.undo_failure,

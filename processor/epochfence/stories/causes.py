@@ -8,7 +8,7 @@ import re
 from hashlib import sha256
 
 from epochfence.stories.call_view import CallView
-from epochfence.stories.sentences import format_group_reason
+from epochfence.stories.group_reasons import format_group_reason
 
 _ERROR_CLASS = re.compile(r"([A-Z][A-Za-z]{0,50}[a-z]|[A-Za-z_]\w{0,50}(?:Error|Exception))(?:$|[:, ])", re.ASCII)
 """Matches an exception name at the start of an undo's error. Strict, because the text could start with an id."""

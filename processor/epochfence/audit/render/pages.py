@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 from epochfence.audit.render.messages import format_dispatch, truncate
 from epochfence.audit.render.sections import iter_summary_fields
 from epochfence.audit.time_ranges import format_duration, format_timestamp
-from epochfence.stories import State, bodies, causes, commands, sentences
+from epochfence.stories import State, bodies, causes, commands, narrative
 from epochfence.text.printable import printable
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ def _get_environment() -> Environment:
         lines=_format_body_lines,
         next_steps=commands.suggest_commands,
         dispatch_text=format_dispatch,
-        rounded_duration=sentences.format_rounded_duration,
+        rounded_duration=narrative.format_rounded_duration,
         ellipsize=truncate,
         thousands="{:,}".format,
         timestamp=format_timestamp,
@@ -99,7 +99,7 @@ def _format_age(ms: int) -> str:
         return "< 1 min"
     if ms < 120_000:
         return "1 min"
-    return sentences.format_rounded_duration(ms - ms % 60_000)
+    return narrative.format_rounded_duration(ms - ms % 60_000)
 
 
 def _format_body_lines(value: Any) -> list[str]:

@@ -1,0 +1,223 @@
+"""Tells an operator what happened to a tool call, claiming only what the log proves.
+
+The text follows the tool's name and has four parts, each "" if it does not apply:
+
+    _describe_tool            timed out after 5 s and has not answered.
+    _describe_undo            The undo has failed 3 times.
+    _describe_effect          An effect may stand.
+    _describe_related_calls   Earlier calls that are taken back with it wait for this undo.
+
+A call is RUNNING, and then DONE, FAILED or aborted. An aborted call is BEING_UNDONE, and then UNDONE, KEPT (its effect
+stays) or NEEDS_A_PERSON. With *forward recovery*, the agent ("the fence" in the texts) tries to obtain the result
+instead of undoing the call. If that succeeds, the call ends as DONE or KEPT.
+"""
+
+from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.relations import ROLLBACK, get_block_kind, is_undo
+from epochfence.protocol.conventions.resolutions import Closer
+from epochfence.protocol.vocabulary import Outcome
+from epochfence.stories.call_data import AbortCause
+from epochfence.stories.call_view import CallView
+from epochfence.stories.states import State
+from epochfence.text.printable import printable
+
+LATE_VERB_BY_OUTCOME = {Outcome.SUCCESS: "succeeded", Outcome.FAILURE: "failed without an effect"}
+_TEXT_BY_PARENT_STATE = {
+    State.BEING_UNDONE: "The call around it is being undone, and its own undo has not begun.",
+    State.NEEDS_A_PERSON: "The call around it needs a person.",
+}
+_TEXT_BY_BLOCK_STATE = {  # a block is a transaction or rollback, which only groups other calls
+    State.BEING_UNDONE: "Its calls are being undone.",
+    State.UNDONE: "It has ended. Each of its calls has an outcome of its own.",
+    State.NEEDS_A_PERSON: "The effect of one of its calls may stand.",
+}
+_TEXT_BY_RESULT_SOURCE = {
+    FinishedBy.LATE_ANSWER: "its late answer",
+    FinishedBy.ANOTHER_TRY: "another try",
+    FinishedBy.LOOKUP: "the answer that its lookup found",
+}
+
+
+def describe_history(view: CallView) -> str:
+    parts = (_describe_tool(view), _describe_undo(view), _describe_effect(view), _describe_related_calls(view))
+    return " ".join(filter(None, parts))
+
+
+def is_rolled_back_success(view: CallView) -> bool:
+    """A success is rolled back by a separate undo call. The view may be of either of the two."""
+    return view.abort_cause == AbortCause.ROLLBACK or is_undo(view.call_id)
+
+
+def saw_call_open(view: CallView) -> bool:
+    """If reading began after the call opened, a missing result does not prove that the tool never answered."""
+    return view.opened_at_ms is not None
+
+
+def format_rounded_duration(ms: int) -> str:
+    for unit, unit_ms in (("days", 86_400_000), ("h", 3_600_000), ("min", 60_000)):
+        if ms >= 2 * unit_ms:
+            return f"{ms / unit_ms:.0f} {unit}"
+    if ms < 950:  # anything longer rounds to about a second or more
+        return f"{max(ms, 0)} ms"
+    return f"{round(ms / 1000, 1):g} s"
+
+
+def _end_sentence(text: str, detail: str | None = None) -> str:
+    sentence = f"{text}: {detail}" if detail else text
+    return sentence if sentence.endswith((".", "!", "?", "…")) else f"{sentence}."
+
+
+def _format_elapsed(view: CallView, at_ms: int | None) -> str:
+    """Format the time from the call's opening to `at_ms`, such as ` after 1.5 s`, if both are known."""
+    if at_ms is None or view.opened_at_ms is None:
+        return ""
+    return f" after {format_rounded_duration(at_ms - view.opened_at_ms)}"
+
+
+def _describe_tool(view: CallView) -> str:
+    if is_rolled_back_success(view):
+        return "succeeded, and its undo was asked for later."
+    if get_block_kind(view.call_id, view.tool) == ROLLBACK:
+        return "was asked for."
+    if view.state is State.RUNNING and not view.is_recovering:
+        return "is running."
+    if view.kept_by is Closer.AGENT:
+        return f"{_describe_error(view) if view.abort_cause == AbortCause.ERROR else _describe_abort(view)}."
+    if view.state is State.DONE:
+        return f"succeeded{_format_elapsed(view, view.answered_at_ms)}."
+    if view.state is State.FAILED:
+        if not view.has_definite_outcome:
+            return "was cancelled before it began."
+        return _end_sentence("failed without an effect", view.tool_error)
+    return _describe_aborted_tool(view)
+
+
+def _describe_aborted_tool(view: CallView) -> str:
+    if view.abort_cause == AbortCause.ERROR and view.tool_outcome is not Outcome.SUCCESS:
+        return _end_sentence(_describe_error(view), view.tool_error)
+    if view.did_not_start:
+        return f"{_describe_abort(view)} and did not start."
+    return _end_sentence(_describe_abort(view) + _describe_late_result(view), view.tool_error)
+
+
+def _describe_error(view: CallView) -> str:
+    return f"ended with an error{_format_elapsed(view, view.aborted_at_ms)}"
+
+
+def _describe_abort(view: CallView) -> str:
+    elapsed = _format_elapsed(view, view.aborted_at_ms)
+    if view.abort_cause == AbortCause.TIMEOUT:
+        return f"timed out{elapsed}"
+    if view.abort_cause == AbortCause.WATCHDOG:
+        return f"was ended by the watchdog{elapsed}"
+    if view.abort_cause == AbortCause.CANCELLED:
+        return f"was cancelled{elapsed}"
+    return f"was given up{elapsed}"
+
+
+def _describe_late_result(view: CallView) -> str:
+    """Return a clause on what the tool did after the abort, such as ` and succeeded 2 s later`."""
+    if view.answered_at_ms is None:
+        return " and has not answered" if saw_call_open(view) and view.executes_tool else ""
+    delay = ""
+    if view.aborted_at_ms is not None:
+        delay = f"{format_rounded_duration(view.answered_at_ms - view.aborted_at_ms)} "
+    return f" and {LATE_VERB_BY_OUTCOME.get(view.tool_outcome or Outcome.UNKNOWN, 'ended with an error')} {delay}later"
+
+
+def _describe_undo(view: CallView) -> str:
+    if view.kept_by is Closer.AGENT or view.is_recovering:
+        return ""  # forward recovery runs no undo
+    if not view.has_undo:
+        if view.state in (State.NEEDS_A_PERSON, State.KEPT) or view.operator_name is not None:
+            return "The tool has no undo."
+        return ""  # left to `_describe_effect`
+    if view.has_unhandled_effect and view.abort_cause is not None:
+        if view.tool_outcome is Outcome.SUCCESS:
+            return "The success came after the undo."
+        return "The error came after the undo."
+    if not view.undo_failures:
+        if view.state is State.NEEDS_A_PERSON and view.abort_cause is not None:
+            return "No undo has succeeded since."
+        return ""
+    return _describe_undo_failures(view)
+
+
+def _describe_undo_failures(view: CallView) -> str:
+    if view.undo_refusal is not None:
+        return _end_sentence("The undo was refused", view.undo_refusal)
+    times = "once" if view.undo_failures == 1 else f"{view.undo_failures:,} times"
+    if view.state.is_open:
+        return _end_sentence(f"The undo has failed {times}", view.undo_error)
+    return _end_sentence(f"The undo failed {times}", view.undo_error)
+
+
+def _describe_effect(view: CallView) -> str:
+    return _describe_forward_recovery(view) or _describe_operator_resolution(view) or _describe_inferred_effect(view)
+
+
+def _describe_forward_recovery(view: CallView) -> str:
+    if view.is_recovering:
+        return "The fence waits for its outcome."
+    if view.recovered_by is None or not view.has_accepted_success:
+        return ""
+    if view.state is State.DONE:
+        return f"It was in doubt, and the fence finished it with {describe_result_source(view)}."
+    return f"The fence kept it{_format_elapsed(view, view.changed_at_ms)}, with {describe_result_source(view)}."
+
+
+def describe_result_source(view: CallView) -> str:
+    assert view.recovered_by is not None
+    source = _TEXT_BY_RESULT_SOURCE[view.recovered_by]
+    return f"{source}, resent after its lookup found nothing" if view.is_resent else source
+
+
+def _describe_operator_resolution(view: CallView) -> str:
+    operator = printable(view.operator_name or "A person")
+    if operator.startswith("operator "):  # capitalize this word, but never a user name
+        operator = f"O{operator[1:]}"
+    if view.state is State.KEPT:
+        return _end_sentence(f"{operator} decided that the effect stays", view.note)
+    if view.state is not State.UNDONE or view.operator_name is None:
+        return ""
+    if view.tool_outcome is Outcome.SUCCESS or not view.executes_tool:  # transactions and rollbacks have no tool
+        return _end_sentence(f"{operator} recorded that the effect is gone", view.note)
+    return _end_sentence(f"{operator} recorded that no effect stands", view.note)
+
+
+def _describe_inferred_effect(view: CallView) -> str:
+    if view.state is not State.DONE and get_block_kind(view.call_id, view.tool) is not None:
+        return _TEXT_BY_BLOCK_STATE.get(view.state, "")
+    if view.tool_outcome is Outcome.FAILURE and view.state not in (State.FAILED, State.RUNNING):
+        return "By this answer, there is nothing to undo."
+    if view.state is State.UNDONE and not view.has_undo:
+        return "No effect was found."
+    if view.state is State.UNDONE:
+        may_land_after_undo = not view.has_definite_outcome and saw_call_open(view)
+        return f"It is undone, but {describe_missing_result(view)}." if may_land_after_undo else "It is undone."
+    if view.state is State.BEING_UNDONE:
+        return "It is being undone." if view.has_undo else "An effect may stand, and the tool has no undo."
+    return _describe_escalated_effect(view) if view.state is State.NEEDS_A_PERSON else ""
+
+
+def _describe_escalated_effect(view: CallView) -> str:
+    has_succeeded = view.tool_outcome is Outcome.SUCCESS or is_undo(view.call_id)  # only successes get undo calls
+    if not has_succeeded or view.has_unhandled_effect:
+        return "An effect may stand."
+    # An undo may have done its work before it failed, or without reporting a result.
+    return "The effect stands, as far as the log knows." if view.has_undo else "The effect stands."
+
+
+def describe_missing_result(view: CallView) -> str:
+    if view.tool_outcome is Outcome.UNKNOWN:
+        return "the tool never said whether it had an effect"
+    return "the tool never answered"
+
+
+def _describe_related_calls(view: CallView) -> str:
+    if view.has_accepted_success and view.parent_state is not None:
+        return _TEXT_BY_PARENT_STATE[view.parent_state]
+    is_stuck = view.state.is_open and view.undo_failures and view.undo_refusal is None and view.has_undo
+    if is_stuck and view.blocks_other_undos:
+        return "Earlier calls that are taken back with it wait for this undo."
+    return ""
