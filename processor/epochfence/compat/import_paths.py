@@ -300,6 +300,7 @@ MOVED = {
 ELSEWHERE = {
     "agents.calls.stored_answer": "agents.values.answers",
     "agents.calls.value_of": "agents.result_conversion",
+    "stories.facts.NOT_STARTED": "stories.error_texts",
     "stories.remarks.without_credentials": "text.secret_masking",
     "agents.missed_calls.MissedCallsReader": "agents.history.missed_reader",
     "agents.missed_calls.listed": "agents.history.call_descriptions",

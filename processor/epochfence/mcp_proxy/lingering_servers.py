@@ -43,7 +43,7 @@ class LingeringServers:
             f"{', '.join(previous.running_tools)} has not answered. It is ended after `linger_s`, a minute by default. "
             f"If it blocks this instance, the user can end it now with `kill -9 -{pid}`. Its effect is then unknown."
             for previous, pid in self.pids.items()
-            if (not previous.has_client or previous.presence.is_disconnected)
+            if previous.is_disconnected
             and previous.last_call_s < session.started_at_s
             and previous.account.identity_digest == session.account.identity_digest
             and previous.running_tools

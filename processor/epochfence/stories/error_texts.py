@@ -5,6 +5,8 @@ from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_eff
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Decision
 
+NOT_STARTED = "it did not start"
+
 
 def describe_error(decision: Decision) -> str | None:
     """Format the error that the sender encoded in the event id."""
@@ -25,7 +27,7 @@ def describe_definite_failure(payload: bytes | None) -> str | None:
         return None
     reason = parse_no_effect_reason(payload)
     if reason.kind is NoEffectKind.NOT_STARTED:
-        return "it did not start"
+        return NOT_STARTED
     if reason.kind is NoEffectKind.INPUT_REQUIRED:
         return "it asked a question first"
     if reason.kind is NoEffectKind.DUPLICATE:

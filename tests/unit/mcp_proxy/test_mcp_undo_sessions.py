@@ -74,7 +74,7 @@ async def test_a_server_ends_two_minutes_after_its_last_use(proxy):
         assert (pool.running, len(pool.started)) == (["ada"], 1)
     await asyncio.sleep(0.2)
     assert pool.running == []
-    assert (await pool.get_session("ada")).is_alive
+    assert (await pool.get_session("ada")).is_server_alive
 
 
 @with_proxy

@@ -165,6 +165,11 @@ class Session:
         return self.is_server_alive and self._write_to_client is not None
 
     @property
+    def is_disconnected(self) -> bool:
+        """Like `not has_client`, but also true if the client only appears to have left. It may reconnect."""
+        return not self.has_client or self.presence.is_disconnected
+
+    @property
     def running_tools(self) -> list[str]:
         return sorted({sent.tool for sent in self._requests_to_server if sent.tool and not sent.is_passthrough})
 
