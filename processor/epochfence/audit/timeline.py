@@ -16,7 +16,7 @@ from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Cause, EventType
-from epochfence.stories.summary import CallSummary
+from epochfence.stories.story import CallSummary
 from epochfence.system.attribute_alias import Alias
 from epochfence.wire.jsonl import to_json
 

@@ -16,7 +16,7 @@ from epochfence.log.interface import LogRecord, PartitionHistory
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.replay.sealed_runs import decode_logged_decision
-from epochfence.stories.summary import CallSummary
+from epochfence.stories.story import CallSummary
 from epochfence.wire.codec import OutputDecoder, build_event_decoders
 from epochfence.wire.routing import partition_for_key
 
