@@ -34,7 +34,7 @@ PART_OF_K = Blocker(NotUndoneReason.PART_OF_KEYED_CALL, "k")
 
 def call(call_id, state=DONE, *, has_undo=True, at_ms=0, **labels):
     """A call with the nested_ledger_id `call_id@1`."""
-    names = {"key": KEY_LABEL, "outer": PARENT_LABEL, "lineage": RESUMED_FROM_LABEL, "claims": CLAIMS_LABEL}
+    names = {"key": KEY_LABEL, "outer": PARENT_LABEL, "nested_ledger_id": RESUMED_FROM_LABEL, "claims": CLAIMS_LABEL}
     terms = 1, Policy.COMPENSATE, Orphans.COMPENSATE, 8 if has_undo else 2
     labels = {names[name]: value for name, value in labels.items()}
     opening = ToolCall("", call_id, "book", b"", "", *terms, "", "", at_ms, labels)
