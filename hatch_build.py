@@ -44,7 +44,9 @@ HOT = (
     "engine/task.py",
     "engine/timeout_gate.py",
     "engine/watchdog.py",
+    "engine/kafka/end_tracker.py",
     "engine/kafka/fetching.py",
+    "engine/kafka/read_probe.py",
     "engine/kafka/transactions.py",
     "engine/process/call_counts.py",
     # What an audit does to each of millions of decisions.

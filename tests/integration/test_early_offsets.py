@@ -98,7 +98,7 @@ def test_a_partition_joins_only_with_a_pending_offset(
         monkeypatch.setattr(worker, "Consumer", scenario.consumer_class())
         monkeypatch.setattr(worker, "Producer", scenario.producer_class())
         monkeypatch.setattr(worker, "_MAX_IDLE_PARTITIONS", idle_partitions)
-        monkeypatch.setattr("epochfence.engine.kafka.fetching.PROCESS_STALL_S", 60.0)  # the scenario's waits are none
+        monkeypatch.setattr("epochfence.engine.kafka.fetching.PROCESS_FREEZE_S", 60.0)  # the scenario's waits are none
         scenario.send(0)
         deadline = time.monotonic() + 90
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
 
-from epochfence.engine.kafka import fetching
+from epochfence.engine.kafka import end_tracker, fetching, read_probe
 from epochfence.engine.kafka.consumer_errors import PartitionFaultError
 from epochfence.engine.kafka.fetching import Fetcher
 from epochfence.engine.task import PartitionTask, TaskState
@@ -59,7 +59,7 @@ class Fetching:
 
     def go_on(self) -> None:
         self.fetcher.fetch({0: self.task}, 0.02, lambda: False)
-        self.fetcher.check_ends(self.task)
+        self.fetcher.ends.update_marks(self.task)
 
     def go_on_for(self, seconds: float) -> None:
         until_s = time.monotonic() + seconds
@@ -84,7 +84,7 @@ class Fetching:
 
 @pytest.fixture
 def sandbox(cluster: Cluster, prefix: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sandbox]:
-    monkeypatch.setattr(fetching, "_RECORDS_OVERDUE_S", STALL_S)
+    monkeypatch.setattr(end_tracker, "_RECORDS_OVERDUE_S", STALL_S)
     with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
         sandbox.apply()
         yield sandbox
@@ -115,7 +115,7 @@ def test_records_that_do_not_come_though_their_input_was_at_its_end_are_said_lou
     sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch, others_read_it: bool, error: type[Exception], says: str
 ) -> None:
     if not others_read_it:
-        monkeypatch.setattr(fetching, "probe_readable", lambda *place: False)
+        monkeypatch.setattr(read_probe, "is_unreadable", lambda *place: True)
     fetch = Fetching(_Deaf, sandbox)
     fetch.until_at_end()
     sandbox.send_nothing(3)
@@ -156,7 +156,7 @@ def test_a_damaged_fetch_is_read_again_and_an_unreadable_record_is_never_skipped
 ) -> None:
     sandbox.send_nothing(500)
     if not is_readable:
-        monkeypatch.setattr(fetching, "probe_readable", lambda *place: False)
+        monkeypatch.setattr(read_probe, "is_unreadable", lambda *place: True)
     fetch = Fetching(_Damaging, sandbox)
     if is_readable:
         fetch.until_at_end_of(500)
@@ -195,7 +195,7 @@ def test_after_a_pause_a_timeout_waits_for_a_slow_input_that_had_a_record_waitin
     fetch.until(lambda: merge.get_buffer_size(RESULTS)[0] == 1 and not merge.get_blocking_inputs())
     fetch.until(lambda: merge.is_end_marked(RESULTS) or kind is _Untold)
     fetch.consumer.pause(slow)  # as if it had another leader, which answers later
-    time.sleep(fetching.PROCESS_STALL_S + 0.05)
+    time.sleep(fetching.PROCESS_FREEZE_S + 0.05)
     sandbox.send_nothing(1)
     sandbox.send_nothing(1, to="timeouts")
     fetch.go_on()
@@ -224,7 +224,7 @@ def test_a_pause_in_the_wait_for_an_open_transaction_does_not_make_the_wait_last
     held.produce(sandbox.prefix + "results", b"later", b"7", 0)
     assert held.flush(30) == 0
     fetch.until(lambda: fetch.task.merge.get_blocking_inputs() == [RESULTS])
-    time.sleep(fetching.PROCESS_STALL_S + 0.05)
+    time.sleep(fetching.PROCESS_FREEZE_S + 0.05)
     fetch.go_on()
     fetch.until_at_end()
     held.abort_transaction(30)

@@ -70,7 +70,7 @@ def test_a_mutant_of_the_fused_path_is_caught(mutant: Mutant) -> None:
     [
         ("_start_compensation_epoch: after.live_epoch += 1", "reported"),
         ("_start_compensation_epoch: after.kind = Kind.COMPENSATION", "reported"),
-        ("_append: after.commit_seq = after.seq", "a ledger"),
+        ("decide: after.commit_seq = ledger.newest_entry_seq", "a ledger"),
     ],
 )
 def test_a_step_that_breaks_an_invariant_is_left_to_the_fold(name: str, story: str) -> None:

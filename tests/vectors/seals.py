@@ -60,7 +60,7 @@ def _line(name: str, sentence: str, *runs: list[bytes]) -> dict[str, Any]:
     for number, value in enumerate(values):
         seq, checkpoint = decoder.peek(value)
         run = seal.add(number, seq, checkpoint)
-        if run and seal.missing_seq is not None:
+        if run and seal.lost_seq is not None:
             is_lost = True
             break
         counts += run
@@ -69,5 +69,5 @@ def _line(name: str, sentence: str, *runs: list[bytes]) -> dict[str, Any]:
         "sentence": sentence,
         "decisions": [value.hex() for value in values],
         "counts": counts,
-        "lost": is_lost or seal.cut_off_seq is not None,
+        "lost": is_lost or seal.trailing_gap_seq is not None,
     }

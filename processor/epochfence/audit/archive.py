@@ -179,10 +179,10 @@ def read_decisions_in(log: LogSource, partition: int, bounds: Bounds) -> Iterato
             )
         previous_seq = decision.seq
         yield DecodedDecision(partition, logged.offset, logged.timestamp_ms, decision)
-    if sealed.cut_off_seq is not None:
+    if sealed.trailing_gap_seq is not None:
         raise LogError(
-            f"{topic}[{partition}]: seq {sealed.cut_off_seq} is missing, so later decisions are ignored: the log is "
-            "incomplete. `epochfence audit verify` lists all faults"
+            f"{topic}[{partition}]: seq {sealed.trailing_gap_seq} is missing, so later decisions are ignored: the "
+            "log is incomplete. `epochfence audit verify` lists all faults"
         )
     if None not in (previous_seq, expected_seqs.last) and previous_seq != expected_seqs.last:
         raise LogError(

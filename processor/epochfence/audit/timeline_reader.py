@@ -134,7 +134,7 @@ def _read_call_decisions(
         gap_detector.add(record)
         if record.key in keys:
             decisions.append((record, require_decision(decode_logged_decision(record, decoder), topic, partition)))
-    gap_detector.finish(records.cut_off_seq)
+    gap_detector.finish(records.trailing_gap_seq)
     return decisions, gap_detector.last_gap
 
 

@@ -220,8 +220,8 @@ class _CommittedConsumer(driver.Consumer):
             except DecodeError:
                 header = None
             progress.add(record, header)
-            if progress.missing_seq is not None:
-                raise lost_decisions_error(tp.topic, tp.partition, progress.missing_seq)
+            if progress.lost_seq is not None:
+                raise lost_decisions_error(tp.topic, tp.partition, progress.lost_seq)
 
     def _to_message(self, tp: Any, record: Any) -> Any:
         if tp in self._progress:

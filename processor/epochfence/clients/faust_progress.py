@@ -39,9 +39,9 @@ class PartitionProgress(Generic[Record]):
         self._ends_with_void = False
 
     @property
-    def missing_seq(self) -> int | None:
+    def lost_seq(self) -> int | None:
         """The first sequence number missing from the log, or None."""
-        return self._seal.missing_seq
+        return self._seal.lost_seq
 
     def rewind(self) -> None:
         """Prepare to refetch from `position`. Running handlers may still acknowledge their records."""

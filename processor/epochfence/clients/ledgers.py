@@ -147,7 +147,7 @@ class Ledgers:
             incarnation=ledger.incarnation,
             count=ledger.entry_count,
             closed=ledger.closed,
-            accepted=response.verdict in (LedgerVerdict.ENTERED, LedgerVerdict.REPEATED),
+            accepted=response.verdict in (LedgerVerdict.APPENDED, LedgerVerdict.REPEATED),
             now_ms=committed.decision.input.timestamp_ms,
             retention_ms=response.retention_ms,
             max_body_bytes=response.max_body_bytes,

@@ -5,7 +5,7 @@ Decisions are numbered by `seq`, from 1. The decisions of one Kafka transaction 
 
 The newest record cannot simply be trusted, because a transaction can be *torn*: a delayed commit or abort request ends
 the producer's next transaction halfway. So a run counts only once it is *sealed* by a checkpoint that continues the
-previous one. See docs/protocol.md, "The seal".
+previous one. The `Seal` class checks this, and discards the other runs as *void*. See docs/protocol.md.
 """
 
 from collections.abc import Callable, Iterator
@@ -28,19 +28,26 @@ RESTORE_HINT = "restore the topic from a copy, or begin with an empty log under 
 
 class Tail(NamedTuple):
     last_sealed: Decision | None
-    is_torn: bool
-    """Whether the scan saw decisions that are not sealed."""
+    has_unsealed: bool
+    """Whether the scan saw decisions that are not sealed, which is the sign of a torn transaction."""
 
 
 @dataclass
 class _WindowScan:
-    sealed_runs: int = 0
+    sealed_run_count: int = 0
     last_sealed: LogRecord | None = None
     lost_seq: int | None = None
-    """The first missing seq after which a run was sealed, which proves a loss."""
+    """The start of a gap before a sealed decision. The missing decisions are certainly lost."""
     trailing_gap_seq: int | None = None
-    """A missing seq after which nothing was sealed: either a loss or a torn transaction."""
-    is_torn: bool = False
+    """The start of a gap after the last sealed decision. It may be just a torn transaction."""
+    has_unsealed: bool = False
+
+
+class _CheckpointSearch(NamedTuple):
+    oldest_seq: int | None
+    """The first sealed seq in the window, if any."""
+    following_runs: Iterator[list[LoggedDecision]] | None
+    """The runs after the checkpoint, or None if it was not found."""
 
 
 class DecisionsTopic:
@@ -67,14 +74,14 @@ class DecisionsTopic:
         if missing_seq is not None:
             raise self.build_gap_error(f"seq {missing_seq} is missing")
         if scan.last_sealed is None:
-            return Tail(last_sealed=None, is_torn=scan.is_torn)
-        return Tail(self._decode_or_raise(scan.last_sealed, self._decoder.decode_decision), scan.is_torn)
+            return Tail(last_sealed=None, has_unsealed=scan.has_unsealed)
+        return Tail(self._decode_or_raise(scan.last_sealed, self._decoder.decode_decision), scan.has_unsealed)
 
     def _scan_backwards(self, bounds: Bounds) -> _WindowScan:
         """Widen the window until it has two sealed runs, since `Seal` cannot verify the first one that it sees."""
         for start in iter_search_starts(bounds):
             scan = self._scan_window(start, bounds.high_watermark)
-            if scan.sealed_runs > 1 or start == bounds.earliest:
+            if scan.sealed_run_count > 1 or start == bounds.earliest:
                 return scan
         return _WindowScan()  # the topic is empty
 
@@ -85,16 +92,15 @@ class DecisionsTopic:
             preview = self._decode_or_raise(record, self._decoder.peek)
             if seal.add(record, preview.seq, preview.checkpoint):  # this decision seals a run
                 scan.last_sealed = record
-                scan.sealed_runs += 1
-                scan.lost_seq = scan.lost_seq or seal.missing_seq
-        scan.trailing_gap_seq = seal.cut_off_seq
-        scan.is_torn = bool(seal.unsealed or seal.drain_void())
+                scan.sealed_run_count += 1
+                scan.lost_seq = scan.lost_seq or seal.lost_seq
+        scan.trailing_gap_seq = seal.trailing_gap_seq
+        scan.has_unsealed = bool(seal.unsealed or seal.drain_void())  # still without a checkpoint, or discarded
         return scan
 
     def require_no_lost_start(self, bounds: Bounds) -> None:
-        """Raise LogError if `decisions` does not start at seq 1. Without a replay, nothing else would notice."""
+        """Raise LogError if `decisions` does not start at seq 1, unless its oldest records were deleted."""
         if bounds.earliest > 0:
-            # The broker reports the oldest records as deleted, so a later seq is expected.
             return
         record = next(iter(self._history.read(self._topic, 0, bounds.high_watermark)), None)
         if record is not None:
@@ -103,35 +109,40 @@ class DecisionsTopic:
                 raise self.build_gap_error(f"seq {first.seq} is its first decision, at offset {record.offset}")
 
     def find_runs_after(self, base: Checkpoint | None, bounds: Bounds) -> Iterator[list[LoggedDecision]] | None:
-        """Return the sealed runs after the checkpoint `base`, or all of them if it is None.
+        """Return the sealed runs after `base`, the checkpoint of the saved state (`epoch-table`), or all without one.
 
-        The search goes backwards in growing windows. For a `base` at seq 900, it ends in one of four ways:
-
-        - A run ends with `base`: return the runs that follow.
-        - The window reaches back to 900, but no run ends with `base`: return None, as `base` was never sealed.
-        - The topic starts at 901, because older decisions were deleted: return all runs.
-        - The topic starts later: raise LogError, as decisions that are needed were deleted.
+        Return None if `base` was never sealed. Raise LogError if decisions after it were deleted.
         """
         base_seq = 0 if base is None else base.seq
-        first_seq = None
-        for start in [bounds.earliest] if base is None else iter_search_starts(bounds):
-            runs, first_seq = self._read_sealed_runs(start, bounds), None
-            for run in runs:
-                first, last = run[0].decision, run[-1].decision
-                assert first is not None
-                assert last is not None
-                first_seq = first.seq if first_seq is None else first_seq
-                if last.checkpoint == base:
-                    # The iterator is now positioned just after `base`.
-                    return runs
-                if last.seq > base_seq:
-                    break
-            if first_seq is not None and first_seq <= base_seq:
-                return None
-        if first_seq != base_seq + 1:
+        window_starts = [bounds.earliest] if base is None else iter_search_starts(bounds)  # ever further back
+        search = _CheckpointSearch(oldest_seq=None, following_runs=None)
+        for start in window_starts:
+            search = self._search_window(start, bounds, base, base_seq)
+            if search.following_runs is not None:
+                return search.following_runs
+            if search.oldest_seq is not None and search.oldest_seq <= base_seq:
+                return None  # the window reaches back far enough, yet no sealed run ends with `base`
+        # The last window was the entire topic, and all of it is newer than `base`. It must follow without a gap.
+        if search.oldest_seq != base_seq + 1:
             reason = f"epoch-table ends at seq {base_seq}, and the decisions after it are gone: offsets begin at"
             raise self.build_error(f"{reason} {bounds.earliest}")
         return self._read_sealed_runs(bounds.earliest, bounds)
+
+    def _search_window(self, start: int, bounds: Bounds, base: Checkpoint | None, base_seq: int) -> _CheckpointSearch:
+        """Read from offset `start` until a sealed run ends with `base`, or goes past it."""
+        oldest_seq = None
+        runs = self._read_sealed_runs(start, bounds)
+        for run in runs:
+            first, last = run[0].decision, run[-1].decision
+            assert first is not None
+            assert last is not None
+            if oldest_seq is None:
+                oldest_seq = first.seq
+            if last.checkpoint == base:
+                return _CheckpointSearch(oldest_seq, following_runs=runs)  # the rest of the iterator
+            if last.seq > base_seq:
+                break
+        return _CheckpointSearch(oldest_seq, following_runs=None)
 
     def _read_sealed_runs(self, start: int, bounds: Bounds) -> Iterator[list[LoggedDecision]]:
         """Yield the sealed runs from offset `start`. The first one may be truncated."""

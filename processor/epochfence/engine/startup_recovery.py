@@ -115,7 +115,7 @@ class Recovery:
         bounds = self._history.bounds(self._decisions_topic)
         # A gap at the very end is a torn transaction or a loss. Without a group seq to tell which, assume a loss.
         tail = self._decisions.scan_tail(bounds, allow_trailing_gap=self._group_seq is not None)
-        self._has_torn_tail = tail.is_torn
+        self._has_torn_tail = tail.has_unsealed
         last_sealed = tail.last_sealed
         if last_sealed is not None:
             self._require_known_rules(last_sealed)

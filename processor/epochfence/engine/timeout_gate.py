@@ -4,9 +4,9 @@
 behind another producer's open transaction at offset 10. A read_committed consumer stops at 10, so the Timeout would
 win. Only the high watermark, 13, reveals the hidden records. So the scheduler keeps calling `update`:
 
-1. `_add_barrier` gives the newly seen Timeouts a *barrier*: the offset that fetching a reply topic must reach first.
-2. `_fill_in_watermarks` sets it to the high watermark, once that is known to be recent. The barrier never moves again,
-   so a producer that always has a transaction open cannot starve the Timeout.
+1. Newly seen Timeouts get a *barrier*: the offset that fetching a reply topic must reach before they may pass.
+2. That offset is the first up-to-date high watermark, here 13. It never moves again, so a producer that always has a
+   transaction open cannot starve the Timeout.
 3. The merge holds the first Timeout that must wait, and all behind it. The other inputs continue.
 
 Nothing is persisted: the partition's next owner simply waits again. See docs/protocol.md, "Merge order".
@@ -28,17 +28,14 @@ from epochfence.wire.schemas import INPUT_TOPICS
 TIMEOUTS_INDEX: Final[int] = INPUT_TOPICS.index("timeouts")
 RESULTS_INDEX: Final[int] = INPUT_TOPICS.index("results")
 REPLY_INPUTS: Final[tuple[int, ...]] = (RESULTS_INDEX, INPUT_TOPICS.index("compensations"))
-_UNKNOWN_WATERMARK: Final[int] = 1 << 60
-"""A watermark that fetching never reaches."""
 _BY_TIMEOUTS_END: Final = attrgetter("timeouts_end")
-_BY_SEEN_S: Final = attrgetter("seen_s")
 
 
 class InputEnd(NamedTuple):
     """Where fetching an input has stopped. The offsets in [fetched_to, high_watermark) are hidden.
 
-    The watermark may be stale: if its broker hangs, a new leader accepts records beyond it. So it is trusted only until
-    `valid_until_s`, and a Timeout that is first seen later must wait for a fresher one.
+    The watermark is known to be up to date until the time `valid_until_s`. After that it may be stale: its broker may
+    hang while a new leader accepts more records.
     """
 
     fetched_to: int
@@ -46,27 +43,54 @@ class InputEnd(NamedTuple):
     valid_until_s: float = math.inf
 
 
-class _Barrier(NamedTuple):
-    """The reply offset (`high_watermark`) that the Timeouts first seen at `seen_s` wait for.
+class _Barrier:
+    """What a group of Timeouts, first seen at `seen_s`, waits for. `timeouts_end` is the offset after the last one."""
+
+    def __init__(self, timeouts_end: int, seen_s: float) -> None:
+        self.timeouts_end = timeouts_end
+        self.seen_s = seen_s
+        self.reply_offset: int | None = None
+        """The offset that fetching must reach. None until it is resolved to an up-to-date high watermark."""
+
+
+class _BarrierQueue:
+    """The barriers for one reply topic, oldest first.
 
     Two barriers with `timeouts_end` 5 and 8 cover the Timeouts at offsets up to 4, and from 5 to 7.
     """
 
-    timeouts_end: int
-    high_watermark: int
-    seen_s: float
+    def __init__(self) -> None:
+        self._barriers: list[_Barrier] = []
+        self._resolved_count = 0  # they are resolved in order
+
+    def get_covering(self, timeout_offset: int) -> _Barrier:
+        return self._barriers[bisect_right(self._barriers, timeout_offset, key=_BY_TIMEOUTS_END)]
+
+    def drop_before(self, timeout_offset: int) -> None:
+        count = bisect_right(self._barriers, timeout_offset, key=_BY_TIMEOUTS_END)
+        del self._barriers[:count]
+        self._resolved_count = max(0, self._resolved_count - count)
+
+    def extend_to(self, timeout_offset: int, now_s: float) -> None:
+        """Add a barrier for the Timeouts up to this one, unless they are already covered."""
+        if not self._barriers or self._barriers[-1].timeouts_end <= timeout_offset:
+            self._barriers.append(_Barrier(timeout_offset + 1, now_s))
+
+    def resolve(self, end: InputEnd) -> None:
+        while self._resolved_count < len(self._barriers):
+            barrier = self._barriers[self._resolved_count]
+            if barrier.seen_s > end.valid_until_s:
+                break  # the watermark is older than these Timeouts, so it could miss a reply that preceded them
+            barrier.reply_offset = end.high_watermark
+            self._resolved_count += 1
 
 
 def get_awaited_inputs(event: Event | None) -> tuple[int, ...]:
-    """Return the inputs that could hold a reply for the epoch being timed out."""
-    if not isinstance(event, Timeout) or event.incarnation == NO_INCARNATION:  # a state query, sent as a Timeout
+    """Return the inputs that could hold a reply to the attempt (epoch) that is timing out."""
+    # A Timeout with NO_INCARNATION only queries a call's state, so it competes with no reply.
+    if not isinstance(event, Timeout) or event.incarnation == NO_INCARNATION:
         return ()
-    return (RESULTS_INDEX,) if event.epoch == 1 else REPLY_INPUTS  # epoch 1 runs the tool, so only a result can reply
-
-
-def may_hide_earlier_reply(*, timeout_at_ms: int, watermark: int, fetched_to: int, newest_fetched_ms: int) -> bool:
-    """Whether an unfetched record may precede the Timeout. None can once a record newer than it has been fetched."""
-    return fetched_to < watermark and newest_fetched_ms <= timeout_at_ms
+    return (RESULTS_INDEX,) if event.epoch == 1 else REPLY_INPUTS  # only later epochs can be compensations
 
 
 class TimeoutGate:
@@ -75,7 +99,7 @@ class TimeoutGate:
     def __init__(self, merge: Merge, decode: EventDecoder) -> None:
         self._merge = merge
         self._decode = decode
-        self._barriers: dict[int, list[_Barrier]] = {}  # by input, oldest first
+        self._barriers_by_input = [_BarrierQueue() for _ in INPUT_TOPICS]
         self._cached_offset = -1
         self._cached_inputs: tuple[int, ...] = ()
         self._last_overdue_offset = -1
@@ -85,7 +109,8 @@ class TimeoutGate:
     def update(self, ends: Mapping[int, InputEnd], now_s: float, max_wait_s: float) -> int:
         """Set which Timeouts the merge holds. Return how many were just released for exceeding `max_wait_s`.
 
-        `ends` covers the reply inputs that the merge considers fully fetched.
+        `ends` has, by input index, the reply topics that are fetched as far as possible, normally to the last stable
+        offset. The merge itself waits for the others.
         """
         self._merge.hold_from(TIMEOUTS_INDEX, None)  # release all
         self.waiting_since_s = None
@@ -98,13 +123,15 @@ class TimeoutGate:
         if not timeouts or not hidden_or_stale_ends:
             return 0
         for input_index, end in ends.items():
-            barrier = _Barrier(timeouts[-1].offset + 1, _UNKNOWN_WATERMARK, now_s)
-            self._add_barrier(input_index, barrier, timeouts[0].offset)
-            self._fill_in_watermarks(input_index, end)
+            barriers = self._barriers_by_input[input_index]
+            barriers.drop_before(timeouts[0].offset)
+            barriers.extend_to(timeouts[-1].offset, now_s)
+            barriers.resolve(end)
         overdue_count = 0
         for timeout in timeouts:
-            is_overdue = timeout.offset <= self._last_overdue_offset
-            since_s = None if is_overdue else self._get_wait_start_s(timeout, hidden_or_stale_ends)
+            if timeout.offset <= self._last_overdue_offset:
+                continue  # already released and counted
+            since_s = self._get_wait_start_s(timeout, hidden_or_stale_ends)
             if since_s is None:
                 continue
             if now_s - since_s < max_wait_s:
@@ -115,34 +142,15 @@ class TimeoutGate:
             overdue_count += 1
         return overdue_count
 
-    def _add_barrier(self, input_index: int, barrier: _Barrier, first_undecided: int) -> None:
-        """Drop the barriers whose Timeouts are all decided, and append this one if it covers new Timeouts."""
-        barriers = self._barriers.setdefault(input_index, [])
-        del barriers[: bisect_right(barriers, first_undecided, key=_BY_TIMEOUTS_END)]
-        has_new_timeouts = not barriers or barriers[-1].timeouts_end < barrier.timeouts_end
-        if has_new_timeouts:
-            barriers.append(barrier)
-
-    def _fill_in_watermarks(self, input_index: int, end: InputEnd) -> None:
-        """Assign this high watermark to the barriers that still lack one, if it is recent enough for them."""
-        barriers = self._barriers[input_index]
-        index = bisect_right(barriers, end.valid_until_s, key=_BY_SEEN_S) - 1
-        while index >= 0 and barriers[index].high_watermark == _UNKNOWN_WATERMARK:
-            barriers[index] = _Barrier(barriers[index].timeouts_end, end.high_watermark, barriers[index].seen_s)
-            index -= 1
-
     def _get_wait_start_s(self, timeout: InputRecord, ends: dict[int, InputEnd]) -> float | None:
         """Return when the Timeout was first seen, or None if it need not wait."""
         for input_index, end in ends.items():
-            barriers = self._barriers[input_index]
-            barrier = barriers[bisect_right(barriers, timeout.offset, key=_BY_TIMEOUTS_END)]
-            may_hide = may_hide_earlier_reply(
-                timeout_at_ms=timeout.timestamp_ms,
-                watermark=barrier.high_watermark,
-                fetched_to=end.fetched_to,
-                newest_fetched_ms=self._merge.get_newest_ms(input_index),
-            )
-            if may_hide and input_index in self._decode_awaited_inputs(timeout):
+            barrier = self._barriers_by_input[input_index].get_covering(timeout.offset)
+            if barrier.reply_offset is not None and end.fetched_to >= barrier.reply_offset:
+                continue
+            if self._merge.get_newest_ms(input_index) > timeout.timestamp_ms:
+                continue  # a reply newer than the Timeout was fetched, so the hidden ones are newer too
+            if input_index in self._decode_awaited_inputs(timeout):
                 return barrier.seen_s
         return None
 

@@ -44,9 +44,9 @@ class SealedRange:
         self._seal: Seal[LogRecord] = Seal()
 
     @property
-    def cut_off_seq(self) -> int | None:
+    def trailing_gap_seq(self) -> int | None:
         """After iteration: the missing sequence number that made all later decisions void, if any."""
-        return self._seal.cut_off_seq
+        return self._seal.trailing_gap_seq
 
     def __iter__(self) -> Iterator[LogRecord]:
         start, end = self._bounds

@@ -65,8 +65,8 @@ class SealFilter:
         void = seal.drain_void()
         if void:
             self._record_void(partition, void)
-        if sealed and seal.missing_seq is not None:
-            raise lost_decisions_error(self._topic, partition, seal.missing_seq)
+        if sealed and seal.lost_seq is not None:
+            raise lost_decisions_error(self._topic, partition, seal.lost_seq)
         if sealed:
             self._partitions_with_void_tail.discard(partition)
         self._update_buffered_bytes(record, len(seal.unsealed))
@@ -121,8 +121,8 @@ class SealFilter:
     def raise_if_cut_off(self, partition: int) -> None:
         """After a read, raise LogError if a missing decision has made all later ones void."""
         seal = self._seals.get(partition)
-        if seal is not None and seal.cut_off_seq is not None:
-            raise lost_decisions_error(self._topic, partition, seal.cut_off_seq)
+        if seal is not None and seal.trailing_gap_seq is not None:
+            raise lost_decisions_error(self._topic, partition, seal.trailing_gap_seq)
 
     def get_unsealed(self, partition: int) -> list[CommittedRecord]:
         seal = self._seals.get(partition)

@@ -94,7 +94,7 @@ def _select_valid_snapshots(scanned: Iterable[_ScannedDecision], *, from_log_sta
     is_contradicted = False
     for seq, checkpoint, snapshot_record in scanned:
         if seal.add(item=seq, seq=seq, checkpoint=checkpoint):  # this decision seals a transaction
-            if seal.missing_seq is not None:
+            if seal.lost_seq is not None:
                 return []
             sealed_transactions += 1
             is_contradicted = False

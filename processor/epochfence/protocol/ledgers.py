@@ -29,6 +29,8 @@ MIN_LEDGER_RULES_VERSION: Final = 3
 """Older rules reject ledger requests as MALFORMED."""
 LEDGER_PREFIX: Final = "~ledger/"
 """A request's call_id is this prefix followed by the ledger's name."""
+LEDGER_ROW_PREFIX: Final = "\0"
+"""A ledger's key in the state table is this prefix followed by that call_id."""
 MAX_NAME_BYTES: Final = MAX_CALL_ID_BYTES - len(LEDGER_PREFIX)
 MAX_KEEP_MS: Final = 3650 * 24 * 3600 * 1000
 
@@ -38,25 +40,20 @@ CLOSE: Final = "close"
 
 _HASH_MARKER: Final = "#sha256:"
 _HASH_HEX_DIGITS: Final = 64
-_TABLE_KEY_PREFIX: Final = "\0"
 _MAX_COUNT_DIGITS: Final = 18
 _PLACEHOLDER_TOOL: Final = "(a ledger, not a call)"
 """Shown as the tool name by older versions of `epochfence table`."""
 
 
 class LedgerVerdict(StrEnum):
-    """The outcome of a request.
+    """The outcome of a request. The values are stored in the log."""
 
-    An append is ENTERED (accepted), REPEATED (a duplicate of the newest entry), TOO_LATE (the ledger is closed) or
-    OTHER_COUNT (the expected count did not match).
-    """
-
-    ENTERED = "ENTERED"
-    REPEATED = "REPEATED"
+    APPENDED = "ENTERED"
+    REPEATED = "REPEATED"  # a duplicate of the newest entry
     READ = "READ"
     CLOSED = "CLOSED"
-    TOO_LATE = "TOO_LATE"
-    OTHER_COUNT = "OTHER_COUNT"
+    ALREADY_CLOSED = "TOO_LATE"
+    COUNT_MISMATCH = "OTHER_COUNT"
     MALFORMED = "MALFORMED"
     OVERSIZED = "OVERSIZED"
     EXPIRED = "EXPIRED"
@@ -75,7 +72,7 @@ NO_LEDGER: Final = LedgerState(incarnation=None, entry_count=0, closed=False, ne
 
 
 class LedgerResponse(NamedTuple):
-    """A parsed response. If the verdict is ENTERED, `body` is the new entry and `state.entry_count` its number."""
+    """A parsed response. If the verdict is APPENDED, `body` is the new entry and `state.entry_count` its number."""
 
     name: str
     verdict: LedgerVerdict
@@ -155,11 +152,11 @@ def _check_request(event: ToolCall, origin: Input, parameters: Parameters) -> Le
 
 def to_table_key(call_id: str) -> str:
     """Return the state table key for a request's call_id. It starts with NUL, which no valid call_id does."""
-    return _TABLE_KEY_PREFIX + call_id
+    return LEDGER_ROW_PREFIX + call_id
 
 
 def is_ledger_key(key: str) -> bool:
-    return key.startswith(_TABLE_KEY_PREFIX)
+    return key.startswith(LEDGER_ROW_PREFIX)
 
 
 def to_ledger_state(record: CallRecord | None) -> LedgerState:
@@ -218,7 +215,7 @@ def fold_ledger(
     verdict = _check_request(event, origin, parameters) or _choose_verdict(ledger, event, is_duplicate)
     incarnation = origin.offset if ledger.incarnation is None else ledger.incarnation
     new_state: LedgerState | None = None
-    if verdict is LedgerVerdict.ENTERED:
+    if verdict is LedgerVerdict.APPENDED:
         new_state = LedgerState(incarnation, ledger.entry_count + 1, False, seq)  # still open
         newest_digest = request_digest
     elif verdict is LedgerVerdict.CLOSED:
@@ -230,7 +227,7 @@ def fold_ledger(
     decision = build_stateless_rejection(None, event.call_id, origin, seq, Reason.NONE, False, rules_version)
     decision.event, decision.verdict = EventType.UNRECOGNIZED, Verdict.UNRECOGNIZED
     header = _format_header(verdict, ledger if new_state is None else new_state, ledger.newest_seq, parameters)
-    decision.payload = header + (event.arguments or b"") if verdict is LedgerVerdict.ENTERED else header
+    decision.payload = header + (event.arguments or b"") if verdict is LedgerVerdict.APPENDED else header
     record = None if new_state is None else _build_record(old_record, new_state, newest_digest, event, origin, seq)
     return LedgerStep(record, decision)
 
@@ -243,10 +240,10 @@ def _choose_verdict(ledger: LedgerState, event: ToolCall, is_duplicate: bool) ->
     if is_duplicate:
         return LedgerVerdict.REPEATED
     if ledger.closed:
-        return LedgerVerdict.TOO_LATE
+        return LedgerVerdict.ALREADY_CLOSED
     if event.idempotency_key and int(event.idempotency_key) != ledger.entry_count:
-        return LedgerVerdict.OTHER_COUNT
-    return LedgerVerdict.ENTERED
+        return LedgerVerdict.COUNT_MISMATCH
+    return LedgerVerdict.APPENDED
 
 
 def _hash_request(event: ToolCall) -> bytes:
@@ -281,10 +278,10 @@ def parse_ledger_response(decision: Decision) -> LedgerResponse | None:
         verdict = LedgerVerdict(verdict_text)
         previous_seq = int(previous_seq_text)
         incarnation = None if incarnation_text == "-1" else int(incarnation_text)
-        newest_seq = decision.seq if verdict is LedgerVerdict.ENTERED else previous_seq
+        newest_seq = decision.seq if verdict is LedgerVerdict.APPENDED else previous_seq
         ledger = LedgerState(incarnation, int(entry_count), state == "closed", newest_seq)
         name = decision.call_id.removeprefix(LEDGER_PREFIX)
-        entry = body if verdict is LedgerVerdict.ENTERED else None
+        entry = body if verdict is LedgerVerdict.APPENDED else None
         return LedgerResponse(name, verdict, ledger, previous_seq, int(retention_ms), int(max_body_bytes), entry)
     except ValueError:
         return None  # a damaged decision, which `audit verify` reports

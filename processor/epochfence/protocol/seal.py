@@ -46,9 +46,9 @@ class Seal(Generic[Item]):
     def __init__(self, head: SealHead | None = None) -> None:
         self.head = head
         self.unsealed: list[Item] = []
-        self.missing_seq: int | None = None
+        self.lost_seq: int | None = None
         """The start of a permanent gap, in or before the newest sealed run. The reader should fail at once."""
-        self.cut_off_seq: int | None = None
+        self.trailing_gap_seq: int | None = None
         """The start of a gap that only void runs follow. The processor may yet fill it, so the reader can read on."""
         self._first_seq = 0
         self._last_seq = 0
@@ -74,10 +74,10 @@ class Seal(Generic[Item]):
             missing_seq = self.head.seq + 1  # the first gap is before the run
         if self._is_void_run(checkpoint):
             self._void_chain = checkpoint.chain.decisions
-            self.cut_off_seq = missing_seq if self.cut_off_seq is None else self.cut_off_seq
+            self.trailing_gap_seq = missing_seq if self.trailing_gap_seq is None else self.trailing_gap_seq
             self._void_current_run()
             return []
-        self.missing_seq, self.cut_off_seq = missing_seq, None
+        self.lost_seq, self.trailing_gap_seq = missing_seq, None
         self.head = SealHead(seq, checkpoint.chain.decisions)
         sealed, self.unsealed = self.unsealed, []
         return sealed
@@ -104,5 +104,5 @@ class Seal(Generic[Item]):
         if previous_chain == head.chain:
             return not is_complete  # the head's next transaction, of which a delayed abort may have removed a part
         # The run is void if it continues a rival of the head (there is no gap) or a void checkpoint. Any other was
-        # lost in the gap, and clients may have acted on it. So `add` then seals the run and sets `missing_seq`.
+        # lost in the gap, and clients may have acted on it. So `add` then seals the run and sets `lost_seq`.
         return is_complete or previous_chain == self._void_chain

@@ -46,7 +46,7 @@ class DecisionRun(NamedTuple):
 
     decisions: list[LoggedDecision]
     is_sealed: bool
-    cut_off_seq: int | None = None
+    trailing_gap_seq: int | None = None
     """The missing seq that has made all later runs void, if any."""
 
 
@@ -94,7 +94,7 @@ class DecisionReader:
             for logged in self.read_to_checkpoint(bounds.high_watermark):
                 yield from _iter_completed_runs(seal, logged)
         if seal.unsealed:
-            yield DecisionRun(seal.unsealed, is_sealed=False, cut_off_seq=seal.cut_off_seq)
+            yield DecisionRun(seal.unsealed, is_sealed=False, trailing_gap_seq=seal.trailing_gap_seq)
 
     def read_complete_transactions(self, bounds: Bounds, head: SealHead | None) -> Iterator[MarkedDecision]:
         """Yield all records in log order, void ones too, reading past `bounds` to finish the last transaction."""
@@ -115,11 +115,11 @@ def _mark_decision(seal: Seal[None], logged: LoggedDecision) -> MarkedDecision:
 
 def _iter_completed_runs(seal: Seal[LoggedDecision], logged: LoggedDecision) -> Iterator[DecisionRun]:
     if logged.decision is None:
-        yield DecisionRun([logged], is_sealed=True, cut_off_seq=seal.cut_off_seq)
+        yield DecisionRun([logged], is_sealed=True, trailing_gap_seq=seal.trailing_gap_seq)
         return
     sealed = seal.add(logged, logged.decision.seq, logged.decision.checkpoint)
     void = seal.drain_void()
     if void:
-        yield DecisionRun(void, is_sealed=False, cut_off_seq=seal.cut_off_seq)
+        yield DecisionRun(void, is_sealed=False, trailing_gap_seq=seal.trailing_gap_seq)
     if sealed:
         yield DecisionRun(sealed, is_sealed=True)

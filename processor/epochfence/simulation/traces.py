@@ -2,6 +2,9 @@
 
 A trace is a short sequence of events in JSON Lines. Most of these follow one seat reservation: the tool runs in epoch
 1, a timeout *fences* that epoch so that its result is rejected, and the compensation runs in epoch 2.
+
+The *planner* requests the call, the *gateway* runs the tool, and the *compensator* undoes it. A reply *commits* if it
+is accepted as the call's outcome. "Key" means idempotency key. Names and descriptions are part of the JSON output.
 """
 
 import json
@@ -55,6 +58,7 @@ DEFAULT_TRACES = (
         _timeout(1),
         _compensation(2),
     ),
+    # A ghost is a write that survives its undo: the seat stays held although the call counts as compensated.
     _trace(
         "late_success_after_compensate",
         "The success comes after the fence. It is rejected; a planner without epochs writes a ghost.",
@@ -112,6 +116,7 @@ FAQ_TRACES = (
         _timeout(1),
         _compensation(2, execution_id="again"),
     ),
+    # A call is "suspected" once a rejected result shows that the tool may have had an effect.
     _trace(
         "success_without_an_epoch",
         "A success without an epoch is malformed. The call goes on and is suspected.",
@@ -139,6 +144,7 @@ EXTRA_TRACES = (
         _call(),
         _result(1),
     ),
+    # The compensator should have deduplicated by key. Two execution ids show that it did not.
     _trace(
         "compensated_twice",
         "Two compensations run under one key. The decision names the fault.",
@@ -156,6 +162,7 @@ EXTRA_TRACES = (
         _compensation(2, execution_id="a"),
         _compensation(3, execution_id="b"),
     ),
+    # By default a compensation is "final": the backend promises to refuse the tool's writes after it.
     _trace(
         "late_unknown_after_a_final_compensation",
         "A late UNKNOWN may mean an effect. It is flagged like a late success.",
@@ -164,6 +171,7 @@ EXTRA_TRACES = (
         _compensation(2),
         _result(1, "UNKNOWN"),
     ),
+    # The malformed success is evidence that the seat may be held, so the FAILURE cannot be believed.
     _trace(
         "failure_after_evidence_does_not_commit",
         "The call is suspected after a rejected success. A FAILURE does not commit; the call is compensated.",
@@ -172,6 +180,7 @@ EXTRA_TRACES = (
         _result(1, "FAILURE"),
         _compensation(2),
     ),
+    # The REPLAY policy normally retries the tool after a timeout, instead of compensating.
     _trace(
         "cancelled_replay_call_is_not_sent_again",
         "The planner cancels. The call is compensated, although its policy is REPLAY.",
@@ -188,6 +197,7 @@ EXTRA_TRACES = (
         _timeout(2, cause="OPERATOR"),
         _compensation(3),
     ),
+    # Call 8 moves the clock past the retention, so call 7 expires. `incarnation=0` addresses the expired call.
     _trace(
         "forgotten_and_opened_anew",
         "A closed call is forgotten and its call_id is used again. An answer to the first call is rejected.",
@@ -198,6 +208,8 @@ EXTRA_TRACES = (
         _call(timestamp_ms=90_000_002),
         _result(1, incarnation=0, timestamp_ms=90_000_003),
     ),
+    # An orphan is a rejected result that may have had an effect. `orphans="COMPENSATE"` declares that such a write
+    # can land after the undo, which must then be repeated.
     _trace(
         "orphan_is_cleaned_up",
         "The compensator is not final. A late success is compensated again, under a new key.",
@@ -260,6 +272,7 @@ EXTRA_TRACES = (
         _compensation(2, "FAILED"),
         _compensation(3),
     ),
+    # "Unsettled": the late write still has to be undone.
     _trace(
         "orphan_when_the_epochs_have_run_out",
         "A late success comes when no epoch is left. The call is unsettled until an operator acts.",
@@ -343,7 +356,7 @@ def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool =
     size = 0
     try:
         for line in iter_lines(chunks):
-            assert line is not None, "the chunks have none"
+            assert line is not None  # `iter_lines` yields None only for a chunk that is None
             lines.append(line)
             size += len(line)
             if size > FILE_MAX_BYTES:

@@ -97,7 +97,7 @@ def main() -> None:
     _RefusedProducer.step = step
     worker.Consumer = _WholeConsumer  # type: ignore[attr-defined]
     worker.Producer = _RefusedProducer  # type: ignore[attr-defined]
-    fetching.PROCESS_STALL_S = 60.0  # the one long fetch is no standstill
+    fetching.PROCESS_FREEZE_S = 60.0  # the one long fetch is no standstill
     sys.argv = ["epochfence", "run", *options]
     epochfence()
 

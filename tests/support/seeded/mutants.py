@@ -79,8 +79,8 @@ def _counts_everything(log: SeededLog, visible: list[LogRecord]) -> list[Committ
     return found
 
 
-def _moves_the_barrier(gate: Any, number: int, barrier: Any, first_undecided: int) -> None:
-    gate._barriers[number] = [barrier]
+def _moves_the_barrier(queue: Any, timeout_offset: int, now_s: float) -> None:
+    queue._barriers, queue._resolved_count = [timeout_gate._Barrier(timeout_offset + 1, now_s)], 0
 
 
 def _newest_question(told: Any) -> Any:
@@ -110,7 +110,7 @@ ROOM: dict[str, Callable[[], Any]] = {
     ),
     "a timeout passes hidden answers": lambda: mock.patch.object(timeout_gate, "get_awaited_inputs", return_value=()),
     "a timeout waits for later transactions too": lambda: mock.patch.object(
-        timeout_gate.TimeoutGate, "_add_barrier", _moves_the_barrier
+        timeout_gate._BarrierQueue, "extend_to", _moves_the_barrier
     ),
     "a partition is kept without asking the log": lambda: mock.patch.object(Life, "is_unchanged", return_value=True),
     "the watchdog sleeps": lambda: mock.patch.object(Watchdog, "poll_due", return_value=[]),

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from confluent_kafka import KafkaError, TopicPartition
 
-from epochfence.engine.kafka import fetching
-from epochfence.engine.kafka.fetching import Fetcher, probe_readable
+from epochfence.engine.kafka import end_tracker, fetching, read_probe
+from epochfence.engine.kafka.fetching import Fetcher
 from epochfence.engine.process.halted_partitions import HaltedPartitions
 from epochfence.engine.process.owned_partitions import OwnedPartitions
 from epochfence.engine.process.worker import Worker
@@ -55,8 +55,8 @@ class Inbox:
 
 
 def test_the_end_after_a_damaged_batch_is_no_place_to_read_on_from(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fetching, "probe_readable", lambda *_: True)
-    monkeypatch.setattr(fetching, "PROCESS_STALL_S", -1.0)  # it took long to find out
+    monkeypatch.setattr(read_probe, "is_unreadable", lambda *_: False)
+    monkeypatch.setattr(fetching, "PROCESS_FREEZE_S", -1.0)  # it took long to find out
     inbox: Any = Inbox(Came(0, END), Came(0, KafkaError._BAD_MSG), Came(1), Came(2, END))
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
     facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
@@ -67,18 +67,18 @@ def test_the_end_after_a_damaged_batch_is_no_place_to_read_on_from(monkeypatch: 
 
 
 def test_a_cluster_that_does_not_answer_says_nothing_of_a_record(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fetching, "_REQUEST_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(fetching, "_PROBE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(read_probe, "_REQUEST_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(read_probe, "_PROBE_TIMEOUT_S", 0.2)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         config = reader_config(load_settings(), f"127.0.0.1:{silent.getsockname()[1]}")
-        assert probe_readable(config, TopicPartition(RESULTS, 0, 7))
+        assert not read_probe.is_unreadable(config, TopicPartition(RESULTS, 0, 7))
 
 
 def test_hidden_answers_hold_up_the_merge_once_and_stay_known_through_a_failed_fetch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(fetching, "_HIDDEN_RECORDS_WAIT_S", -1.0)
-    monkeypatch.setattr(fetching, "PROCESS_STALL_S", 1e9)
+    monkeypatch.setattr(end_tracker, "_GRACE_S", -1.0)
+    monkeypatch.setattr(fetching, "PROCESS_FREEZE_S", 1e9)
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
     facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
     task = PartitionTask(0, facts, Parameters(), build_event_decoders(NoLookup()), state)
@@ -87,12 +87,12 @@ def test_hidden_answers_hold_up_the_merge_once_and_stay_known_through_a_failed_f
     fetcher = Fetcher(inbox, INPUT_TOPICS, {})
     fetcher.fetch({0: task}, 0.0, lambda: False)
     results = INPUT_TOPICS.index(RESULTS)
-    fetcher.check_ends(task)
+    fetcher.ends.update_marks(task)
     assert not task.merge.is_end_marked(results), "also after the record that waits"
     task.merge.get_records(results).clear()
     for reported, believed in ((2, 2), (9, 9), (-1, 9), (1, 9)):
         inbox.get_watermark_offsets = lambda *_, end=reported, **__: (0, end)
-        assert fetcher.check_ends(task)[results] == InputEnd(1, believed)
+        assert fetcher.ends.update_marks(task)[results] == InputEnd(1, believed)
 
 
 def test_a_task_that_is_set_aside_during_a_fetch_gets_none_of_its_records() -> None:

@@ -84,7 +84,7 @@ def test_a_run_without_its_beginning_is_void() -> None:
 def test_a_missing_transaction_is_no_void_one(told: tuple[int | Checkpoint, ...], missing: int) -> None:
     seal: Seal[int] = Seal()
     sealed, void, _ = read(*told, seal=seal)
-    assert (sealed, void, seal.missing_seq) == ([[0], [1, 2]], [], missing)
+    assert (sealed, void, seal.lost_seq) == ([[0], [1, 2]], [], missing)
 
 
 def test_a_reading_that_begins_in_the_middle_knows_the_checkpoint_before_it() -> None:

@@ -129,7 +129,7 @@ def test_the_fenced_calls_are_decided_as_they_tell_and_no_request_is_refused() -
     decisions, expected = decided(5_000, FENCED)
     assert first_fault(encoded(decisions), expected) is None
     assert {answer.verdict for answer in map(parse_ledger_response, decisions) if answer} == {
-        LedgerVerdict.ENTERED,
+        LedgerVerdict.APPENDED,
         LedgerVerdict.READ,
     }
     assert Verdict.SETTLE in {decision.verdict for decision in decisions}

@@ -729,7 +729,7 @@ class _PartitionVerifier:
                 progress(self._partition, last.offset - bounds.earliest, total_offsets)
             count += len(batch.decisions)
             has_void_tail = not batch.is_sealed
-            missing_seq = batch.cut_off_seq
+            missing_seq = batch.trailing_gap_seq
             if last.decision is None:
                 self._report(FindingKind.NOT_A_DECISION, last.offset, None, last.error or "")
             elif not batch.is_sealed:

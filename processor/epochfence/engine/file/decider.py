@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from epochfence.engine.file import archiving
+from epochfence.engine.file import archiving, expiry_cutoff
 from epochfence.engine.file.partition import FilePartition
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.errors import EpochfenceError, LogError, UsageError
@@ -167,9 +167,9 @@ class Decider:
         if command == archive_commands.EXPIRE:
             return self._call_with_json(self._expire_calls, value)
         if command == archive_commands.DROP:
-            return self._call_with_json(archiving.truncate_partition, value, self._log, self._output_decoder), []
+            return self._call_with_json(self._run_drop, value), []
         if command == archive_commands.SWEEP:
-            return self._call_with_json(archiving.sweep_retained, value, self._log, self._output_decoder), []
+            return self._call_with_json(self._run_sweep, value), []
         if command == archive_commands.SHRINK:
             return ArchiveCommandResult(has_more=self._log.shrink()), []
         if command == archive_commands.VACUUM:
@@ -181,16 +181,26 @@ class Decider:
             "again"
         )
 
-    def _call_with_json(self, function: Callable[..., _Result], keywords_json: bytes, *leading: object) -> _Result:
+    def _call_with_json(self, function: Callable[..., _Result], keywords_json: bytes) -> _Result:
         """Raise UsageError for an unknown key. Ignoring it could delete records that the sender meant to keep."""
         try:
-            bound = inspect.signature(function).bind(*leading, **json.loads(keywords_json))
+            bound = inspect.signature(function).bind(**json.loads(keywords_json))
         except (TypeError, ValueError):
             raise UsageError(
                 f"the processor of {self._path} cannot read this command, and may be another version: stop the "
                 "programs that use the log, then try again"
             ) from None
         return function(*bound.args, **bound.kwargs)
+
+    # The parameters of the next three methods are named by the commands' JSON keys.
+
+    def _run_drop(self, number: int, to: int, chain: str, folder: str) -> ArchiveCommandResult:
+        return archiving.truncate_partition(
+            self._log, self._output_decoder, partition=number, new_start=to, archive_hash=chain, directory=folder
+        )
+
+    def _run_sweep(self, number: int, topic: str, start: int) -> ArchiveCommandResult:
+        return archiving.sweep_retained(self._log, self._output_decoder, partition=number, topic=topic, start=start)
 
     def _expire_calls(
         self, older_than_ms: int, trust_clock: bool = False
@@ -244,10 +254,10 @@ class Decider:
         """
         min_age_ms = self._parameters.retention_ms if has_fixed_retention else MIN_ARCHIVE_AGE_MS
         age_cutoff_ms = max(0, steady_ms - max(older_than_ms, min_age_ms))
-        final_cutoff_ms = archiving.find_safe_cutoff_ms(self._log, self._output_decoder, age_cutoff_ms)
+        final_cutoff_ms = expiry_cutoff.find_safe_cutoff_ms(self._log, self._output_decoder, age_cutoff_ms)
         if has_fixed_retention:  # the retention alone determines what expires, so there are no batches
             return final_cutoff_ms, final_cutoff_ms
-        return final_cutoff_ms, archiving.find_batch_cutoff_ms(self._log, final_cutoff_ms)
+        return final_cutoff_ms, expiry_cutoff.find_batch_cutoff_ms(self._log, final_cutoff_ms)
 
     def _build_noop_query(self, partition_id: int, now_ms: int) -> tuple[int, bytes, bytes]:
         event = build_archive_query(partition_id, self.topic_metadata.partition_count, now_ms)

@@ -5,9 +5,11 @@ conditional: if two clients both send "append if there are 3 entries", only the 
 entries. Each entry is stored in the processor's response, together with the sequence number (`seq`) of the response
 that holds the previous one, so a reader can walk the list backwards.
 
-`path.py` calls `LedgerRequestHandler.decide` per request. The result must equal that of the slower reference rules in
-protocol/ledgers.py. Requests and state borrow the schemas of tool calls, so that older programs can still read every
-topic. The field names therefore do not fit, and each function binds the fields that it reads to names that do.
+The result must equal that of the slower reference rules in protocol/ledgers.py. Raising `UnusualError` falls back to
+those, which is done for every malformed request.
+
+So that older programs can still read every topic, a request is stored in the schema of a tool call, and the state in a
+`CallRecord`. `decide` unpacks both, applies the request, and packs the new state.
 """
 
 from typing import Final
@@ -52,6 +54,15 @@ def _build_empty_ledger() -> CallRecord:
 _EMPTY_LEDGER: Final = _build_empty_ledger()
 
 
+class _Ledger:
+    def __init__(self) -> None:
+        self.created_at_offset: int | None = None
+        self.entry_count = 0
+        self.is_closed = False
+        self.newest_entry_seq: int | None = None
+        self.newest_entry_digest: bytes | None = None
+
+
 class LedgerRequestHandler:
     """Decides one request at a time, and leaves the result in its attributes to avoid allocation."""
 
@@ -59,7 +70,8 @@ class LedgerRequestHandler:
         self.record: CallRecord | None = None
         """The new record, or None if the request changes nothing."""
         self.response = b""
-        """The payload of the decision."""
+        """A status line, followed by the entry if one was appended."""
+        self._ledger = _Ledger()
         self._limits_suffix = b""
         self._buffer = BytesWriter()
 
@@ -69,94 +81,99 @@ class LedgerRequestHandler:
     def decide(
         self, table_key: str, before: CallRecord | None, event: EventFields, seq: int, offset: int, timestamp_ms: int
     ) -> None:
-        """Set `record` and `response`. Raises UnusualError to leave a malformed request to the reference rules.
+        """Set `record` and `response`. `before` is the stored state, or None if the ledger does not exist.
 
-        `before` is the ledger's state, or None if it does not exist. The caller applies extra retention only if
-        `record` is set, so even a read may have to set it.
+        `seq` numbers the response. `offset` and `timestamp_ms` are those of the request.
         """
+        # Unpack the request and the state.
+        operation = event.tool
+        expected_count = event.idempotency_key
         extra_retention_ms = event.timeout_ms
+        stored = _EMPTY_LEDGER if before is None else before
+        ledger = self._ledger
+        ledger.created_at_offset = offset if before is None else stored.incarnation
+        ledger.entry_count = stored.live_epoch
+        ledger.is_closed = stored.settled_epoch is not None
+        ledger.newest_entry_seq = stored.commit_seq
+        ledger.newest_entry_digest = stored.content_digest
+
+        # Apply the request.
         if not 0 <= extra_retention_ms <= MAX_KEEP_MS:
             raise UnusualError
-        after = copy_record(_EMPTY_LEDGER if before is None else before)
-        previous_entry_seq = after.commit_seq or 0
+        previous_entry_seq = ledger.newest_entry_seq or 0
+        verdict = _apply(ledger, operation, expected_count, event, seq)
+        # A read that extends the retention counts as a change, since the expiry is set when a record is stored.
+        extends_retention = verdict is LedgerVerdict.READ and before is not None and extra_retention_ms > 0
+        is_changed = verdict is LedgerVerdict.APPENDED or verdict is LedgerVerdict.CLOSED or extends_retention
+
+        # Pack the new state.
+        after = copy_record(stored)
+        after.incarnation = ledger.created_at_offset
+        after.live_epoch = ledger.entry_count
+        if verdict is LedgerVerdict.CLOSED:
+            after.settled_epoch = ledger.entry_count
+        after.commit_seq = ledger.newest_entry_seq
+        after.content_digest = ledger.newest_entry_digest
+        after.seq = seq
+        after.call_seq += 1  # the number of changes
+        after.live_since_ms = timestamp_ms  # the time of the last change
         if before is None:
             after.call_id = table_key
-            after.incarnation = offset
             after.opened_at_ms = timestamp_ms
-        after.seq = seq
-        after.call_seq += 1
-        after.live_since_ms = timestamp_ms
-        verdict = _apply(after, event)
-        extends_retention = verdict is LedgerVerdict.READ and before is not None and extra_retention_ms > 0
-        is_appended = verdict is LedgerVerdict.ENTERED
-        is_changed = is_appended or verdict is LedgerVerdict.CLOSED or extends_retention
         self.record = after if is_changed else None
+
         exists = before is not None or is_changed
-        self._write_status_line(verdict, after, exists, previous_entry_seq)
-        if is_appended:
+        self._write_status_line(verdict, ledger, exists, previous_entry_seq)
+        if verdict is LedgerVerdict.APPENDED:
             self._buffer.write(event.body or b"")
         self.response = self._buffer.getvalue()
 
     def _write_status_line(
-        self, verdict: LedgerVerdict, after: CallRecord, exists: bool, previous_entry_seq: int
+        self, verdict: LedgerVerdict, ledger: _Ledger, exists: bool, previous_entry_seq: int
     ) -> None:
-        """Write a line such as `ENTERED 17 3 open 40 86400000 262144`.
-
-        Its fields are the verdict, the offset at which the ledger was created (or -1), the entry count, open or closed,
-        the seq of the newest entry before this request, `retention_ms` and `max_body_bytes`.
-        """
-        created_offset = after.incarnation
-        entry_count = after.live_epoch
-        is_open = after.settled_epoch is None
+        """Write a line such as `READ 17 3 open 40 86400000 262144`."""
         buffer = self._buffer
         buffer.truncate(0)
         buffer.write(_ENCODED_VERDICTS[verdict])
         if exists:
-            _write_decimal(buffer, created_offset or 0)
+            _write_decimal(buffer, ledger.created_at_offset or 0)
         else:
             buffer.write(b" -1")
-        _write_decimal(buffer, entry_count)
-        buffer.write(b" open" if is_open else b" closed")
+        _write_decimal(buffer, ledger.entry_count)
+        buffer.write(b" closed" if ledger.is_closed else b" open")
         _write_decimal(buffer, previous_entry_seq)
         buffer.write(self._limits_suffix)
 
 
-def _apply(after: CallRecord, event: EventFields) -> LedgerVerdict:
-    operation = event.tool
-    expected_count = event.idempotency_key
-    body = event.body
-    if body is not None and operation == _APPEND:
-        return _append(after, event, body)
-    if body is not None or expected_count:
-        raise UnusualError  # only an append may have a body or an expected count
+def _apply(ledger: _Ledger, operation: bytes, expected_count: bytes, event: EventFields, seq: int) -> LedgerVerdict:
+    entry = event.body
+    if entry is not None and operation == _APPEND:
+        return _append(ledger, entry, expected_count, event.event_id, seq)
+    if entry is not None or expected_count:
+        raise UnusualError  # only an append may have these
     if operation == _HEAD:
         return LedgerVerdict.READ
     if operation != _CLOSE:
         raise UnusualError
-    after.settled_epoch = after.live_epoch  # any value but None means closed
+    ledger.is_closed = True
     return LedgerVerdict.CLOSED
 
 
-def _append(after: CallRecord, event: EventFields, body: bytes) -> LedgerVerdict:
+def _append(ledger: _Ledger, entry: bytes, expected_count: bytes, event_id: bytes, seq: int) -> LedgerVerdict:
     """Add an entry. Check for a retry first, or its sender could be told that a successful append has failed."""
-    expected_count = event.idempotency_key
     if expected_count and (len(expected_count) > _MAX_COUNT_DIGITS or not expected_count.isdigit()):
         raise UnusualError
-    entry_digest = hash_ledger_entry(event.event_id, body)
-    latest_digest = after.content_digest
-    if event.event_id and latest_digest is not None and entry_digest == latest_digest:
+    digest = hash_ledger_entry(event_id, entry)
+    if event_id and ledger.newest_entry_digest is not None and digest == ledger.newest_entry_digest:
         return LedgerVerdict.REPEATED
-    is_closed = after.settled_epoch is not None
-    if is_closed:
-        return LedgerVerdict.TOO_LATE
-    entry_count = after.live_epoch
-    if expected_count and int(expected_count) != entry_count:
-        return LedgerVerdict.OTHER_COUNT
-    after.live_epoch += 1
-    # The next entry will point back to this one.
-    after.commit_seq = after.seq
-    after.content_digest = entry_digest
-    return LedgerVerdict.ENTERED
+    if ledger.is_closed:
+        return LedgerVerdict.ALREADY_CLOSED
+    if expected_count and int(expected_count) != ledger.entry_count:
+        return LedgerVerdict.COUNT_MISMATCH
+    ledger.entry_count += 1
+    ledger.newest_entry_seq = seq
+    ledger.newest_entry_digest = digest
+    return LedgerVerdict.APPENDED
 
 
 def _write_decimal(buffer: BytesWriter, number: i64) -> None:

@@ -7,7 +7,7 @@ partitions in `hidden_inputs`. If one stays hidden for a few seconds, this threa
 import threading
 import time
 
-from epochfence.engine.kafka.fetching import HiddenInput
+from epochfence.engine.kafka.end_tracker import HiddenInput
 from epochfence.engine.process.metrics import BlockingProducer, Metrics
 from epochfence.errors import EpochfenceError
 from epochfence.log.kafka.open_transactions import CannotAskError, TransactionInspector

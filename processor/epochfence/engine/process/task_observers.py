@@ -57,5 +57,5 @@ class TaskObservers:
             self._metrics.add_watchdog_timeouts(self._watchdog_sender.send_due_timeouts(tasks))
         if self._metrics.is_sample_due():
             self._rejections.flush_due()
-            self._transaction_watch.hidden_inputs = fetcher.find_hidden_inputs(tasks)
+            self._transaction_watch.hidden_inputs = fetcher.ends.find_hidden_inputs(tasks)
             self._metrics.sample_gauges(tasks, fetcher.get_decided_offsets(tasks))

@@ -59,7 +59,7 @@ class TaskScheduler:
     def _decide_batch(self, task: PartitionTask, now_ms: int) -> int:
         partition = task.partition_id
         # First hold back the Timeouts that could overtake a result that is not fetched yet.
-        ends = self.leader_ends.confirm(partition, self.fetcher.check_ends(task))  # the inputs' end offsets
+        ends = self.leader_ends.confirm(partition, self.fetcher.ends.update_marks(task))  # the inputs' end offsets
         if expired := task.timeout_gate.update(ends, time.monotonic(), self.max_timeout_wait_s):
             self.metrics.expired_timeout_waits += expired
             message = "timeouts stop waiting for an open transaction or a leader"

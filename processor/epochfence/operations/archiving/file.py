@@ -26,8 +26,8 @@ from pathlib import Path
 
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.live_sources import FileSource
-from epochfence.engine.file.archiving import find_open_call_dependencies, find_safe_cutoff_ms
 from epochfence.engine.file.decider import to_steady_ms
+from epochfence.engine.file.expiry_cutoff import find_open_call_dependencies, find_safe_cutoff_ms
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file import archive_commands, messages
 from epochfence.log.file.archive_commands import ArchiveCommandResult, encode_command_arguments
