@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from epochfence.calls.finishing import attempt, rules
+from epochfence.calls.finishing import attempt, attempt_state
 from tests.support.replicas.finishing import Scene, explore, scenes
 
 
@@ -33,7 +33,7 @@ def test_every_stop_of_a_scene(scene):
 
 
 def test_the_judge_notices_a_try_that_begins_while_a_request_can_land():
-    with mock.patch.object(rules, "settled_at_ms", return_value=0):
+    with mock.patch.object(attempt_state, "settled_at_ms", return_value=0):
         assert wrong(explore([Scene("finish", "search", False, "answer lost", "obeys")], every=1_001))
 
 
@@ -42,7 +42,7 @@ def test_the_judge_notices_a_refusal_that_is_taken_for_the_whole_call():
     second_request = Scene("finish", "keys", True, "second request invalid", "obeys")
     key_in_use = Scene("finish", "keys", True, "lost, then in use", "obeys")
     assert wrong(explore([second_request, key_in_use], every=11)) == []
-    with mock.patch.object(rules, "mark_dropped", rules.mark_refused):
+    with mock.patch.object(attempt_state, "mark_unknown", attempt_state.mark_no_effect):
         assert wrong(explore([second_request], every=1_001))
     with mock.patch.object(attempt, "choose_failure_action", return_value=attempt.FailureAction.STOP_WAITING):
         assert wrong(explore([key_in_use], every=1_001))

@@ -3,47 +3,58 @@
 import random
 from itertools import product
 
-from epochfence.calls.finishing import rules
+from epochfence.calls.finishing import attempt_state, rules
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 
 TIMES_MS = [0, 1_000, 4_000, 10_000, 20_000, 25 * 3_600_000]
-FLAGS = ("is_running_locally", "can_retry", "has_attempted", "has_started", "has_nested_calls")
-CLOCKS = ("now_ms", "opened_ms", "retry_at_ms", "next_lookup_ms", "last_lookup_ms", "last_empty_lookup_ms")
+FLAGS = ("is_running_locally", "caller_can_retry", "has_attempted", "has_started", "has_nested_calls")
+CLOCKS = ("now_ms", "opened_ms", "backoff_until_ms", "next_lookup_ms", "last_lookup_ms", "last_empty_lookup_ms")
 
 
 def random_case(chance):
-    options = rules.FinishOptions(*chance.choices([False, True], k=3), chance.choice([0, 5_000]))
+    options = rules.RecoveryOptions(*chance.choices([False, True], k=3), chance.choice([0, 5_000]))
     tries = Attempts(chance.randint(1, 3), *chance.choices(TIMES_MS, k=2), retry_after_ms=chance.choice(TIMES_MS))
     flags = {name: chance.random() < 0.5 for name in FLAGS}
     clocks = {name: chance.choice(TIMES_MS) for name in CLOCKS}
-    return options, rules.FinishingInputs(tries, **flags, **clocks)
+    return options, rules.RecoveryInputs(tries, **flags, **clocks)
 
 
 def test_no_step_can_double_an_effect_or_hide_one():
     chance = random.Random(1)
     actions = {checked_action(*random_case(chance)) for _ in range(20_000)}
-    assert actions == {"RETRY", "RERUN", "CLOSE", "UNDO", "ESCALATE", "WAIT", "LOOKUP"}
+    assert actions == {
+        "RETRY_IDEMPOTENT",
+        "RETRY_AFTER_NO_EFFECT",
+        "CLOSE_NO_EFFECT",
+        "UNDO",
+        "ESCALATE",
+        "WAIT",
+        "LOOKUP",
+    }
 
 
 def checked_action(options, doubt):
     action, until_ms = rules.next_step(options, doubt)
-    may_still_land = doubt.last_empty_lookup_ms < rules.settled_at_ms(doubt.attempts, options.settle_ms)
+    may_still_land = doubt.last_empty_lookup_ms < attempt_state.settled_at_ms(doubt.attempts, options.settle_ms)
     is_proven_absent = options.has_lookup and not may_still_land and not doubt.is_running_locally
-    assert action.name not in ("RETRY", "RERUN") or doubt.now_ms >= doubt.attempts.retry_after_ms
+    assert (
+        action.name not in ("RETRY_IDEMPOTENT", "RETRY_AFTER_NO_EFFECT")
+        or doubt.now_ms >= doubt.attempts.retry_after_ms
+    )
     match action.name:
-        case "RETRY":
-            assert doubt.can_retry
+        case "RETRY_IDEMPOTENT":
+            assert doubt.caller_can_retry
             assert options.is_idempotent
             assert doubt.now_ms - doubt.opened_ms < 24 * 3_600_000
-        case "RERUN":
-            assert doubt.can_retry
+        case "RETRY_AFTER_NO_EFFECT":
+            assert doubt.caller_can_retry
             assert is_proven_absent
-        case "CLOSE":
+        case "CLOSE_NO_EFFECT":
             assert is_proven_absent or not doubt.has_started
         case "UNDO" | "ESCALATE":
             assert not options.has_lookup
             assert not doubt.is_running_locally
-            assert doubt.now_ms >= rules.lease_end_ms(doubt.attempts)
+            assert doubt.now_ms >= attempt_state.lease_end_ms(doubt.attempts)
         case "WAIT":
             assert doubt.is_running_locally or until_ms > doubt.now_ms, "a wait must end, and must not spin"
         case other:
@@ -54,7 +65,7 @@ def checked_action(options, doubt):
 
 def test_the_first_ending_is_final_unless_a_dropped_call_is_taken_back():
     for first, second in product(AttemptOutcome, repeat=2):
-        tries = rules.set_outcome(rules.set_outcome(Attempts(), first), second)
+        tries = attempt_state.set_outcome(attempt_state.set_outcome(Attempts(), first), second)
         is_overruled = first is AttemptOutcome.UNKNOWN and second is AttemptOutcome.ROLLED_BACK
         assert tries.outcome is (second if is_overruled else first)
-        assert rules.start_attempt(tries, 50_000, 5_000) == rules.renew_lease(tries, 50_000) == tries
+        assert attempt_state.start_attempt(tries, 50_000, 5_000) == attempt_state.renew_lease(tries, 50_000) == tries

@@ -37,9 +37,9 @@ from epochfence.calls.call_log import (
     to_call_ref,
 )
 from epochfence.calls.finishing.attempt_ledger import MAX_START_DELAY_MS, read_attempt_outcome
-from epochfence.calls.finishing.opened_call import finish_options
+from epochfence.calls.finishing.opened_call import to_recovery_options
+from epochfence.calls.finishing.rerun_rules import can_rerun
 from epochfence.calls.finishing.retry_loop import RetryLoop
-from epochfence.calls.finishing.rules import can_rerun
 from epochfence.calls.identity import Identity, advance_newest_run, fetch_newest_run
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, find_conflict
 from epochfence.calls.nested_calls import pause_deadlines
@@ -514,7 +514,7 @@ class Call:
         if is_key or isinstance(outcome, Failed | Cancelled) or not self.request.tool.recovers_forward:
             return CompletedRun(outcome, may_rerun=is_key)
         attempt_outcome = await read_attempt_outcome(self._call_log, to_call_ref(outcome))
-        return CompletedRun(outcome, may_rerun=can_rerun(finish_options(self.request.tool), attempt_outcome))
+        return CompletedRun(outcome, may_rerun=can_rerun(to_recovery_options(self.request.tool), attempt_outcome))
 
     async def _hold_or_wait_for_undo_call(self, success: Committed) -> None:
         """Acquire a hold, or else wait for the rollback's undo call to open.

@@ -8,7 +8,7 @@ Times are on the log's clock. A deadline of 0 has always passed, so it gives no 
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
-from epochfence.calls.finishing.rules import deadline_ms, lease_end_ms, settled_at_ms
+from epochfence.calls.finishing.attempt_state import deadline_ms, lease_end_ms, settled_at_ms
 from epochfence.calls.legacy.undo_barrier import set_undo_barrier
 from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS

@@ -8,7 +8,7 @@ the tool has not started and never will. The call then fails as "not started", a
 from functools import partial
 
 from epochfence.calls.call_log import CallLog, to_call_ref
-from epochfence.calls.finishing import rules
+from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.clients.outcomes import Running
@@ -36,5 +36,5 @@ async def _block_further_attempts(log: CallLog, call: UnfinishedCall, permit: Ru
     Return False if a caller has already started a retry.
     """
     ledger = AttemptLedger(log, to_call_ref(permit), initial_attempts(call.opened_at_ms or 0, call.timeout_ms))
-    attempts = await ledger.update(partial(rules.mark_refused, attempt_number=1))
+    attempts = await ledger.update(partial(attempt_state.mark_no_effect, attempt_number=1))
     return attempts.started_count == 1 and attempts.outcome is AttemptOutcome.NO_EFFECT

@@ -16,7 +16,7 @@ from contextlib import nullcontext, suppress
 from functools import partial
 
 from epochfence.calls.call_log import CallLog, CallState, require_known, to_call_ref
-from epochfence.calls.finishing import rules
+from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.finishing.lease import AttemptLease, lease_duration_ms
 from epochfence.calls.large_results import replace_if_oversized
@@ -227,7 +227,7 @@ async def _record_first_refusal(ledger: AttemptLedger | None) -> bool:
     """Record that attempt 1 had no effect, which forbids a takeover. Return False if one has already happened."""
     if ledger is None:
         return True
-    attempts = await retry(partial(ledger.update, partial(rules.mark_refused, attempt_number=1)))
+    attempts = await retry(partial(ledger.update, partial(attempt_state.mark_no_effect, attempt_number=1)))
     return attempts.started_count == 1
 
 

@@ -11,7 +11,7 @@ through the log. Say process A runs a tool with an 8 s timeout, and process B ge
 
 import asyncio
 
-from epochfence.calls.finishing import rules
+from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot
 from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.prerequisites import Prerequisites
@@ -77,14 +77,16 @@ class Takeover:
         while True:
             snapshot = await retry(self._ledger.read)
             age_ms = self._call_log.now_ms() - self._tool_call.occurred_at_ms
-            expires_ms = rules.takeover_ms(snapshot.attempts, age_ms=age_ms)
+            expires_ms = attempt_state.takeover_ms(snapshot.attempts, age_ms=age_ms)
             if expires_ms is None:
                 return None  # an outcome is recorded, or the backend may have forgotten the idempotency key
             if self._run.call_id in self._services.open_calls.executions:
                 return None  # the tool is running in this very process
             if not self._call_log.has_ledgers:
                 return None  # an upgrade is under way, and the processor cannot store leases yet
-            remaining_ms = rules.deadline_ms(snapshot.attempts, self._run.tool.settle_ms) - self._call_log.now_ms()
+            remaining_ms = (
+                attempt_state.deadline_ms(snapshot.attempts, self._run.tool.settle_ms) - self._call_log.now_ms()
+            )
             self.deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
             if not self._run.tool.has_attempt_after(snapshot.attempts.started_count):
                 return None  # `max_attempts` is reached

@@ -6,7 +6,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.delivery import Delivery
 from epochfence.protocol.events import Timeout
 from tests.support.logs.scripted_calls import (
     FAILS,
@@ -139,10 +140,10 @@ async def test_a_success_is_unknown_until_its_undo_has_succeeded(fleet):
     fleet.undo.replies = [FAILS]
     await replica.calls.undo("a", wait=False)
     async with connected(replica) as deliveries:
-        await deliveries.read_outcome(delivery)
+        await deliveries.watcher.read_outcome(delivery)
         assert delivery.status is EffectStatus.UNKNOWN
         await replica.calls.undo("a")
-        await deliveries.read_outcome(delivery)
+        await deliveries.watcher.read_outcome(delivery)
         assert delivery.status is EffectStatus.FAILED
 
 
@@ -153,5 +154,5 @@ async def test_a_client_that_was_told_of_a_doubt_is_owed_its_end(fleet, told, pe
     await replica.book("a")
     async with connected(replica) as deliveries:
         deliveries.mark_received(delivery)
-        await deliveries.read_outcome(delivery)
+        await deliveries.watcher.read_outcome(delivery)
     assert list(await read_pending(fleet)) == pending

@@ -2,14 +2,15 @@
 
 import pytest
 
-from epochfence.calls.finishing import rules
+from epochfence.calls.finishing import attempt_state, rules
+from epochfence.calls.finishing.rerun_rules import can_rerun_without_operator
 from epochfence.calls.finishing.retry_rules import FailedAttempt, choose_failure_action
-from epochfence.calls.finishing.rules import FinishingInputs, FinishOptions
+from epochfence.calls.finishing.rules import RecoveryInputs, RecoveryOptions
 from epochfence.calls.undoing.rules import UndoInputs, UndoStage, next_step, schedule_stages
 from epochfence.clients.attempt_verdict import AttemptVerdict
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 
-PLAIN = FinishOptions(is_idempotent=False, has_lookup=False, has_undo=False, settle_ms=5)
+PLAIN = RecoveryOptions(is_idempotent=False, has_lookup=False, has_undo=False, settle_ms=5)
 IDEMPOTENT = PLAIN._replace(is_idempotent=True)
 LOOKUP = PLAIN._replace(has_lookup=True)
 
@@ -74,25 +75,30 @@ def test_the_next_step_of_an_undo(facts, expected):
     ("options", "tries", "facts", "expected"),
     [
         (PLAIN, Attempts(outcome=AttemptOutcome.ROLLED_BACK), {"has_result": True}, ("UNDO", None)),
-        (PLAIN, Attempts(outcome=AttemptOutcome.NO_EFFECT), {"has_result": True}, ("CLOSE", None)),
-        (PLAIN, Attempts(lands_until_ms=90), {"can_retry": True}, ("ESCALATE", None)),
+        (PLAIN, Attempts(outcome=AttemptOutcome.NO_EFFECT), {"has_result": True}, ("CLOSE_NO_EFFECT", None)),
+        (PLAIN, Attempts(lands_until_ms=90), {"caller_can_retry": True}, ("ESCALATE", None)),
         (PLAIN, Attempts(), {"has_nested_calls": True}, ("UNDO", None)),
         (PLAIN, Attempts(), {"is_running_locally": True}, ("WAIT", None)),
-        (IDEMPOTENT, Attempts(lands_until_ms=90), {"is_running_locally": True, "can_retry": True}, ("WAIT", None)),
-        (IDEMPOTENT, Attempts(lease_until_ms=90), {"can_retry": True}, ("RETRY", None)),
-        (IDEMPOTENT, Attempts(), {"can_retry": True, "has_started": False}, ("CLOSE", None)),
+        (
+            IDEMPOTENT,
+            Attempts(lands_until_ms=90),
+            {"is_running_locally": True, "caller_can_retry": True},
+            ("WAIT", None),
+        ),
+        (IDEMPOTENT, Attempts(lease_until_ms=90), {"caller_can_retry": True}, ("RETRY_IDEMPOTENT", None)),
+        (IDEMPOTENT, Attempts(), {"caller_can_retry": True, "has_started": False}, ("CLOSE_NO_EFFECT", None)),
         (
             LOOKUP,
             Attempts(),
-            {"is_running_locally": True, "can_retry": True, "last_empty_lookup_ms": 40},
+            {"is_running_locally": True, "caller_can_retry": True, "last_empty_lookup_ms": 40},
             ("LOOKUP", None),
         ),
         (LOOKUP, Attempts(lease_until_ms=10), {"last_empty_lookup_ms": 40, "next_lookup_ms": 60}, ("WAIT", 60)),
-        (LOOKUP, Attempts(retry_after_ms=90), {}, ("CLOSE", None)),
+        (LOOKUP, Attempts(retry_after_ms=90), {}, ("CLOSE_NO_EFFECT", None)),
     ],
 )
 def test_the_next_step_of_a_call_in_doubt(options, tries, facts, expected):
-    step = rules.next_step(options, FinishingInputs(tries, 50, **facts))
+    step = rules.next_step(options, RecoveryInputs(tries, 50, **facts))
     assert (step.action.name, step.until_ms) == expected
 
 
@@ -108,7 +114,7 @@ def test_the_next_step_of_a_call_in_doubt(options, tries, facts, expected):
 def test_only_the_future_of_a_dropped_call_depends_on_its_tool(options, stays, runs_anew, is_closed):
     def future(ending):
         return [
-            rule(options, ending) for rule in (rules.effect_may_remain, rules.can_rerun, rules.closes_automatically)
+            rule(options, ending) for rule in (rules.effect_may_remain, rules.can_rerun, can_rerun_without_operator)
         ]
 
     assert future(AttemptOutcome.UNKNOWN) == [stays, runs_anew, is_closed]
@@ -123,14 +129,14 @@ def test_only_a_rollback_of_a_dropped_call_changes_an_ending():
         (tries.outcome, later)
         for tries in ended
         for later in AttemptOutcome
-        if rules.set_outcome(tries, later) != tries
+        if attempt_state.set_outcome(tries, later) != tries
     ]
     assert changes == [(AttemptOutcome.UNKNOWN, AttemptOutcome.ROLLED_BACK)]
 
 
 def test_the_request_that_can_land_last_decides_when_a_call_is_quiet():
-    assert [rules.settled_at_ms(Attempts(2, runs_ms, 100), 5) for runs_ms in (0, 94, 96)] == [100, 100, 101]
-    assert [rules.deadline_ms(Attempts(begun, 0, 100), 5) for begun in (1, 2)] == [0, 95]
+    assert [attempt_state.settled_at_ms(Attempts(2, runs_ms, 100), 5) for runs_ms in (0, 94, 96)] == [100, 100, 101]
+    assert [attempt_state.deadline_ms(Attempts(begun, 0, 100), 5) for begun in (1, 2)] == [0, 95]
     assert rules.reserved_until_ms(IDEMPOTENT._replace(has_lookup=True), 7) == 0
 
 

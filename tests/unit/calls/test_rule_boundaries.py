@@ -8,10 +8,10 @@ import pytest
 
 from epochfence.calls import Key, Tool
 from epochfence.calls.call_log import LedgerRecord
-from epochfence.calls.finishing import rules
+from epochfence.calls.finishing import attempt_state, rules
 from epochfence.calls.finishing.lease import lease_duration_ms
 from epochfence.calls.finishing.opened_call import compute_backoff_ms
-from epochfence.calls.finishing.rules import FinishingAction, FinishingInputs, FinishOptions
+from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, RecoveryOptions
 from epochfence.calls.labels import validate_labels
 from epochfence.calls.rollback.reused_ids import find_opening_record
 from epochfence.calls.undoing import rules as undo_rules
@@ -29,7 +29,7 @@ from tests.support.logs.scripted_calls import (
 
 HOUR_MS = 3_600_000
 MONTH_MS = 30 * 24 * HOUR_MS
-PLAIN = FinishOptions(is_idempotent=False, has_lookup=False, has_undo=True, settle_ms=5_000)
+PLAIN = RecoveryOptions(is_idempotent=False, has_lookup=False, has_undo=True, settle_ms=5_000)
 IDEMPOTENT = PLAIN._replace(is_idempotent=True)
 LOOKUP = PLAIN._replace(has_lookup=True)
 
@@ -40,52 +40,70 @@ LOOKUP = PLAIN._replace(has_lookup=True)
         (PLAIN, Attempts(lease_until_ms=100), {}, 2_100, "WAIT UNDO"),
         (PLAIN, Attempts(lease_until_ms=100), {"has_started": False}, 2_100, "WAIT CLOSE"),
         (IDEMPOTENT, Attempts(lease_until_ms=100), {}, 5_100, "WAIT UNDO"),
-        (IDEMPOTENT, Attempts(lease_until_ms=100), {"can_retry": True, "has_attempted": True}, 2_100, "WAIT RETRY"),
-        (IDEMPOTENT, Attempts(), {"can_retry": True, "opened_ms": 7}, 23 * HOUR_MS + 7, "RETRY UNDO"),
-        (IDEMPOTENT, Attempts(retry_after_ms=100), {"can_retry": True, "retry_at_ms": 50}, 100, "WAIT RETRY"),
-        (IDEMPOTENT, Attempts(retry_after_ms=50), {"can_retry": True, "retry_at_ms": 100}, 100, "WAIT RETRY"),
-        (LOOKUP, Attempts(retry_after_ms=100), {"can_retry": True}, 100, "WAIT RERUN"),
+        (
+            IDEMPOTENT,
+            Attempts(lease_until_ms=100),
+            {"caller_can_retry": True, "has_attempted": True},
+            2_100,
+            "WAIT RETRY",
+        ),
+        (IDEMPOTENT, Attempts(), {"caller_can_retry": True, "opened_ms": 7}, 23 * HOUR_MS + 7, "RETRY_IDEMPOTENT UNDO"),
+        (
+            IDEMPOTENT,
+            Attempts(retry_after_ms=100),
+            {"caller_can_retry": True, "backoff_until_ms": 50},
+            100,
+            "WAIT RETRY",
+        ),
+        (
+            IDEMPOTENT,
+            Attempts(retry_after_ms=50),
+            {"caller_can_retry": True, "backoff_until_ms": 100},
+            100,
+            "WAIT RETRY",
+        ),
+        (LOOKUP, Attempts(retry_after_ms=100), {"caller_can_retry": True}, 100, "WAIT RERUN"),
         (LOOKUP, Attempts(lands_until_ms=100), {"next_lookup_ms": 200, "last_lookup_ms": 99}, 100, "WAIT LOOKUP"),
         (LOOKUP, Attempts(lands_until_ms=100), {"next_lookup_ms": 200, "last_lookup_ms": 100}, 200, "WAIT LOOKUP"),
     ],
 )
 def test_the_step_for_a_doubt_changes_at_its_limit(options, tries, facts, limit_ms, actions):
-    steps = [rules.next_step(options, FinishingInputs(tries, now_ms, **facts)) for now_ms in (limit_ms - 1, limit_ms)]
-    assert [step.action for step in steps] == [FinishingAction[name] for name in actions.split()]
-    assert steps[0].until_ms == (limit_ms if steps[0].action is FinishingAction.WAIT else None)
+    steps = [rules.next_step(options, RecoveryInputs(tries, now_ms, **facts)) for now_ms in (limit_ms - 1, limit_ms)]
+    assert [step.action for step in steps] == [RecoveryAction[name] for name in actions.split()]
+    assert steps[0].until_ms == (limit_ms if steps[0].action is RecoveryAction.WAIT else None)
 
 
 def test_an_empty_lookup_counts_only_from_the_last_moment_at_which_a_request_can_land():
-    doubts = [FinishingInputs(Attempts(lands_until_ms=100), 200, last_empty_lookup_ms=at_ms) for at_ms in (99, 100)]
+    doubts = [RecoveryInputs(Attempts(lands_until_ms=100), 200, last_empty_lookup_ms=at_ms) for at_ms in (99, 100)]
     assert [rules.next_step(LOOKUP, doubt).action for doubt in doubts] == [
-        FinishingAction.LOOKUP,
-        FinishingAction.CLOSE,
+        RecoveryAction.LOOKUP,
+        RecoveryAction.CLOSE_NO_EFFECT,
     ]
 
 
 def test_a_takeover_needs_an_open_call_that_is_younger_than_23_hours():
     tries = Attempts(lease_until_ms=7)
-    assert [rules.takeover_ms(tries, age_ms=23 * HOUR_MS + more) for more in (-1, 0)] == [7, None]
-    assert rules.takeover_ms(replace(tries, outcome=AttemptOutcome.UNKNOWN), age_ms=0) is None
+    assert [attempt_state.takeover_ms(tries, age_ms=23 * HOUR_MS + more) for more in (-1, 0)] == [7, None]
+    assert attempt_state.takeover_ms(replace(tries, outcome=AttemptOutcome.UNKNOWN), age_ms=0) is None
 
 
 def test_an_older_attempt_shortens_no_time_and_ends_nothing():
     tries = Attempts(2, lease_until_ms=100, lands_until_ms=100, retry_after_ms=100)
     assert (
-        rules.renew_lease(tries, 99)
-        == rules.extend_landing_time(tries, 99)
-        == rules.end_attempt(tries, 1, 99, 99)
+        attempt_state.renew_lease(tries, 99)
+        == attempt_state.extend_landing_time(tries, 99)
+        == attempt_state.end_attempt(tries, 1, 99, 99)
         == tries
     )
-    assert rules.mark_refused(tries, 1) == rules.mark_dropped(tries, 1) == tries
-    assert rules.start_attempt(tries, 200, settle_ms=5) == Attempts(3, 200, 105)
+    assert attempt_state.mark_no_effect(tries, 1) == attempt_state.mark_unknown(tries, 1) == tries
+    assert attempt_state.start_attempt(tries, 200, settle_ms=5) == Attempts(3, 200, 105)
 
 
 @pytest.mark.parametrize("ending", AttemptOutcome)
 def test_no_attempt_changes_an_ended_call(ending):
     tries = Attempts(outcome=ending)
-    assert rules.start_attempt(tries, 1, 1) == rules.renew_lease(tries, 1) == tries
-    assert rules.extend_landing_time(tries, 1) == rules.end_attempt(tries, 1, 1) == tries
+    assert attempt_state.start_attempt(tries, 1, 1) == attempt_state.renew_lease(tries, 1) == tries
+    assert attempt_state.extend_landing_time(tries, 1) == attempt_state.end_attempt(tries, 1, 1) == tries
 
 
 def test_leases_and_pauses_have_bounds():

@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.delivery import Delivery
 from tests.support.logs.scripted_calls import FAILS, HANGS, REFUSES, Reply, about, now, scenario
 
 
@@ -31,12 +32,17 @@ async def test_a_pending_call_arrives_with_its_age_its_newest_fields_and_its_ref
     async with two_views(replica) as (first, second):
         if is_known:
             await first.record_request(delivery)
-        delivery.has_write_after, delivery.refused_for = True, ["bo"]
+        delivery.has_write_after, delivery.rejected_accounts = True, ["bo"]
         await first.mark_pending(delivery)
         await asyncio.sleep(2)
         await second.refresh()
     read = second.pending["a"]
-    assert (read.age_s, read.has_write_after, read.refused_for, read.timeout_ms) == (about(3), True, ["bo"], 10_000)
+    assert (read.age_s, read.has_write_after, read.rejected_accounts, read.timeout_ms) == (
+        about(3),
+        True,
+        ["bo"],
+        10_000,
+    )
     assert (read.status, read.arguments, read.payload) == (EffectStatus.FAILED, b"a", b"sold out")
 
 
@@ -114,7 +120,7 @@ async def test_a_failed_attempt_counts_as_running_while_it_can_be_finished(fleet
     fleet.tool.replies = [FAILS]
     await replica.start("a")
     async with two_views(replica) as (first, _):
-        first.watch(delivery)
+        first.watcher.watch(delivery)
         await delivery.outcome_ready
         assert now() == about(unknown_at)
         await asyncio.sleep(20)
@@ -139,4 +145,4 @@ async def test_memory_does_not_grow_with_the_accounts_of_another_replica(fleet, 
         for account in "abcd":
             await first.record_request(delivery_of(account, account=account))
             await second.refresh()
-    assert list(second._latest_by_environment) == ["c", "d"]
+    assert list(second._latest_peer_call_by_account) == ["c", "d"]

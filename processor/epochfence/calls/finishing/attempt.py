@@ -4,7 +4,7 @@ A payment raises a connection error, so it may or may not have gone through. Sen
 the call, although a retry or the tool's `lookup` (a search of the backend) could still complete it. So errors go to the
 call's *ledger*, a record of its attempts that all replicas share.
 
-`RetryLoop` starts `FinishingAttempt.run` in its own task, which outlives a timeout or a caller that leaves. A lease
+`RetryLoop` starts `RecoveryAttempt.run` in its own task, which outlives a timeout or a caller that leaves. A lease
 tells other replicas that the attempt is alive. `run` calls `_run_tool`, and then one of:
 
 - `_report_result`, if the tool returned or the lookup found its result;
@@ -23,7 +23,7 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from epochfence.calls.finishing import rules
+from epochfence.calls.finishing import attempt_state, rules
 from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.finishing.opened_call import OpenedCall, retry_delay_ms
 from epochfence.calls.finishing.retry_rules import FailedAttempt, FailureAction, choose_failure_action
@@ -68,7 +68,7 @@ class _RetrySchedule(NamedTuple):
     can_repeat_during_read_lag: bool
 
 
-class FinishingAttempt:
+class RecoveryAttempt:
     """One attempt is one lease. It may contain several *executions* of the tool, e.g. after a rate limit.
 
     `is_retry` is False for the first attempt, and for one that follows a lookup which ruled out any effect. `before` is
@@ -84,7 +84,7 @@ class FinishingAttempt:
         *,
         is_retry: bool,
         before: bytes | None,
-        previous: "FinishingAttempt | None",
+        previous: "RecoveryAttempt | None",
     ) -> None:
         self._services = services
         self._request = request
@@ -103,7 +103,7 @@ class FinishingAttempt:
         self._retry_after_ends_ms = 0
 
         # Read by `RetryLoop` afterwards.
-        self.retry_at_ms = _UNSCHEDULED
+        self.backoff_until_ms = _UNSCHEDULED
         self.error_reason = ""
 
     async def run(self, caller: WaitingCaller) -> FailureAction:
@@ -168,7 +168,7 @@ class FinishingAttempt:
         """Set three times on the log's clock, and return which delays the caller can afford.
 
         _retry_after_ends_ms   now + the backend's `Retry-After`, or 0 without one
-        retry_at_ms            now + the retry delay, unless `Retry-After` is too long for the caller
+        backoff_until_ms            now + the retry delay, unless `Retry-After` is too long for the caller
         _read_lag_ends_ms      the first error + `settle_ms`, the time that an effect may need to appear
         """
         now_ms = self._call.call_log.now_ms()
@@ -177,7 +177,7 @@ class FinishingAttempt:
         delay_ms = retry_delay_ms(self._call, self._execution_count, retry_after_ms)
         can_honor_retry_after = retry_after_ms is not None and caller.can_wait_ms(delay_ms)
         self._retry_after_ends_ms = 0 if retry_after_ms is None else now_ms + retry_after_ms
-        self.retry_at_ms = now_ms + delay_ms if retry_after_ms is None or can_honor_retry_after else _UNSCHEDULED
+        self.backoff_until_ms = now_ms + delay_ms if retry_after_ms is None or can_honor_retry_after else _UNSCHEDULED
         self._read_lag_ends_ms = self._read_lag_ends_ms or now_ms + self._call.tool.settle_ms
         can_repeat = self._call.tool.idempotent and now_ms < self._read_lag_ends_ms and caller.can_wait_ms(delay_ms)
         return _RetrySchedule(can_honor_retry_after and classified.is_rate_limit, can_repeat)
@@ -199,12 +199,12 @@ class FinishingAttempt:
 
     async def _wait_to_repeat(self, caller: WaitingCaller) -> bool:
         """Wait for `Retry-After` or the backoff. Returns False if the tool must not run again."""
-        await asyncio.sleep((self.retry_at_ms - self._call.call_log.now_ms()) / 1000)
+        await asyncio.sleep((self.backoff_until_ms - self._call.call_log.now_ms()) / 1000)
         if not await caller.wait_for_slot():
             return False
         self._execution_count += 1
         try:
-            return await caller.can_retry_now() and await self._lease.extend_for_request(self._running.attempt)
+            return await caller.can_retry_now() and await self._lease.extend_for_resend(self._running.attempt)
         except ClusterError:
             return False
 
@@ -234,7 +234,7 @@ class FinishingAttempt:
             self.error_reason = f"{ERROR_PREFIX}{type(no_effect.__cause__ or no_effect).__name__}"
             await self._record_attempt_end(effect_possible_until_ms=0)
         else:
-            await report_refusal(self._services, self._call, self._running, no_effect)
+            await fail_without_effect(self._services, self._call, self._running, no_effect)
 
     async def _report_error(self, reason: str, *, drop: bool = False) -> None:
         """Record the error and how long the request may still take effect. With `drop`, give up on finishing."""
@@ -254,23 +254,25 @@ class FinishingAttempt:
         That is while this attempt can still take effect, and while its caller waits to retry.
         """
         attempt_number = self._running.attempt
-        until_ms = max(effect_possible_until_ms, rules.reserved_until_ms(self._call.options, self.retry_at_ms))
-        if self.retry_at_ms != _UNSCHEDULED:
+        until_ms = max(effect_possible_until_ms, rules.reserved_until_ms(self._call.options, self.backoff_until_ms))
+        if self.backoff_until_ms != _UNSCHEDULED:
             until_ms = max(until_ms, self._retry_after_ends_ms)
 
         def transition(attempts: Attempts) -> Attempts:
-            updated = rules.end_attempt(attempts, attempt_number, until_ms, self._retry_after_ends_ms)
-            return rules.mark_dropped(updated, attempt_number) if drop else updated
+            updated = attempt_state.end_attempt(attempts, attempt_number, until_ms, self._retry_after_ends_ms)
+            return attempt_state.mark_unknown(updated, attempt_number) if drop else updated
 
         return await retry(partial(self._call.ledger.update, transition))
 
 
-async def report_refusal(services: Services, call: OpenedCall, running: ExecutionContext, no_effect: NoEffect) -> None:
+async def fail_without_effect(
+    services: Services, call: OpenedCall, running: ExecutionContext, no_effect: NoEffect
+) -> None:
     """Fail a call whose current attempt raised NoEffect and whose earlier attempts had no effect.
 
     Update the ledger first, because another caller may have just started a new attempt.
     """
-    transition = partial(rules.mark_refused, attempt_number=running.attempt)
+    transition = partial(attempt_state.mark_no_effect, attempt_number=running.attempt)
     attempts = await retry(partial(call.ledger.update, transition))
     has_late_result = attempts.outcome is AttemptOutcome.KEPT
     has_newer_attempt = attempts.started_count != running.attempt
@@ -282,4 +284,4 @@ async def report_refusal(services: Services, call: OpenedCall, running: Executio
         await call.send_unknown(warn_unknown_outcome("a tool", running.tool, running.call_id, error))
         return
     running.execution.apply(ExecutionEvent.REFUSED)
-    await call.send_refusal(no_effect.payload)
+    await call.send_no_effect(no_effect.payload)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from epochfence.calls.call_log import UNDO_KEEP_MS, CallLog, TypedLedger
-from epochfence.calls.finishing import rules
+from epochfence.calls.finishing import attempt_state
 from epochfence.calls.legacy.undo_barrier import set_undo_barrier
 from epochfence.protocol.conventions.attempts import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts, attempts_ledger
 from epochfence.protocol.conventions.ledgers import CallRef
@@ -87,4 +87,4 @@ class AttemptLedger:
 
     async def set_outcome(self, outcome: AttemptOutcome) -> Attempts:
         """Propose a final outcome and return the resulting state, in which an earlier outcome may have won."""
-        return await self.update(lambda state: rules.set_outcome(state, outcome))
+        return await self.update(lambda state: attempt_state.set_outcome(state, outcome))

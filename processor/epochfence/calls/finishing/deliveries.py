@@ -14,25 +14,20 @@ The ledger holds no outcomes. `read_outcome` and `watch` get them from the call'
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing, asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 from epochfence.calls.call_log import (
     CallLog,
-    CallState,
     LedgerRecord,
-    OpenedState,
-    has_no_effect,
-    is_settled,
 )
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.success_window import fetch_time_to_succeed_ms
+from epochfence.calls.finishing.delivery import DELIVERY_RETENTION_S, Delivery, parse_delivery
+from epochfence.calls.finishing.outcome_watcher import OutcomeWatcher
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
@@ -40,78 +35,10 @@ from epochfence.protocol.conventions.ledgers import CallRequested, ConversationE
 from epochfence.protocol.conventions.proxy_entries import DeliveryView, build_delivery_metadata, build_received_metadata
 from epochfence.system.tasks import RunningTasks
 
-DELIVERY_RETENTION_S = 24 * 3600
 _READ_WINDOW = 1_000
 """Replicas read only this many recent entries."""
 _MAX_PENDING = _READ_WINDOW // 4
 _FLUSH_TIMEOUT_S = 10.0
-
-
-class RemoteClient(Protocol):
-    """A client's connection to this replica."""
-
-    @property
-    def is_disconnected(self) -> bool:
-        """Whether the client has disconnected, or appears to have."""
-
-
-@dataclass(eq=False)
-class Delivery:
-    """A call whose outcome must be delivered to a client. `build_delivery_metadata` stores fields by their names."""
-
-    call_id: str
-    tool: str
-    requested_at_s: float
-    """On the event loop's clock."""
-    digest: str
-    """The same for identical calls."""
-    environment: str
-    """A fingerprint of the client's credentials. Clients with the same value certainly use the same account."""
-    lasting: str | None
-    """A weaker fingerprint that survives token rotation. Clients with the same value may use the same account."""
-    timeout_ms: int = 0
-    has_write_after: bool = False  # the account has made a different call since
-    refused_for: list[str] = field(default_factory=list)
-    """The environments whose repeat of this call has already been rejected once."""
-    status: EffectStatus = EffectStatus.RUNNING
-    arguments: bytes | None = None  # None until the call has been read from the log
-    payload: bytes | None = None
-    client: Callable[[], RemoteClient | None] = lambda: None  # a weak reference
-    was_reported_here: bool = False
-    """This replica reported the call to a client, so it must also deliver any correction."""
-    entry_number: int = 0
-    """The position of the call's latest ledger entry."""
-    outcome_ready: "asyncio.Future[None]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
-
-    @property
-    def age_s(self) -> float:
-        return asyncio.get_running_loop().time() - self.requested_at_s
-
-    @property
-    def has_client(self) -> bool:
-        """Whether its client is still connected to this replica."""
-        client = self.client()
-        return client is not None and not client.is_disconnected
-
-    def set_outcome(self, status: EffectStatus, payload: bytes | None = None) -> None:
-        self.status = status
-        self.payload = payload
-        if not self.outcome_ready.done():
-            self.outcome_ready.set_result(None)
-
-
-def _parse_delivery(call_id: str, tool: str, requested_at_s: float, stored: DeliveryView) -> Delivery:
-    return Delivery(
-        call_id,
-        tool,
-        requested_at_s,
-        digest=stored.digest,
-        environment=stored.environment,
-        lasting=stored.stable_name,
-        timeout_ms=stored.timeout_ms,
-        has_write_after=stored.has_write_after,
-        refused_for=stored.refused_for,
-    )
 
 
 class DeliveryTracker:
@@ -121,29 +48,29 @@ class DeliveryTracker:
         self.pending: dict[str, Delivery] = {}
         self._peer_requests: dict[str, Delivery] = {}
         """Requests made through other replicas, whose clients are presumed to be connected."""
-        self._latest_by_environment: dict[str, Delivery] = {}
+        self._latest_peer_call_by_account: dict[str, Delivery] = {}
         self._replica_id = secrets.token_hex(4)
         self._ledger_incarnation: int | None = None
         self._read_position = 0
         self._read_lock = asyncio.Lock()
         self._append_lock = asyncio.Lock()
         self._append_tasks = RunningTasks()
-        self._watch_tasks: dict[Delivery, asyncio.Task[None]] = {}
+        self.watcher = OutcomeWatcher(self.pending, self.mark_pending)
 
     @asynccontextmanager
     async def connected(self, call_log: CallLog, agent: str) -> AsyncIterator[None]:
         """Attach to the log. All other methods require this, and the async ones can raise ClusterError."""
-        self._call_log = call_log
+        self._call_log = self.watcher.call_log = call_log
         self._agent = agent
         self._ledger = call_log.ledger(ledgers.conversation(f"~clients/{agent}"))
         for delivery in self.pending.values():
-            self.watch(delivery)
+            self.watcher.watch(delivery)
         try:
             yield
         finally:
             if self._append_tasks:
                 await asyncio.wait(self._append_tasks, timeout=_FLUSH_TIMEOUT_S)
-            await cancel_and_wait([*self._append_tasks, *self._watch_tasks.values()])
+            await cancel_and_wait([*self._append_tasks, *self.watcher.tasks.values()])
 
     # ---- writing ----------------------------------------------------------------------------------------------------
 
@@ -151,7 +78,7 @@ class DeliveryTracker:
         entry = CallRequested(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
         head = await self._ledger.append(entry, keep_ms=DELIVERY_RETENTION_S * 1000)
         await self._read_up_to(head)
-        self.record_account_call(delivery.environment, delivery.digest)
+        self.record_account_call(delivery.account_digest, delivery.digest)
         delivery.entry_number = 0 if head is None else head.count  # no head: no ledgers
         self._republish_old_pending()
 
@@ -176,9 +103,9 @@ class DeliveryTracker:
             entry = OutcomeReported(delivery.call_id, self._agent, build_received_metadata(self._replica_id))
             self._append_in_background(entry)
 
-    def record_account_call(self, environment: str, digest: str) -> None:
+    def record_account_call(self, account_digest: str, digest: str) -> None:
         """Flag the account's previous call if it differs: after `set(1)`, `set(2)`, another `set(1)` is no retry."""
-        newest = self._latest_by_environment.pop(environment, None)
+        newest = self._latest_peer_call_by_account.pop(account_digest, None)
         if newest is not None and newest.digest != digest and newest.call_id in self._peer_requests:
             newest.has_write_after = True
 
@@ -217,8 +144,8 @@ class DeliveryTracker:
             if newer_count >= _MAX_PENDING or delivery.age_s > DELIVERY_RETENTION_S:
                 self.pending.pop(delivery.call_id, None)
             elif delivery.arguments is None:  # its call has not been read yet
-                await self.read_outcome(delivery)
-                self.watch(delivery)
+                await self.watcher.read_outcome(delivery)
+                self.watcher.watch(delivery)
 
     async def _read_new_records(self, head: LedgerHead) -> list[LedgerRecord[ConversationEntry]]:
         """Read the unread records within the read window and the retention period, oldest first."""
@@ -251,22 +178,22 @@ class DeliveryTracker:
             self.pending.pop(entry.call_id, None)
             return
         at_s = asyncio.get_running_loop().time() - (self._call_log.now_ms() - stored.requested_at_ms) / 1000
-        delivery = existing or _parse_delivery(entry.call_id, entry.tool, at_s, stored)
+        delivery = existing or parse_delivery(entry.call_id, entry.tool, at_s, stored)
         delivery.entry_number = record.number
         if isinstance(entry, InterimReported):
             delivery.has_write_after = stored.has_write_after
-            delivery.refused_for = stored.refused_for
+            delivery.rejected_accounts = stored.rejected_accounts
             self.pending[entry.call_id] = delivery
         else:
             self._add_peer_request(entry.call_id, delivery)
 
     def _add_peer_request(self, call_id: str, delivery: Delivery) -> None:
-        self.record_account_call(delivery.environment, delivery.digest)
-        self._peer_requests[call_id] = self._latest_by_environment[delivery.environment] = delivery
+        self.record_account_call(delivery.account_digest, delivery.digest)
+        self._peer_requests[call_id] = self._latest_peer_call_by_account[delivery.account_digest] = delivery
         if len(self._peer_requests) > _READ_WINDOW:
             evicted = self._peer_requests.pop(next(iter(self._peer_requests)))
-            if self._latest_by_environment.get(evicted.environment) is evicted:
-                del self._latest_by_environment[evicted.environment]
+            if self._latest_peer_call_by_account.get(evicted.account_digest) is evicted:
+                del self._latest_peer_call_by_account[evicted.account_digest]
 
     async def find_running_duplicate(self, delivery: Delivery) -> Delivery | None:
         """Return an earlier identical call that another replica is running, possibly for the same account.
@@ -280,19 +207,19 @@ class DeliveryTracker:
         """
         duplicates = [other for other in self._peer_requests.values() if other.digest == delivery.digest]
         for other in reversed(duplicates):
-            may_share_account = other.lasting == delivery.lasting
+            may_share_account = other.identity_digest == delivery.identity_digest
             if other.entry_number > delivery.entry_number or not may_share_account:
                 continue
-            await self.read_outcome(other)
+            await self.watcher.read_outcome(other)
             if other.status is EffectStatus.RUNNING:
-                self.watch(other)
+                self.watcher.watch(other)
                 return other
             # The other call's client may have disconnected since the last read.
             await self.refresh()
             is_replica_silent = self._peer_requests.pop(other.call_id, None) is not None
             if is_replica_silent and other.status is EffectStatus.UNKNOWN:
                 self.mark_pending(other)
-                self.watch(other)
+                self.watcher.watch(other)
             if other.status is not EffectStatus.FAILED:
                 break
         return None
@@ -302,68 +229,3 @@ class DeliveryTracker:
         await self.refresh()
         if call_id in self._peer_requests:
             await self.mark_pending(self._peer_requests[call_id])
-
-    # ---- reading a call ---------------------------------------------------------------------------------------------
-
-    async def read_outcome(self, delivery: Delivery) -> None:
-        await self._update_status(delivery, await self._call_log.fetch_state(delivery.call_id))
-
-    def watch(self, delivery: Delivery) -> None:
-        """Watch the call in the background until its outcome is known."""
-        if delivery not in self._watch_tasks and delivery.status in (EffectStatus.RUNNING, EffectStatus.UNKNOWN):
-            self._watch_tasks[delivery] = asyncio.create_task(retry(partial(self._watch, delivery)))
-            self._watch_tasks[delivery].add_done_callback(lambda _: self._watch_tasks.pop(delivery))
-
-    async def _watch(self, delivery: Delivery) -> None:
-        while delivery.age_s < DELIVERY_RETENTION_S - 1:
-            overdue_in_s = await self._update_status(delivery, await self._call_log.fetch_state(delivery.call_id))
-            expires_s = delivery.requested_at_s + DELIVERY_RETENTION_S
-            until_s = expires_s if overdue_in_s is None else asyncio.get_running_loop().time() + overdue_in_s
-            async with aclosing(self._call_log.watch_states(delivery.call_id, until_s)) as states:
-                async for state in states:
-                    await self._update_status(delivery, state)
-                    if is_settled(state):  # neither the tool nor an undo has work left
-                        return
-
-    async def _update_status(self, delivery: Delivery, state: CallState | None) -> float | None:
-        """Derive the status from the call's state. If it stays RUNNING, return the seconds until it is overdue."""
-        if state is None or isinstance(state, Cancelled):  # no record, or cancelled before it opened
-            self._handle_missing_call(delivery)
-            return None
-        tool_call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
-        delivery.arguments = tool_call.arguments
-        _, undo = await self._call_log.fetch_with_undo(state)
-        if undo is not None:
-            is_undone = has_no_effect(undo)
-            status = EffectStatus.FAILED if is_undone else EffectStatus.UNKNOWN
-            delivery.set_outcome(status, b"it was rolled back")
-        elif isinstance(state, Committed):  # the tool succeeded
-            self.resolve(delivery, EffectStatus.SUCCEEDED, state.payload)
-        elif has_no_effect(state):
-            self.resolve(delivery, EffectStatus.FAILED, state.payload if isinstance(state, Failed) else None)
-        elif delivery.status is EffectStatus.RUNNING:
-            return await self._time_out_if_overdue(delivery, state, tool_call.occurred_at_ms)
-        return None
-
-    def _handle_missing_call(self, delivery: Delivery) -> None:
-        """A pending call was certainly opened, so its record has expired. Any other counts as never started."""
-        delivery.arguments = delivery.arguments or b""
-        if delivery.status is EffectStatus.RUNNING:
-            has_expired = delivery.call_id in self.pending
-            delivery.set_outcome(EffectStatus.UNKNOWN if has_expired else EffectStatus.FAILED)
-
-    async def _time_out_if_overdue(self, delivery: Delivery, state: OpenedState, opened_at_ms: int) -> float | None:
-        """Return the seconds that the call has left. If it has none, its replica may have died: set UNKNOWN."""
-        remaining_ms = await fetch_time_to_succeed_ms(self._call_log, state, opened_at_ms, delivery.timeout_ms)
-        if remaining_ms > 0:
-            return remaining_ms / 1000
-        if delivery.status is EffectStatus.RUNNING:  # another task may have resolved it during the read
-            delivery.set_outcome(EffectStatus.UNKNOWN)
-        return None
-
-    def resolve(self, delivery: Delivery, status: EffectStatus, payload: bytes | None) -> None:
-        """Set the outcome. If this replica already reported a different one, the call becomes pending again."""
-        needs_correction = delivery.status not in (EffectStatus.RUNNING, status) and delivery.was_reported_here
-        delivery.set_outcome(status, payload or delivery.payload)
-        if needs_correction:
-            self.mark_pending(delivery)

@@ -20,9 +20,10 @@ from hashlib import sha256
 
 from epochfence.calls.call_log import CallLog, CallState, LedgerRecord, has_no_effect, to_call_ref
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
+from epochfence.calls.finishing.attempt_state import LEASE_MARGIN_MS
 from epochfence.calls.finishing.duplicate_index import DuplicateIndex, RequestRecord
-from epochfence.calls.finishing.opened_call import finish_options
-from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, effect_may_remain
+from epochfence.calls.finishing.opened_call import to_recovery_options
+from epochfence.calls.finishing.rerun_rules import effect_may_remain
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.tools import Tool
 from epochfence.clients.ledgers import LedgerHead
@@ -182,7 +183,7 @@ class DuplicateDetector:
             return is_abandoned and await self._call_log.is_still_in_effect(state)
         if isinstance(state, Compensating | Escalated):  # aborted, but not undone yet
             outcome = await read_attempt_outcome(self._call_log, to_call_ref(state))
-            return effect_may_remain(finish_options(tool), outcome)
+            return effect_may_remain(to_recovery_options(tool), outcome)
         return _is_in_flight(state)
 
 

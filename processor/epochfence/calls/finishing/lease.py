@@ -6,14 +6,14 @@ attempt count and the lease's expiry (`Attempts`). Once it also stores an `outco
 1. The first attempt's lease is implied by the opening of the call, so a fast call writes nothing. If it starts late, it
    calls `acquire_first`. A retry calls `acquire_next`, a compare-and-set that only one replica wins.
 2. The tool runs inside `async with lease`, which renews the lease.
-3. Before the attempt resends its request, as after a rate limit, it calls `extend_for_request`.
+3. Before the attempt resends its request, as after a rate limit, it calls `extend_for_resend`.
 
 Normally a call is undone at its deadline, so another replica must be able to take over before then. A call that
 `recovers_forward` is retried instead, even after its deadline, so it can afford a longer lease. With a timeout of 8 s:
 
                  lease   first renewal
     normal       2 s     after 1 s
-    `recovers_forward`   8 s     at the deadline, which is in time because others wait `rules.LEASE_MARGIN_MS` longer
+    `recovers_forward`   8 s     at the deadline, which is in time because others wait 2 s longer
 
 `_ms` timestamps use the log's clock, and `_s` timestamps use the event loop's.
 """
@@ -23,7 +23,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing import rules
+from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot
 from epochfence.calls.run_state import ToolExecution
 from epochfence.errors import ClusterError
@@ -65,7 +65,7 @@ class AttemptLease:
         """Record the lease of a first attempt that starts late. Return False if another process has taken over."""
         return _is_current(await self._renew(self._duration_ms), attempt_number=1)
 
-    async def extend_for_request(self, attempt_number: int) -> bool:
+    async def extend_for_resend(self, attempt_number: int) -> bool:
         """Restart the attempt's timeout before it resends. Return False if another process has taken over."""
         request = self._new_request()
         self._run.restart_timeout(max_timeout_s=self._run.tool.max_duration_ms / 1000)
@@ -77,7 +77,7 @@ class AttemptLease:
         tool = self._run.tool
         request = self._new_request()
         self._run.restart_timeout(max_timeout_s=tool.max_duration_ms / 1000)
-        started = rules.start_attempt(snapshot.attempts, request.expires_ms, tool.settle_ms)
+        started = attempt_state.start_attempt(snapshot.attempts, request.expires_ms, tool.settle_ms)
         updated = self._with_landing_time(started, self._duration_ms)
         if not await self._ledger.compare_and_set(snapshot, updated):
             return None
@@ -132,7 +132,7 @@ class AttemptLease:
     async def _renew(self, duration_ms: int) -> Attempts:
         expires_ms = self._call_log.now_ms() + duration_ms
         return await self._ledger.update(
-            lambda attempts: self._with_landing_time(rules.renew_lease(attempts, expires_ms), duration_ms)
+            lambda attempts: self._with_landing_time(attempt_state.renew_lease(attempts, expires_ms), duration_ms)
         )
 
     def _with_landing_time(self, attempts: Attempts, duration_ms: int) -> Attempts:
@@ -144,4 +144,4 @@ class AttemptLease:
             return attempts
         remaining_s = self._run.latest_deadline_s(duration_ms / 1000) - asyncio.get_running_loop().time()
         deadline_ms = self._call_log.now_ms() + round(remaining_s * 1000)
-        return rules.extend_landing_time(attempts, deadline_ms + self._run.tool.settle_ms)
+        return attempt_state.extend_landing_time(attempts, deadline_ms + self._run.tool.settle_ms)

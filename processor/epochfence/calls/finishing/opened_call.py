@@ -4,7 +4,7 @@ If a payment times out, such a call is completed instead of being undone. `Looku
 user's function that searches the backend for the payment. `OpenedCall` reports what a lookup or retry has shown:
 
 - `send_success`: the payment was made.
-- `send_refusal`: it certainly was not.
+- `send_no_effect`: it certainly was not.
 - `drop`: the call cannot be completed, so it must be undone or escalated after all.
 """
 
@@ -15,7 +15,7 @@ from functools import partial
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
-from epochfence.calls.finishing.rules import FinishingInputs, FinishOptions
+from epochfence.calls.finishing.rules import RecoveryInputs, RecoveryOptions
 from epochfence.calls.large_results import replace_if_oversized
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.cluster_retries import retry
@@ -58,10 +58,10 @@ class OpenedCall:
     has_resources: bool
 
     @property
-    def options(self) -> FinishOptions:
-        return finish_options(self.tool)
+    def options(self) -> RecoveryOptions:
+        return to_recovery_options(self.tool)
 
-    async def read_start(self) -> StartEntry | None:
+    async def read_start_record(self) -> StartEntry | None:
         """Read the locks and old state that a call with resources stores before it starts. None if it has not yet."""
         if not self.has_resources:
             return StartEntry({})
@@ -83,7 +83,7 @@ class OpenedCall:
                 return
         await self.drop(ReasonCode.RESULT_TOO_LARGE)
 
-    async def send_refusal(self, payload: bytes | None) -> None:
+    async def send_no_effect(self, payload: bytes | None) -> None:
         """Report that the call failed without an effect. An oversized payload is omitted."""
         with suppress(TooLargeError):
             decision = await self._send(Outcome.FAILURE, payload, reason="", execution_id=new_id())
@@ -112,8 +112,8 @@ class OpenedCall:
             return (await retry(submit)).decision
 
 
-def finish_options(tool: Tool) -> FinishOptions:
-    return FinishOptions(tool.idempotent, tool.lookup is not None, tool.undo is not None, tool.settle_ms)
+def to_recovery_options(tool: Tool) -> RecoveryOptions:
+    return RecoveryOptions(tool.idempotent, tool.lookup is not None, tool.undo is not None, tool.settle_ms)
 
 
 def compute_backoff_ms(tool: Tool, retry_count: int) -> int:
@@ -143,7 +143,7 @@ class LookupRunner:
         self._next_lookup_ms = at_ms
         self._count = 0
 
-    def with_lookup_times(self, inputs: FinishingInputs) -> FinishingInputs:
+    def with_lookup_times(self, inputs: RecoveryInputs) -> RecoveryInputs:
         return replace(
             inputs,
             next_lookup_ms=self._next_lookup_ms,

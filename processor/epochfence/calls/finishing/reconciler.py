@@ -17,10 +17,10 @@ import math
 from dataclasses import replace
 from functools import partial
 
-from epochfence.calls.finishing import rules
+from epochfence.calls.finishing import attempt_state, rules
 from epochfence.calls.finishing.attempt_ledger import AttemptSnapshot
 from epochfence.calls.finishing.opened_call import LookupRunner, OpenedCall
-from epochfence.calls.finishing.rules import FinishingAction, FinishingInputs
+from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs
 from epochfence.calls.open_calls import OpenCalls, UnfinishedCall
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import Effect, PersonNeeded, UndoFailedError
@@ -37,9 +37,9 @@ from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome, Status
 
 _OUTCOME_BY_ACTION = {
-    FinishingAction.KEEP: AttemptOutcome.KEPT,  # there is a result
-    FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT,  # the tool never started, or the final lookup found nothing
-    FinishingAction.UNDO: AttemptOutcome.UNKNOWN,  # there is no way left to learn what happened
+    RecoveryAction.KEEP: AttemptOutcome.KEPT,  # there is a result
+    RecoveryAction.CLOSE_NO_EFFECT: AttemptOutcome.NO_EFFECT,
+    RecoveryAction.UNDO: AttemptOutcome.UNKNOWN,  # there is no way left to learn what happened
 }
 
 
@@ -81,7 +81,7 @@ class Reconciler:
 
     async def _advance(self, snapshot: AttemptSnapshot, effect: Effect, *, was_running: bool) -> None:
         """Read the rest of the call's state, and take at most one step towards an outcome."""
-        start = await self._call.read_start()  # None if the call locks resources and has not started
+        start = await self._call.read_start_record()  # None if the call locks resources and has not started
         nested_head = await self._nested_calls.fetch_head()
         live_call = self._recovery.require_live_call(self._compensation)
         if was_running != self._open_calls.is_tool_running(self._compensation.call_id):
@@ -89,7 +89,7 @@ class Reconciler:
         if _is_too_late_to_keep(live_call) or _legacy_has_undo_started(nested_head):
             await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
             return
-        inputs = FinishingInputs(
+        inputs = RecoveryInputs(
             snapshot.attempts,
             self._call_log.now_ms(),
             has_result=self._compensation.evidence is not None,
@@ -100,26 +100,26 @@ class Reconciler:
         lookup_effect = effect if start is None else replace(effect, before=start.before)
         await self._run_next_step(self._lookups.with_lookup_times(inputs), snapshot, lookup_effect)
 
-    async def _run_next_step(self, inputs: FinishingInputs, snapshot: AttemptSnapshot, effect: Effect) -> None:
+    async def _run_next_step(self, inputs: RecoveryInputs, snapshot: AttemptSnapshot, effect: Effect) -> None:
         action, until_ms = rules.next_step(self._call.options, inputs)
-        final_from_ms = rules.settled_at_ms(inputs.attempts, self._call.tool.settle_ms)
-        if action is FinishingAction.WAIT:
+        final_from_ms = attempt_state.settled_at_ms(inputs.attempts, self._call.tool.settle_ms)
+        if action is RecoveryAction.WAIT:
             wake_ms = math.inf if until_ms is None else until_ms
             await self._recovery.wait_for_change(self._compensation, wake_ms, final_from_ms)
-        elif action is FinishingAction.LOOKUP:
+        elif action is RecoveryAction.LOOKUP:
             await self._run_lookup(effect, snapshot, is_final=inputs.now_ms >= final_from_ms)
-        elif action is FinishingAction.ESCALATE:
+        elif action is RecoveryAction.ESCALATE:
             raise PersonNeeded(ReasonCode.NO_UNDO.value)
         else:
             await self._propose_outcome(action, snapshot)
 
-    async def _propose_outcome(self, action: FinishingAction, snapshot: AttemptSnapshot) -> None:
+    async def _propose_outcome(self, action: RecoveryAction, snapshot: AttemptSnapshot) -> None:
         """Store the outcome unless another process has changed the state. `reconcile` then reads who won."""
         undo_order = self._recovery.require_live_call(self._compensation).undo_decision
         assert undo_order is not None, "a compensation has its decision"
         # The decision that ordered this compensation carries the late result, so readers find it by that number.
-        result_seq = undo_order.decision.seq if action is FinishingAction.KEEP else None
-        updated = rules.set_outcome(snapshot.attempts, _OUTCOME_BY_ACTION[action], result_seq)
+        result_seq = undo_order.decision.seq if action is RecoveryAction.KEEP else None
+        updated = attempt_state.set_outcome(snapshot.attempts, _OUTCOME_BY_ACTION[action], result_seq)
         await self._call.ledger.compare_and_set(snapshot, updated)
 
     async def _run_lookup(self, effect: Effect, snapshot: AttemptSnapshot, *, is_final: bool) -> None:
@@ -127,7 +127,9 @@ class Reconciler:
         try:
             result = await self._lookups.run(effect, snapshot.attempts.started_count)
         except NoEffect:  # the lookup reports a definite failure
-            await self._call.ledger.update(partial(rules.mark_refused, attempt_number=snapshot.attempts.started_count))
+            await self._call.ledger.update(
+                partial(attempt_state.mark_no_effect, attempt_number=snapshot.attempts.started_count)
+            )
         except NoAnswer:
             raise
         except Exception as error:

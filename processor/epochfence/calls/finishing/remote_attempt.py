@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 
 from epochfence.calls.call_log import CallLog, to_call_ref
-from epochfence.calls.finishing import rules
+from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.run_state import ToolExecution
@@ -31,7 +31,7 @@ async def release_dead_attempt(call_log: CallLog, tool: Tool, permit: Running) -
     """Release the lease of an attempt whose process has exited, so that the call's recovery starts at once."""
     lands_until_ms = call_log.now_ms() + tool.timeout_ms + tool.settle_ms  # its request may take effect until then
     ledger = AttemptLedger(call_log, to_call_ref(permit), Attempts())
-    await ledger.update(partial(rules.end_attempt, attempt_number=1, lands_until_ms=lands_until_ms))
+    await ledger.update(partial(attempt_state.end_attempt, attempt_number=1, lands_until_ms=lands_until_ms))
 
 
 async def report_late_outcome(call_log: CallLog, run: ToolExecution, tool_result: Awaitable[bytes]) -> None:
@@ -57,8 +57,8 @@ async def report_late_outcome(call_log: CallLog, run: ToolExecution, tool_result
 async def _close_as_refused(call: OpenedCall, refusal: NoEffect) -> None:
     """Record the definite failure. If the call is escalated, start a new epoch so that its compensation closes it."""
     call_log = call.call_log
-    await call.ledger.update(partial(rules.mark_refused, attempt_number=1))
-    await call.send_refusal(refusal.payload)
+    await call.ledger.update(partial(attempt_state.mark_no_effect, attempt_number=1))
+    await call.send_no_effect(refusal.payload)
     state = await call_log.fetch_state(call.ref.call_id)
     if isinstance(state, Escalated) and not isinstance(state, Kept):  # `Kept`, a subclass, is already resolved
         now_ms = call_log.connection.now_ms()

@@ -22,14 +22,15 @@ from collections.abc import Coroutine
 from typing import Any
 
 from epochfence.calls.call_log import CallState, is_settled, require_known
-from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.attempt import FinishingAttempt, report_refusal
+from epochfence.calls.finishing import attempt_state, rules
+from epochfence.calls.finishing.attempt import RecoveryAttempt, fail_without_effect
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot, initial_attempts
 from epochfence.calls.finishing.interruptible_wait import InterruptibleWait
 from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.finishing.opened_call import LookupRunner, OpenedCall
+from epochfence.calls.finishing.rerun_rules import can_rerun_without_operator
 from epochfence.calls.finishing.retry_rules import FailureAction
-from epochfence.calls.finishing.rules import FinishingAction, FinishingInputs
+from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
@@ -56,8 +57,11 @@ from epochfence.protocol.vocabulary import Cause
 from epochfence.stories.progress import is_cancellation
 from epochfence.system.bulkhead import ThreadSlot
 
-_GIVE_UP_OUTCOMES = {FinishingAction.CLOSE: AttemptOutcome.NO_EFFECT, FinishingAction.UNDO: AttemptOutcome.UNKNOWN}
-_RECONCILER_ACTIONS = (*_GIVE_UP_OUTCOMES, FinishingAction.ESCALATE)
+_GIVE_UP_OUTCOMES = {
+    RecoveryAction.CLOSE_NO_EFFECT: AttemptOutcome.NO_EFFECT,
+    RecoveryAction.UNDO: AttemptOutcome.UNKNOWN,
+}
+_RECONCILER_ACTIONS = (*_GIVE_UP_OUTCOMES, RecoveryAction.ESCALATE)
 _FIRST_EPOCH = 1  # shared by all attempts, and ended by fencing
 _NEVER_MS = 2**62
 
@@ -99,7 +103,7 @@ class RetryLoop:
 
         # This caller's attempts.
         self._wants_retries = True
-        self._latest_attempt: FinishingAttempt | None = None
+        self._latest_attempt: RecoveryAttempt | None = None
         self._retry_at_ms = 0
         self._overlaps_other_attempt = False
         self._retry_slot: ThreadSlot | None = None  # reserves one of the limited threads for a due retry
@@ -120,7 +124,7 @@ class RetryLoop:
         self._wants_retries &= self._matches_logged_arguments
         refusal = await self._prerequisites.infer_opener_redirect(self.run.call_id)
         if refusal is not None:
-            await report_refusal(self._services, self._call, self._build_running_call(attempt_number=1), refusal)
+            await fail_without_effect(self._services, self._call, self._build_running_call(attempt_number=1), refusal)
         call_log = self._call.call_log
         query = build_state_query(self.run.call_id, call_log.source, call_log.connection.now_ms())
         return await self.wait(require_known(await self._history.submit(query, call_log.answer_timeout_ms)))
@@ -135,7 +139,7 @@ class RetryLoop:
         self._base_deadline_s = -math.inf
         self._waiter.wake()
 
-    # ---- for a running `FinishingAttempt` that wants to resend its request -------------------------------------------
+    # ---- for a running `RecoveryAttempt` that wants to resend its request -------------------------------------------
 
     def can_wait_ms(self, delay_ms: int) -> bool:
         """Whether this caller would still start an attempt after this delay."""
@@ -180,28 +184,28 @@ class RetryLoop:
                 continue
             if action in _RECONCILER_ACTIONS and not self._will_escalation_clear(state):
                 return await self._fence_if_open(state)
-            if isinstance(state, Compensated) and action is not FinishingAction.KEEP:
+            if isinstance(state, Compensated) and action is not RecoveryAction.KEEP:
                 return state  # already undone, and there is no late result to keep
             if self._loop.time() >= self._caller_deadline_s:
                 return _as_under_way(await self._fence_if_open(state))
             state = await self._act_or_wait(state, action, until_ms)
 
-    async def _forbid_new_attempts(self, inputs: FinishingInputs, outcome: AttemptOutcome) -> None:
+    async def _forbid_new_attempts(self, inputs: RecoveryInputs, outcome: AttemptOutcome) -> None:
         """Write an outcome to the ledger before giving up, since another process may just be starting an attempt.
 
         Only one of the two writes succeeds, and the loop's next pass sees which.
         """
-        await self._call.ledger.compare_and_set(self._snapshot, rules.set_outcome(inputs.attempts, outcome))
+        await self._call.ledger.compare_and_set(self._snapshot, attempt_state.set_outcome(inputs.attempts, outcome))
 
-    async def _act_or_wait(self, state: CallState, action: FinishingAction, until_ms: int | None) -> CallState:
-        if action is FinishingAction.LOOKUP:
+    async def _act_or_wait(self, state: CallState, action: RecoveryAction, until_ms: int | None) -> CallState:
+        if action is RecoveryAction.LOOKUP:
             await self._run_lookup()
             return state
         if self._is_waiting_for_thread:  # getting the thread ends this wait
             return await self._wait_for_change(state, self._to_loop_time_s(until_ms))
         # A RETRY follows an attempt that may have had an effect, and a RERUN one that had none.
-        if action in (FinishingAction.RETRY, FinishingAction.RERUN):
-            await self._try_start_attempt(is_retry=action is FinishingAction.RETRY)
+        if action in (RecoveryAction.RETRY_IDEMPOTENT, RecoveryAction.RETRY_AFTER_NO_EFFECT):
+            await self._try_start_attempt(is_retry=action is RecoveryAction.RETRY_IDEMPOTENT)
             return state
         self._release_retry_slot()  # no attempt is due, so leave the thread to other calls
         return await self._wait_for_change(state, self._to_loop_time_s(until_ms))
@@ -229,7 +233,7 @@ class RetryLoop:
     def _will_escalation_clear(self, state: CallState) -> bool:
         """Whether `Reconciler` will close a call that went to an operator only because all processes were down."""
         outcome = self._snapshot.attempts.outcome
-        return isinstance(state, Escalated) and rules.closes_automatically(self._call.options, outcome)
+        return isinstance(state, Escalated) and can_rerun_without_operator(self._call.options, outcome)
 
     def _to_loop_time_s(self, at_ms: int | None) -> float:
         """Convert a log timestamp to event loop time, adding 1 ms so as not to wake early. None means never."""
@@ -257,7 +261,7 @@ class RetryLoop:
         self._has_result |= decision.dispatch is not None and decision.dispatch.evidence is not None
         return require_known(await self._history.resolve_state(committed))
 
-    async def _load_inputs(self, state: CallState) -> FinishingInputs:
+    async def _load_inputs(self, state: CallState) -> RecoveryInputs:
         """Load the inputs for `rules.next_step`. Skip the log while the call is open and our attempt is running."""
         open_calls, call_id = self._services.open_calls, self.run.call_id
         was_running = open_calls.is_tool_running(call_id)
@@ -266,15 +270,15 @@ class RetryLoop:
         if was_running and not open_calls.is_tool_running(call_id):
             # The attempt finished during the first read, which may therefore be stale.
             await self._read_ledgers()
-        inputs = FinishingInputs(
+        inputs = RecoveryInputs(
             self._snapshot.attempts,
             self._call.call_log.now_ms(),
             has_result=self._has_result or self.run.phase is ExecutionPhase.SUCCEEDED,
             is_running_locally=open_calls.is_tool_running(call_id),
-            can_retry=self._can_start_another_attempt(state),
+            caller_can_retry=self._can_start_another_attempt(state),
             opened_ms=self._tool_call.occurred_at_ms,
             has_attempted=self._latest_attempt is not None,
-            retry_at_ms=_NEVER_MS if self._is_waiting_for_thread else self._retry_at_ms,
+            backoff_until_ms=_NEVER_MS if self._is_waiting_for_thread else self._retry_at_ms,
             has_started=self._may_have_started,
         )
         return self._lookups.with_lookup_times(inputs)
@@ -293,7 +297,7 @@ class RetryLoop:
         if self._is_cancelled or (open_call is not None and open_call.is_cancelled):
             await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
         if not self._may_have_started:
-            start = await self._call.read_start()
+            start = await self._call.read_start_record()
             self._may_have_started = start is not None
             self._before_state = None if start is None else start.before
         self._snapshot = await self._call.ledger.read()
@@ -312,7 +316,7 @@ class RetryLoop:
         try:
             result = await self._waiter.wait_for(self._lookups.run(effect, running.attempt), self._caller_deadline_s)
         except NoEffect as refusal:
-            await report_refusal(self._services, self._call, running, refusal)
+            await fail_without_effect(self._services, self._call, running, refusal)
         except Exception:  # noqa: BLE001 - a failed lookup leaves the call in doubt
             return
         else:
@@ -331,7 +335,9 @@ class RetryLoop:
             return
         acquired = await AttemptLease(self._call.call_log, self._call.ledger, self.run).acquire_next(self._snapshot)
         if acquired is not None:
-            self._overlaps_other_attempt |= self._call.call_log.now_ms() < rules.lease_end_ms(self._snapshot.attempts)
+            self._overlaps_other_attempt |= self._call.call_log.now_ms() < attempt_state.lease_end_ms(
+                self._snapshot.attempts
+            )
             self._snapshot = acquired
             self.run.apply(ExecutionEvent.PREPARED)
             self._retry_slot = None
@@ -385,13 +391,15 @@ class RetryLoop:
         try:
             self._before_state = await self._prerequisites.complete(self.run, resources_to_lock)
         except NoEffect as not_started:
-            await report_refusal(self._services, self._call, self._build_running_call(attempt_number=1), not_started)
+            await fail_without_effect(
+                self._services, self._call, self._build_running_call(attempt_number=1), not_started
+            )
         else:
             await self._run_attempt(1, is_retry=False)
 
     async def _run_attempt(self, attempt_number: int, *, is_retry: bool) -> None:
         running = self._build_running_call(attempt_number)
-        attempt = FinishingAttempt(
+        attempt = RecoveryAttempt(
             self._services,
             self._request,
             self._call,
@@ -403,7 +411,7 @@ class RetryLoop:
         self._latest_attempt = attempt
         action = await attempt.run(self)
         self._lookups.schedule_at(self._call.call_log.now_ms())
-        self._retry_at_ms = attempt.retry_at_ms
+        self._retry_at_ms = attempt.backoff_until_ms
         if action is not FailureAction.CONTINUE:
             self._wants_retries = False
         # After our last attempt, one that another process started earlier may still succeed.

@@ -11,7 +11,7 @@ from epochfence.calls.call_log import (
     to_call_ref,
 )
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
-from epochfence.calls.finishing.rules import LEASE_MARGIN_MS, lease_end_ms
+from epochfence.calls.finishing.attempt_state import LEASE_MARGIN_MS, lease_end_ms
 from epochfence.clients.outcomes import Compensating, Running
 from epochfence.protocol.conventions.attempts import AttemptOutcome
 

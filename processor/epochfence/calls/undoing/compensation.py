@@ -25,9 +25,9 @@ from functools import partial
 from epochfence.calls import used_keys
 from epochfence.calls.call_log import UNDO_KEEP_MS, parse_call_kind
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
+from epochfence.calls.finishing.attempt_state import settled_at_ms
 from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.finishing.reconciler import Reconciler
-from epochfence.calls.finishing.rules import settled_at_ms
 from epochfence.calls.identity import advance_newest_run
 from epochfence.calls.open_calls import UnfinishedCall, compute_target
 from epochfence.calls.recovery import CallRecovery

@@ -22,7 +22,8 @@ from collections.abc import Iterable
 from functools import partial
 
 from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
-from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.delivery import Delivery
 from epochfence.calls.request import CallResult
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Logger
@@ -94,7 +95,7 @@ class FinishingCoordinator:
             timeout_s = repeat.tool.max_timeout_s if comparison.action is RepeatAction.WAIT else repeat.settle_s
             await self._wait_for_original(original, repeat, timeout_s)
         else:
-            await self.deliveries.read_outcome(original)  # an operator may have rolled it back
+            await self.deliveries.watcher.read_outcome(original)  # an operator may have rolled it back
             if original.call_id not in self.deliveries.pending:
                 return  # its outcome was delivered to another call in the meantime
         if _is_client_waiting(repeat):
@@ -109,7 +110,7 @@ class FinishingCoordinator:
     def _compare_with_original(self, call: FinishingCall, original: Delivery) -> RepeatedCall:
         return RepeatedCall(
             self._get_status(original),
-            is_same_account=call.session.account.owns(original.environment),
+            is_same_account=call.session.account.owns(original.account_digest),
             has_write_between=call.tool.key is None and self.recipients.has_written_since(call.session, original),
             is_idempotent=call.is_idempotent,
         )
@@ -156,7 +157,7 @@ class FinishingCoordinator:
             self._reply_with_outcome(repeat, original, rejection)
         else:
             # The outcome is still owed to its client, so only exempt this account from matching it again.
-            original.refused_for.append(repeat.session.account.environment_digest)
+            original.rejected_accounts.append(repeat.session.account.environment_digest)
             if original.call_id in self.deliveries.pending:
                 self.deliveries.mark_pending(original)  # to store the changed field
             repeat.send_reply(rejection)
@@ -229,7 +230,7 @@ class FinishingCoordinator:
         delivery = call.delivery
         is_being_undone = delivery.status is EffectStatus.UNKNOWN and is_decided and call.can_be_undone
         if not is_being_undone:
-            self.deliveries.watch(delivery)  # in the background, until its outcome is known
+            self.deliveries.watcher.watch(delivery)  # in the background, until its outcome is known
         if _is_client_waiting(call):
             self._send_final_reply(call, reply)
         else:

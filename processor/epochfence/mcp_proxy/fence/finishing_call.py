@@ -16,7 +16,7 @@ from functools import cached_property
 from weakref import ref
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import Delivery
+from epochfence.calls.finishing.delivery import Delivery
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
@@ -89,8 +89,8 @@ class FinishingCall(ProxiedCall):
             f"{self.server.name}/{self.name}",
             self.received_at_s,
             digest=self.digests[0],
-            environment=self.session.account.environment_digest,
-            lasting=self.session.account.identity_digest,  # identifies the account across token rotation
+            account_digest=self.session.account.environment_digest,
+            identity_digest=self.session.account.identity_digest,  # identifies the account across token rotation
             timeout_ms=int(self.tool.timeout_s * 1000),
             client=ref(self.session),
         )

@@ -434,7 +434,7 @@ class ProxyFence(SessionFence):
         """Called by `CallOpener`. A conclusive late response corrects an outcome already set, such as "unknown"."""
         self._in_flight.discard(call)
         if isinstance(call, FinishingCall) and call.delivery.outcome_ready.done() and call.proven_status is not None:
-            self._finishing.deliveries.resolve(call.delivery, call.proven_status, call.payload)
+            self._finishing.deliveries.watcher.resolve(call.delivery, call.proven_status, call.payload)
 
     # ---- start timeouts ----------------------------------------------------------------------------------------------
 

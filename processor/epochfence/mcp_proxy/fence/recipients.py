@@ -20,7 +20,8 @@ from dataclasses import dataclass
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DELIVERY_RETENTION_S, Delivery, DeliveryTracker
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.delivery import DELIVERY_RETENTION_S, Delivery
 from epochfence.mcp_proxy.transport.client_presence import TURN_WINDOW_S
 from epochfence.mcp_proxy.transport.messages import normalize_id
 from epochfence.mcp_proxy.transport.session import Session
@@ -50,17 +51,17 @@ def is_recipient(session: Session, delivery: Delivery) -> bool:
 
 def _is_same_account(session: Session, delivery: Delivery) -> bool:
     """Compare by `environment`, a hash of a client's credentials and settings. A match is certain."""
-    return session.account.owns(delivery.environment)
+    return session.account.owns(delivery.account_digest)
 
 
 def _may_have_rotated_token(session: Session, delivery: Delivery) -> bool:
-    """Compare by `lasting`, the stored `identity_digest`, which omits secrets. Version 0.4.0 stored None."""
-    return delivery.lasting in (session.account.identity_digest, None)
+    """Compare by `identity_digest`, which omits secrets. Version 0.4.0 stored None."""
+    return delivery.identity_digest in (session.account.identity_digest, None)
 
 
 def _was_retry_rejected(session: Session, delivery: Delivery) -> bool:
-    """A repeat that may or may not be a retry is rejected once. `refused_for` lists the accounts already rejected."""
-    return session.account.environment_digest in delivery.refused_for
+    """A repeat that may or may not be a retry is rejected once."""
+    return session.account.environment_digest in delivery.rejected_accounts
 
 
 @dataclass

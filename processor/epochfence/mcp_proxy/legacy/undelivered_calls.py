@@ -4,7 +4,8 @@ import asyncio
 import json
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.delivery import Delivery
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.outcomes import Running
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
@@ -35,7 +36,9 @@ async def import_undelivered_calls(
 def _to_delivery(undelivered: UndeliveredCall, tool: str) -> Delivery:
     requested_at_s = asyncio.get_running_loop().time() - undelivered.age_s
     digest = hash_call(undelivered.tool, undelivered.arguments)
-    delivery = Delivery(undelivered.call_id, tool, requested_at_s, digest, undelivered.environment, lasting=None)
+    delivery = Delivery(
+        undelivered.call_id, tool, requested_at_s, digest, undelivered.environment, identity_digest=None
+    )
     if undelivered.result is not None:
         delivery.set_outcome(EffectStatus.SUCCEEDED, json.dumps(undelivered.result).encode())
     return delivery

@@ -52,20 +52,27 @@ class DeliveryView:
     metadata: Fields
 
     digest = MetadataKey[str]("digest")  # the same for identical calls
-    environment = MetadataKey[str]("environment")
-    stable_name = MetadataKey[str | None]("lasting")
+    account_digest = MetadataKey[str]("environment")
+    identity_digest = MetadataKey[str | None]("lasting")
     timeout_ms = MetadataKey[int]("timeout_ms")
     has_write_after = MetadataKey[bool]("has_write_after")  # the client has made a different write since
-    refused_for = MetadataKey[list[str]]("refused_for")  # environments whose repeat was already rejected once
+    rejected_accounts = MetadataKey[list[str]]("refused_for")  # accounts whose repeat was already rejected once
     replica_id = MetadataKey[str]("by")
     requested_at_ms = MetadataKey[int]("at_ms")
 
 
-_DELIVERY_ATTRIBUTES = ("digest", "environment", "lasting", "timeout_ms", "has_write_after", "refused_for")
+_DELIVERY_ATTRIBUTE_BY_KEY = {
+    "digest": "digest",
+    "environment": "account_digest",
+    "lasting": "identity_digest",
+    "timeout_ms": "timeout_ms",
+    "has_write_after": "has_write_after",
+    "refused_for": "rejected_accounts",
+}
 
 
 def build_delivery_metadata(delivery: object, replica_id: str, requested_at_ms: int) -> dict[str, Any]:
-    stored = {name: getattr(delivery, name) for name in _DELIVERY_ATTRIBUTES}
+    stored = {key: getattr(delivery, name) for key, name in _DELIVERY_ATTRIBUTE_BY_KEY.items()}
     return stored | {"by": replica_id, "at_ms": requested_at_ms}
 
 

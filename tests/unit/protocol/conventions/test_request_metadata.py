@@ -40,8 +40,11 @@ def test_metadata_keys_exist_only_on_instances():
 
 
 def test_delivery_metadata_keeps_its_keys():
-    stored = dict.fromkeys(["digest", "environment", "lasting", "timeout_ms", "has_write_after", "refused_for"])
-    metadata = proxy_entries.build_delivery_metadata(SimpleNamespace(**stored), "r", 5)
+    stored = {"digest": 1, "environment": 2, "lasting": 3, "timeout_ms": 4, "has_write_after": 5, "refused_for": 6}
+    delivery = SimpleNamespace(
+        digest=1, account_digest=2, identity_digest=3, timeout_ms=4, has_write_after=5, rejected_accounts=6
+    )
+    metadata = proxy_entries.build_delivery_metadata(delivery, "r", 5)
     assert list(metadata.items()) == [*stored.items(), ("by", "r"), ("at_ms", 5)]
     received = proxy_entries.DeliveryView(proxy_entries.build_received_metadata("r"))
     assert received.replica_id == "r"
