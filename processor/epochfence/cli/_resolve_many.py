@@ -100,7 +100,9 @@ async def _fetch_selection(
 ) -> CallSelection:
     log_args = request.bootstrap_servers, request.prefix
     window = call_filter.time_range
-    candidates = await operator.standing(tool=call_filter.tool, since_ms=window.since_ms, until_ms=window.until_ms)
+    candidates = await operator.list_unresolved(
+        tool=call_filter.tool, since_ms=window.since_ms, until_ms=window.until_ms
+    )
     if call_filter.tool is not None and not candidates:
         known_tools = ()
         require_tool(call_filter.tool, known_tools, *log_args)  # raises if the log has no such tool

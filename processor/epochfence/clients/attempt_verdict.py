@@ -64,7 +64,7 @@ def may_appear_later(error: BaseException, *, earlier_in_doubt: bool) -> bool:
 
     That is unnecessary after a refusal, because no request is still in flight.
     """
-    return earlier_in_doubt or not classify(error).is_refusal or may_be_lagging_read(error)
+    return earlier_in_doubt or not classify(error).proves_no_effect or may_be_lagging_read(error)
 
 
 def may_be_lagging_read(error: BaseException) -> bool:

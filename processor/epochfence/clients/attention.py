@@ -9,8 +9,8 @@ drives `AlertNotifier`:
 3. `start_delivery` whenever it has caught up. Until then, an unread decision may have closed the call.
 4. `hold_back_positions` before it saves its offsets, so that a restart reads the queued decisions again.
 
-An *all-clear* reports that an escalated call has closed (was undone or kept), with the same guarantee. It is opt-in
-(`with_all_clear`), because a callback written for an earlier release would mistake it for an alert.
+An *all-clear* reports that an escalated call has closed (its effect was undone or accepted), with the same guarantee.
+It is opt-in (`with_all_clear`), because a callback written for an earlier release would mistake it for an alert.
 """
 
 from collections.abc import Callable, Mapping
@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from epochfence.clients.alert_queue import AlertOutcome, AlertQueue
+from epochfence.clients.all_clears import AllClearTracker
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.function_runner import call_function
@@ -26,8 +27,6 @@ from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.errors import EpochfenceError, require_callable
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
-from epochfence.protocol.decisions import Decision
-from epochfence.protocol.vocabulary import Action, EventType
 from epochfence.stories.call_view import CallView
 from epochfence.stories.commands import format_command
 from epochfence.stories.states import State, state_after
@@ -99,22 +98,17 @@ class AlertNotifier:
         self._queue = AlertQueue(self._deliver, on_done=on_delivered)
         self._view_by_call_id: dict[str, CallView] = {}
         """The tracked calls: each from its escalation until it closes."""
-        self._unlogged_tool_by_call_id: dict[str, str] = {}
-
-        # Only for deciding which calls get an all-clear.
-        self._sends_all_clear = isinstance(callback, _WithAllClear)
-        self._is_restart = False
-        self._has_caught_up = False
-        self._owed_all_clear: set[str] = set()
-        self._watched_from_first_undo: set[str] = set()
+        self._pending_error_logs: dict[str, str] = {}
+        """call_id -> tool, for the escalations that `start_delivery` has yet to pass to the logger."""
+        self._all_clears = AllClearTracker(is_enabled=isinstance(callback, _WithAllClear))
 
     def resume_from(self, positions: Mapping[int, int]) -> None:
-        self._is_restart = bool(positions)
+        self._all_clears.is_restart = bool(positions)
 
     @property
-    def needs_finished_calls(self) -> bool:
+    def needs_closed_calls(self) -> bool:
         """Whether closed calls must be read too, to clear alerts sent before a restart."""
-        return self._sends_all_clear and self._is_restart
+        return self._all_clears.may_inherit_alerts
 
     def apply(self, committed: CommittedDecision) -> None:
         decision = committed.decision
@@ -130,62 +124,38 @@ class AlertNotifier:
         if state is State.NEEDS_A_PERSON and self._handles_tool(decision.tool or ""):
             view = self._view_by_call_id[decision.call_id] = CallView.from_decisions(decision.call_id, [decision])
             self._on_state_change(view, committed)
-        elif state is not None and self.needs_finished_calls and self._handles_tool(decision.tool or ""):
-            self._clear_alert_from_before_restart(committed, state)
-
-    def _clear_alert_from_before_restart(self, committed: CommittedDecision, state: State) -> None:
-        """Queue a possible all-clear when a call closes that this process never saw escalated.
-
-        The previous process may have sent an alert, so `_deliver_all_clear` checks the history. That is unnecessary if
-        this process saw the call's first undo begin, because it would then have seen any escalation too.
-        """
-        decision = committed.decision
-        if _dispatches_first_undo(decision):
-            self._watched_from_first_undo.add(decision.call_id)
-        elif decision.event is EventType.COMPENSATION and not state.is_open:
-            if decision.call_id not in self._watched_from_first_undo:
-                self._enqueue(committed)
-            self._watched_from_first_undo.discard(decision.call_id)
+        elif state is not None and self.needs_closed_calls and self._handles_tool(decision.tool or ""):
+            may_need_all_clear = self._all_clears.observe_untracked(decision, is_open=state.is_open)
+            if may_need_all_clear:
+                self._enqueue(committed)  # `_deliver_all_clear` checks whether it was escalated before the restart
 
     def _on_state_change(self, view: CallView, committed: CommittedDecision) -> None:
+        call_id = view.call_id
         if view.state is State.NEEDS_A_PERSON:
-            self._on_escalated(view, committed)
-            return
-        self._withdraw_alert(view.call_id)
-        if not view.state.is_open:
-            self._on_closed(view.call_id, committed)
-
-    def _on_escalated(self, view: CallView, committed: CommittedDecision) -> None:
-        self._unlogged_tool_by_call_id[view.call_id] = view.tool
-        if self._is_restart and not self._has_caught_up:  # the previous process may have delivered this alert
-            self._owe_all_clear(view.call_id)
-        self._enqueue(committed)
-
-    def _withdraw_alert(self, call_id: str) -> None:
-        self._unlogged_tool_by_call_id.pop(call_id, None)
-        self._queue.discard(call_id)
-
-    def _on_closed(self, call_id: str, committed: CommittedDecision) -> None:
-        del self._view_by_call_id[call_id]
-        self._watched_from_first_undo.discard(call_id)
-        if call_id in self._owed_all_clear:
+            self._pending_error_logs[call_id] = view.tool
+            self._all_clears.on_escalated(call_id)
             self._enqueue(committed)
-
-    def _owe_all_clear(self, call_id: str) -> None:
-        if self._sends_all_clear:
-            self._owed_all_clear.add(call_id)
+            return
+        # The call has closed, or its undo is being retried, so an undelivered alert is obsolete.
+        self._pending_error_logs.pop(call_id, None)
+        self._queue.discard(call_id)
+        if not view.state.is_open:
+            del self._view_by_call_id[call_id]
+            self._all_clears.on_closed(call_id)
+            if self._all_clears.is_owed(call_id):
+                self._enqueue(committed)
 
     def _enqueue(self, committed: CommittedDecision) -> None:
         if self._callback is not None:
             self._queue.put(committed)
 
     def start_delivery(self) -> None:
-        self._has_caught_up = True
-        for call_id, tool in self._unlogged_tool_by_call_id.items():
+        self._all_clears.has_caught_up = True
+        for call_id, tool in self._pending_error_logs.items():
             audit_command = format_command("audit timeline", call_id, log_options(self._connection))
             advice = "check its effect, then close it with `epochfence resolve`"
             log.error("a call needs a person", tool=tool, call_id=call_id, what_to_do=advice, see=audit_command)
-        self._unlogged_tool_by_call_id.clear()
+        self._pending_error_logs.clear()
         self._queue.start()
 
     def hold_back_positions(self, positions: Mapping[int, int]) -> dict[int, int]:
@@ -213,7 +183,7 @@ class AlertNotifier:
             return AlertOutcome.RETRY
 
     async def _deliver_alert(self, committed: CommittedDecision) -> AlertOutcome:
-        self._owe_all_clear(committed.decision.call_id)
+        self._all_clears.on_alert(committed.decision.call_id)
         if not await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary=None)):
             return AlertOutcome.RETRY
         return AlertOutcome.DELIVERED
@@ -221,14 +191,14 @@ class AlertNotifier:
     async def _deliver_all_clear(self, committed: CommittedDecision) -> AlertOutcome:
         call_id = committed.decision.call_id
         summary = await fetch_summary(self._connection, committed)
-        was_escalated = call_id in self._owed_all_clear or summary.was_escalated
+        was_escalated = self._all_clears.is_owed(call_id) or summary.was_escalated
         if summary.state.is_open or not was_escalated:
             return AlertOutcome.UNNECESSARY
         if not await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary)):
             return AlertOutcome.RETRY
         is_escalated_again = call_id in self._view_by_call_id
         if not is_escalated_again:
-            self._owed_all_clear.discard(call_id)
+            self._all_clears.on_delivered(call_id)
         return AlertOutcome.DELIVERED
 
     async def _invoke_callback(self, committed: CommittedDecision, summary: CallSummary | None) -> None:
@@ -236,11 +206,6 @@ class AlertNotifier:
         summary = summary or await fetch_summary(self._connection, committed)
         async with timeout(_CALLBACK_TIMEOUT_S):
             await call_function(self._callback, summary)
-
-
-def _dispatches_first_undo(decision: Decision) -> bool:
-    dispatch = decision.dispatch
-    return dispatch is not None and dispatch.action is Action.COMPENSATE and dispatch.attempt == 1
 
 
 def log_options(connection: Connection) -> str:

@@ -1,32 +1,27 @@
 """The compensator: runs the user's undo function for each aborted call, and reports the outcome to the log.
 
 Suppose a seat reservation times out. The seat may be reserved anyway, so the processor's decision on the timeout
-carries a *dispatch*: a command to undo the call. If the undo fails or times out, the processor dispatches it again,
-with a higher *epoch* (a per-call counter) and the same idempotency key. Reporting OK means that no effect remains.
+carries a *dispatch*: a command to undo (compensate) the call. If the undo fails or times out, the processor dispatches
+it again, with a new fencing token and the same idempotency key. Reporting OK means that no effect remains.
 
-The base class, `DispatchLoop`, reads the decisions and schedules the dispatches. It calls this class as follows:
+The base class, `DispatchLoop`, reads the decisions, keeps the unanswered dispatches in `_dispatches`, and passes each
+to `_handle_dispatch`. That runs the undo, records a success in the *journal* (the compensator's own durable store), and
+only then reports it. After a crash, a recorded success is reported again without running the function. Otherwise the
+function runs again, so it must first look up what an earlier attempt has left of the effect.
 
-1. At startup, `_open_journal` returns where to resume reading. The *journal* is the compensator's own durable store.
-2. `_on_decision` sees each decision that is read. `_recover` runs once, when the reader has caught up.
-3. For each dispatch, after `_start_delay_s`, `_handle_dispatch` runs the undo, journals a success, and then reports.
-4. `_save` stores the read positions periodically, and once more on exit.
-5. After `stop`: `_drain`, `_close` and `_log_remaining_work`.
-
-The order within step 3 makes a crash safe. If the success was journaled, the next dispatch gets the same OK without
-running the function. If it was not, the function runs again. It must therefore look up the effect by the call's key
-first, because an earlier attempt may have partly undone it.
+`RecoveryPolicy` is a plug-in. It observes the decisions, startup and shutdown, and can adjust retry delays, which tools
+are relevant, and what shutdown waits for. With the default policy, the `_policy` calls only cap the retry delay.
 """
 
 import asyncio
-import os
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from epochfence.clients.attention import AlertNotifier, AttentionFunction, log_options
 from epochfence.clients.bodies import Body, as_payload, validate_tool_functions
-from epochfence.clients.cluster_retries import retry
+from epochfence.clients.compensator_check import running_compensators
 from epochfence.clients.connections.interface import Batch, Connection, get_owner_loop
 from epochfence.clients.dispatch_loop import GRACE_MS, DispatchLoop
 from epochfence.clients.function_runner import (
@@ -36,35 +31,32 @@ from epochfence.clients.function_runner import (
     should_record_messages,
     warn_unknown_outcome,
 )
-from epochfence.clients.journal.batch_writer import BatchWriter
-from epochfence.clients.journal.interfaces import CompensatorJournal, Done, DoneJournal, SupportsErase
-from epochfence.clients.misuse import require_attribute, warn_if_seconds, warn_if_wrong_signature
+from epochfence.clients.journal.completed_undos import CompletedUndos
+from epochfence.clients.journal.interfaces import CompensatorJournal
+from epochfence.clients.misuse import warn_if_seconds, warn_if_wrong_signature
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import new_id
+from epochfence.clients.sent_events import SentEvents
 from epochfence.clients.token import FenceToken
+from epochfence.clients.undo_sender import UndoSender
 from epochfence.errors import PortableError, UsageError, require_callable, require_type
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.log.interface import TooLargeError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.decisions import Decision, Dispatch
+from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Compensation
-from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Verdict
+from epochfence.protocol.vocabulary import Action, Outcome
 from epochfence.stories.commands import format_command
 from epochfence.system.backoff import backoff_delay
 from epochfence.system.bounded_dict import BoundedDict
-from epochfence.system.threads import callback_threads, run_in_thread
+from epochfence.system.threads import callback_threads
 from epochfence.system.usage_hints import explain_arguments
 from epochfence.text.secret_masking import mask_credentials
 from epochfence.wire.call_uuid import HasUuid
 
 log = Logger()
 
-JOURNAL_RETENTION_MS = 30 * 24 * 3600 * 1000
-"""How long completed undos stay in the journal. If a call is still unsettled then, its undo may run again."""
-_PRUNE_INTERVAL_MS = 3600 * 1000
-_ACCEPTED_VERDICTS = (Verdict.COMMIT, Verdict.SETTLE)
 _LOG_ERROR_FROM_ATTEMPT = 3
 """A threshold, because that exact attempt may never run: a tool's late result can replace its dispatch."""
 _MAX_FAILING_KEYS = 10_000
@@ -72,10 +64,10 @@ OWNER_HEAD_START_MS = 3_000
 """How long other compensators wait, so that the process that made a call can undo it first."""
 
 
-class NotCompensated(PortableError):  # noqa: N818 - an answer, not a fault of the program
+class NotCompensated(PortableError):  # noqa: N818 - an outcome, not a fault of the program
     """Raised by an undo function if the effect definitely still exists.
 
-    The function is retried in the next epoch. `payload` is stored in the log.
+    The function is retried. `payload` is stored in the log.
     """
 
     remark: str = ReasonCode.NOT_UNDONE  # the reason code to log
@@ -86,7 +78,7 @@ class NotCompensated(PortableError):  # noqa: N818 - an answer, not a fault of t
 
 
 class NoAnswer(Exception):  # noqa: N818 - no fault of the program
-    """Raised by an undo function to report nothing, leaving the call to a newer epoch or another process."""
+    """Raised by an undo function to report nothing, leaving the call to a later attempt or another process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,9 +126,9 @@ class Compensator(DispatchLoop):
       64 slots, and each is guaranteed 8 even when those are full.
     - `is_ours`: for replicas with the same handlers. Given a call_id, returns whether this process made the call. Other
       replicas wait 3 s, or half the call's `timeout_ms` if that is shorter, before undoing it.
-    - `on_attention`: receives the `epochfence.stories.Story` of each escalated call to these tools, at least once. It
-      is retried if it raises.
-    - `policy`: recovery hooks. A `Fence` passes its own, which also recovers abandoned calls.
+    - `on_attention`: receives the `epochfence.stories.Story` of each call to these tools that needs an operator, at
+      least once. It is retried if it raises.
+    - `policy`: a plug-in that adjusts retry delays, alert delivery and shutdown.
     - `grace_ms`: how long to wait for pending undos when the `async with` block exits.
 
     Use it as an async context manager, or `run` it until `stop` is called. Raises UsageError for an invalid option.
@@ -164,7 +156,8 @@ class Compensator(DispatchLoop):
         asyncio.run(main())
     """
 
-    one_at_a_time_of_a_call = True
+    # Settings of the base class.
+    one_at_a_time_of_a_call = True  # attempts for the same call run serially
     skips_finished_calls = True  # at startup, their old decisions need not be read
     answers_with = Compensation  # the event that reports an outcome
 
@@ -197,7 +190,6 @@ class Compensator(DispatchLoop):
         if not 0 <= retry_first_ms <= retry_max_ms:
             raise UsageError("retry_first_ms must be 0 or more, and retry_max_ms must not be smaller")
         super().__init__(connection, name, _is_compensation, concurrency, concurrency_per_tool)
-        # The base class keeps `_dispatches` (those still awaiting an outcome) and `_caught_up` current as it reads.
 
         # Options.
         self._handlers = handlers
@@ -216,18 +208,10 @@ class Compensator(DispatchLoop):
         self._warned_tools: set[str] = set()
         self._logged_failing_keys: BoundedDict[str, None] = BoundedDict(_MAX_FAILING_KEYS)
 
-        # Sent events that have a payload, by event_id, for `_resend_if_oversized`.
-        self._undecided_events: dict[str, Compensation] = {}
+        self._sender = UndoSender(connection, self._start_background_task)
 
-        # Journal cleanup: see `_erase_payload_once_accepted`.
-        self._journal_key_by_execution: dict[str, str] = {}
-        self._keys_to_erase: list[str] = []
-        self._pruned_at_ms = 0
-
-        # Shutdown: see `_drain`. For each (input topic, partition), the offset of the last event that was...
-        self._offsets_at_start: dict[tuple[str, int], int] = {}  # written over this connection before startup
-        self._awaited_offsets: dict[tuple[str, int], int] = {}  # written over it between startup and shutdown
-        self._decided_offsets: dict[tuple[str, int], int] = {}  # decided, as far as the reader has seen
+        # Shutdown: see `_drain`.
+        self._sent_events = SentEvents(connection)
         self._calls_to_drain: frozenset[str] | None = None
 
     @explain_arguments('register("ship", undo_ship)')
@@ -246,27 +230,6 @@ class Compensator(DispatchLoop):
         """Whether this compensator has a function for the tool and reads this topic of decisions."""
         return self._connection.decisions_topic_id == decisions_topic_id and self._has_handler(tool)
 
-    # ---- called by the recovery policy -------------------------------------------------------------------------------
-
-    def reopen(self, released: CommittedDecision) -> None:
-        """Retry the dispatch of this decision, although the processor has escalated its call."""
-        self._dispatches.apply(released)
-
-    def postpone(self, run: CompensationRun) -> None:
-        """Requeue the attempt's dispatch with its backoff delay. The attempt must then raise NoAnswer."""
-        open_dispatch = self._dispatches.get(run.call_id, run.token)
-        waiting = ((queued.call_id, queued.token) for queued in (*self._queue, *self._due))  # delayed, or ready
-        if open_dispatch is not None and (run.call_id, run.token) not in waiting:
-            self._enqueue(open_dispatch)
-
-    def abandon(self, run: CompensationRun) -> None:
-        """Drop the attempt's dispatch without reporting an outcome."""
-        self._dispatches.discard(run.call_id, run.token)
-
-    def spawn(self, work: Coroutine[Any, Any, None], *, delays_end: bool = True) -> "asyncio.Task[None]":
-        """Start a background task whose failure stops the compensator. With `delays_end`, shutdown waits for it."""
-        return self._start_background_task(work) if delays_end else self._spawn_supervised(work)
-
     # ---- lifecycle and journal ---------------------------------------------------------------------------------------
 
     async def run(self) -> None:
@@ -275,32 +238,31 @@ class Compensator(DispatchLoop):
         Waits out cluster outages. Raises UsageError if a topic is missing or access is denied, and LogError if the log
         is inconsistent. Journal errors propagate.
         """
-        _RUNNING_COMPENSATORS.add(self)
+        running_compensators.add(self)
         try:
             await super().run()
         finally:
-            _RUNNING_COMPENSATORS.discard(self)
+            running_compensators.discard(self)
 
     async def _open_journal(self) -> Mapping[int, int]:
-        self._offsets_at_start = dict(self._connection.written)
+        """At startup, return the offset at which to resume reading each partition."""
+        self._sent_events.mark_startup()
         topic_id = self._connection.decisions_topic_id
-        owner = self.name + self._policy.positions_suffix
-        require_attribute(self._journal, "done_keys", "journal", "FileJournal(path) or SqlJournal(engine)")
-        self._done_journal: DoneJournal = await run_in_thread(self._journal.done_keys, topic_id, owner)
-        self._done_reader: BatchWriter[str, Done | None] = BatchWriter(self._done_journal.done)
-        self._done_writer: BatchWriter[tuple[Done, int], Done] = BatchWriter(self._record_done)
-        positions = await run_in_thread(self._done_journal.positions)
+        owner = self.name + self._policy.positions_suffix  # the key under which the positions are saved
+        self._completed_undos = await CompletedUndos.open(self._journal, topic_id, owner)
+        positions = await self._completed_undos.load_positions()
         self._alerts.resume_from(positions)
         return positions
 
     def _needs_finished_calls(self) -> bool:
-        return self._alerts.needs_finished_calls
+        return self._alerts.needs_closed_calls
 
     def _tool_prefix(self) -> str:
+        """The reader may skip decisions about tools whose names lack this prefix."""
         return self._policy.tool_prefix()
 
     async def _recover(self) -> None:
-        """Log the backlog of undos. Their dispatches are still open, so they are scheduled as usual."""
+        """Once the reader has caught up, log the backlog of undos. The base class schedules them as usual."""
         pending = Counter(undo.tool for undo in self._dispatches if self._has_handler(undo.tool))
         if pending:
             message = "the compensator undoes calls that were given up before it started"
@@ -310,11 +272,10 @@ class Compensator(DispatchLoop):
     async def _close(self) -> None:
         await self._policy.close()
         await self._alerts.close()
-        await self._done_reader.close()
-        await self._done_writer.close()
+        await self._completed_undos.close()
 
     async def _save(self, positions: Mapping[int, int]) -> None:
-        """Save the read positions, and clean up the journal.
+        """Save the read positions, and clean up the journal. Called periodically and on exit.
 
         A restart finds unfinished work, such as an undelivered alert, by rereading its decision. The saved positions
         must therefore stay before that decision.
@@ -322,14 +283,8 @@ class Compensator(DispatchLoop):
         now_ms = self._connection.now_ms()
         positions = self._policy.hold_back_positions(positions)
         positions = self._alerts.hold_back_positions(positions)
-        await run_in_thread(self._done_journal.move, positions)
-        keys = list(self._keys_to_erase)  # the reader may append more while these are erased
-        if keys and isinstance(self._done_journal, SupportsErase):
-            await run_in_thread(self._done_journal.erase, keys)
-        del self._keys_to_erase[: len(keys)]
-        if now_ms - self._pruned_at_ms > _PRUNE_INTERVAL_MS:
-            self._pruned_at_ms = now_ms
-            await run_in_thread(self._done_journal.forget, now_ms - JOURNAL_RETENTION_MS)
+        await self._completed_undos.save_positions(positions)
+        await self._completed_undos.clean_up(now_ms)
 
     # ---- draining at shutdown ----------------------------------------------------------------------------------------
 
@@ -342,14 +297,9 @@ class Compensator(DispatchLoop):
            would prevent shutdown.
         """
         await self._wait_until(lambda: self._caught_up)
-        await self._policy.before_stopping()
-        self._awaited_offsets = {
-            topic_partition: offset
-            for topic_partition, offset in self._connection.written.items()
-            # Decisions about older events may lie before the position where this compensator began to read.
-            if offset > self._offsets_at_start.get(topic_partition, -1)
-        }
-        await self._wait_until(lambda: self._caught_up and self._has_read_awaited_decisions())
+        await self._policy.before_stopping()  # it may send last events, which step 1 must include
+        self._sent_events.mark_shutdown()
+        await self._wait_until(lambda: self._caught_up and self._sent_events.are_all_decided())
         self._calls_to_drain = frozenset(open_dispatch.call_id for open_dispatch in self._dispatches)
         if self._policy.has_dependent_undos:
             self._start_draining(None)  # let newer undos start too, because a pending one may be waiting for them
@@ -358,9 +308,6 @@ class Compensator(DispatchLoop):
         self._policy.on_stopping()
         await self._wait_until(lambda: not self._count_pending_undos())
         await self._alerts.flush()
-
-    def _has_read_awaited_decisions(self) -> bool:
-        return all(self._decided_offsets.get(tp, -1) >= offset for tp, offset in self._awaited_offsets.items())
 
     def _count_pending_undos(self) -> int:
         call_ids = self._calls_to_drain
@@ -371,7 +318,7 @@ class Compensator(DispatchLoop):
         pending_count = self._count_pending_undos()
         if pending_count:
             problem = "the compensator stops before all calls are undone"
-        elif not self._has_read_awaited_decisions():
+        elif not self._sent_events.are_all_decided():
             problem = "the compensator stops before all events are decided, and some calls may still have to be undone"
         else:
             return
@@ -409,26 +356,11 @@ class Compensator(DispatchLoop):
             self._warn_unknown_tool(open_dispatch.tool)
             return
         dispatch = await self._load_dispatch(open_dispatch)
-        done = await self._done_reader.submit(dispatch.idempotency_key)
-        if done is not None:
-            self._erase_payload_once_accepted(done)
-            await self._report_outcome(open_dispatch, done.execution_id, Outcome.OK, done.payload)
+        completed = await self._completed_undos.find(dispatch.idempotency_key)
+        if completed is not None:
+            await self._report_outcome(open_dispatch, completed.execution_id, Outcome.OK, completed.payload)
         elif self._dispatches.get(open_dispatch.call_id, open_dispatch.token) is not None:  # not superseded meanwhile
             await self._compensate(function, open_dispatch, dispatch)
-
-    def _erase_payload_once_accepted(self, done: Done) -> None:
-        """Arrange to erase the undo's return value from the journal, since it may contain personal data.
-
-        It is needed for resending the OK until the log has accepted that. `_queue_erasure_if_accepted` then moves its
-        key to `_keys_to_erase`, and the next `_save` erases it.
-        """
-        if done.payload:
-            self._journal_key_by_execution[done.execution_id] = done.key
-
-    def _record_done(self, timestamped_entries: Sequence[tuple[Done, int]]) -> list[Done]:
-        """Journal a batch of (entry, time in ms) at its last time. Return the stored entries: first write wins."""
-        _, last_ms = timestamped_entries[-1]
-        return self._done_journal.finish([done for done, _ in timestamped_entries], last_ms)
 
     def _warn_unknown_tool(self, tool: str) -> None:
         if tool not in self._warned_tools and self._policy.is_responsible_for(tool):
@@ -462,12 +394,11 @@ class Compensator(DispatchLoop):
             self._changed.set()
             return
         if outcome is Outcome.OK:
-            done = Done(dispatch.idempotency_key, execution_id, payload)
-            stored = await self._done_writer.submit((done, self._connection.now_ms()))
+            now_ms = self._connection.now_ms()
+            stored = await self._completed_undos.record(dispatch.idempotency_key, execution_id, payload, now_ms)
             # If another compensator journaled this key first, report its execution and payload.
             execution_id = stored.execution_id
             payload = stored.payload
-            self._erase_payload_once_accepted(stored)
         elif run.attempt >= _LOG_ERROR_FROM_ATTEMPT and not _is_undo_refused_or_missing(reason):
             self._log_repeated_failure(run, dispatch.idempotency_key, reason)
         await self._report_outcome(open_dispatch, execution_id, outcome, payload, reason)
@@ -479,8 +410,6 @@ class Compensator(DispatchLoop):
         audit_command = format_command("audit timeline", run.call_id, log_options(self._connection))
         reason_code, _, _ = reason.partition("\n")
         log.error("an undo keeps failing", tool=run.tool, call_id=run.call_id, why=reason_code, see=audit_command)
-
-    # ---- reporting outcomes ------------------------------------------------------------------------------------------
 
     async def _report_outcome(
         self, open_dispatch: OpenDispatch, execution_id: str, outcome: Outcome, payload: bytes | None, reason: str = ""
@@ -497,23 +426,7 @@ class Compensator(DispatchLoop):
             source=self.name,
             occurred_at_ms=self._connection.now_ms(),
         )
-        await self._send(event)
-
-    async def _send(self, event: Compensation) -> None:
-        """Append the event, retrying until it is acknowledged."""
-        if event.payload is not None:
-            self._undecided_events[event.event_id] = event
-        try:
-            await retry(lambda: self._connection.append(event))
-        except TooLargeError as error:
-            if event.payload is None:
-                raise
-            log.warning("an answer could not be sent", call_id=event.call_id, why=str(error))
-            await self._send_without_payload(event)
-
-    async def _send_without_payload(self, event: Compensation) -> None:
-        self._undecided_events.pop(event.event_id, None)
-        await self._send(replace(event, event_id=new_id(), payload=None))
+        await self._sender.send(event)
 
     # ---- reading decisions -------------------------------------------------------------------------------------------
 
@@ -526,61 +439,30 @@ class Compensator(DispatchLoop):
     def _on_decision(self, committed: CommittedDecision) -> None:
         self._alerts.apply(committed)
         self._policy.apply(committed)
-        self._advance_decided_offsets(committed)
-        self._queue_erasure_if_accepted(committed.decision)
-        self._resend_if_oversized(committed.decision)
+        self._sent_events.apply(committed)
+        self._completed_undos.queue_erasure_if_accepted(committed.decision)
+        self._sender.resend_if_oversized(committed.decision)
 
-    def _advance_decided_offsets(self, committed: CommittedDecision) -> None:
-        decision = committed.decision
-        self._decided_offsets[decision.input.topic, decision.input.partition] = decision.input.offset
-        # The reader may skip decisions about other tools, and `_drain` would wait for them in vain. A checkpoint has
-        # the processor's position in every input topic, so it covers those too.
-        if decision.checkpoint is not None:
-            for position in decision.checkpoint.inputs:
-                self._decided_offsets[position.topic, committed.partition] = position.next_offset - 1
+    # ---- called by the recovery policy -------------------------------------------------------------------------------
 
-    def _queue_erasure_if_accepted(self, decision: Decision) -> None:
-        if decision.verdict in _ACCEPTED_VERDICTS:
-            key = self._journal_key_by_execution.pop(decision.execution_id or "", None)
-            if key:
-                self._keys_to_erase.append(key)
+    def reopen(self, released: CommittedDecision) -> None:
+        """Retry an undo although its call was left to an operator. `released` is the decision that dispatched it."""
+        self._dispatches.apply(released)
 
-    def _resend_if_oversized(self, decision: Decision) -> None:
-        event = self._undecided_events.get(decision.input.event_id)
-        if event is None or decision.call_id != event.call_id or decision.event is not EventType.COMPENSATION:
-            return
-        del self._undecided_events[event.event_id]
-        if decision.reason is Reason.OVERSIZED:
-            log.warning("an answer is larger than max_body_bytes", call_id=event.call_id)
-            self._start_background_task(self._send_without_payload(event))
+    def postpone(self, run: CompensationRun) -> None:
+        """Requeue the attempt's dispatch with its backoff delay. The attempt must then raise NoAnswer."""
+        open_dispatch = self._dispatches.get(run.call_id, run.token)
+        waiting = ((queued.call_id, queued.token) for queued in (*self._queue, *self._due))  # delayed, or ready
+        if open_dispatch is not None and (run.call_id, run.token) not in waiting:
+            self._enqueue(open_dispatch)
 
+    def abandon(self, run: CompensationRun) -> None:
+        """Drop the attempt's dispatch without reporting an outcome."""
+        self._dispatches.discard(run.call_id, run.token)
 
-_RUNNING_COMPENSATORS: set[Compensator] = set()
-os.register_at_fork(after_in_child=_RUNNING_COMPENSATORS.clear)
-
-
-class MissingCompensatorCheck:
-    """Warns once per tool that runs without a compensator, since any call may be aborted and need an undo.
-
-    Only compensators in this process are visible. `compensated_elsewhere` disables the check.
-    """
-
-    def __init__(self, connection: Connection, compensated_elsewhere: bool) -> None:
-        self._decisions_topic_id = connection.decisions_topic_id
-        self._compensated_elsewhere = compensated_elsewhere
-        self._checked_tools: set[str] = set()
-
-    def warn_if_missing(self, tool: str) -> None:
-        if self._compensated_elsewhere or tool in self._checked_tools:
-            return
-        self._checked_tools.add(tool)
-        if not any(compensator.undoes(self._decisions_topic_id, tool) for compensator in _RUNNING_COMPENSATORS):
-            log.warning(
-                "no compensator in this process undoes this tool: a call that is given up waits for a person, unless "
-                "another process undoes it",
-                tool=tool,
-                what_to_do="open a Compensator for it, or set compensated_elsewhere=True",
-            )
+    def spawn(self, work: Coroutine[Any, Any, None], *, delays_end: bool = True) -> "asyncio.Task[None]":
+        """Start a background task whose failure stops the compensator. With `delays_end`, shutdown waits for it."""
+        return self._start_background_task(work) if delays_end else self._spawn_supervised(work)
 
 
 def _is_compensation(dispatch: Dispatch) -> bool:
@@ -602,7 +484,7 @@ async def _run_undo(function: CompensationFunction, run: CompensationRun, includ
     if isinstance(result.error, NotCompensated):
         text = mask_credentials((result.error.payload or b"").decode(errors="replace"))
         if text == ReasonCode.NO_UNDO:
-            reason = text
+            reason = text  # the tool has no undo: the payload is itself the reason code
         elif include_messages:
             reason = f"{result.error.remark}\n{text}"
         else:

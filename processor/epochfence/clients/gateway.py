@@ -17,7 +17,7 @@ from typing import Literal, cast
 
 from epochfence.clients.bodies import validate_tool_functions
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.compensator import MissingCompensatorCheck
+from epochfence.clients.compensator_check import MissingCompensatorCheck
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.dispatch_loop import DispatchLoop
 from epochfence.clients.function_runner import NoEffect, ToolFunction, ToolRun, run_tool, should_record_messages

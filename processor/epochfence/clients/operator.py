@@ -1,50 +1,44 @@
 """Let a human operator resolve aborted calls whose effect may still exist.
 
 Suppose a `charge` times out, and the bank refuses every attempt at the refund. An operator finds the call with
-`Operator.standing`, and then retries the undo (`compensate_again`), declares that the charge was refunded by hand
-(`done`), or accepts the charge (`keep`).
+`list_unresolved`, and then retries the refund (`retry_undo`), declares it made by hand (`mark_undone`), or accepts the
+charge (`keep`). The last two *close* the call.
 
-An operator cannot edit a call. Like any client, it sends events, and the processor responds to each with a decision.
-A call's attempts are numbered by its *epoch*, and only events for the current one (`live_epoch`) are accepted.
-A call is *closed* once it has an outcome, which the log calls COMMITTED. A `CommittedDecision` is any logged decision.
-
-1. `_query_resolvable_state` fetches the call's state and current epoch.
-2. `_start_undo_epoch` asks for a new epoch, in which a *compensator* (a client that runs undos) tries again.
-3. `_send_ok` sends an *OK*, the event with which a compensator reports a successful undo.
-
-`compensate_again` takes steps 1 and 2. `done` and `keep` take steps 1 and 3, and step 2 only if needed (see `_close`).
+An operator cannot edit a call. It sends requests to the log, and the processor responds to each with a decision, which
+has the call's state. A call's attempts are numbered by *epoch*. Only requests for the current one (`live_epoch`) are
+accepted, so each action begins with a state query.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
-from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
 from epochfence.clients.closing_search import find_last_transition
 from epochfence.clients.connections.interface import Connection, Watch
-from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.misuse import warn_if_seconds
+from epochfence.clients.operator_requests import OperatorRequests
 from epochfence.clients.operator_watches import ChangeTrackingWatch, IdleTimer
-from epochfence.clients.round_trip import NoSuchCallError, build_state_query, cancel_and_wait, new_id, submit_event
-from epochfence.errors import ClusterError, EpochfenceError, UsageError, require_text
+from epochfence.clients.round_trip import cancel_and_wait, new_id
+from epochfence.clients.unresolved_calls import (
+    describe_closing,
+    explain_nothing_to_resolve,
+    fetch_unresolved,
+    has_changed,
+    is_escalated_or_unsettled,
+    may_need_operator,
+)
+from epochfence.errors import EpochfenceError, require_text
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.reason_codes import MAX_DETAIL_CHARS, ReasonCode
-from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID, format_operator_note, opens_operator_epoch
+from epochfence.protocol.conventions.reason_codes import ReasonCode
+from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID, opens_operator_epoch
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.records import CallRecord
-from epochfence.protocol.vocabulary import Cause, CommittedBy, Outcome, Reason, Status, Verdict
+from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.stories import State, state_after
 from epochfence.stories.progress import ends_call
-from epochfence.stories.resolutions import describe_resolution
-from epochfence.stories.sentences import matches_tool_name
 from epochfence.system.usage_hints import explain_arguments
 
-_OPEN_STATE_BY_STATUS: dict[Status | None, str] = {
-    Status.INFLIGHT: State.RUNNING,
-    Status.COMPENSATING: State.BEING_UNDONE,
-}
 _BATCH_SIZE = 500
 _MAX_REQUESTS = 8
 """Closing a call takes at most three requests, plus one per epoch that another client starts meanwhile."""
@@ -59,13 +53,13 @@ class CallChangedError(EpochfenceError):
 
 
 class Resolved(NamedTuple):
-    """The state of a call after a request to compensate it again."""
+    """The result of retrying an undo, whether or not it succeeded."""
 
     call_id: str
     newest: CommittedDecision | None
-    """The last decision that has changed the call, or None if no compensation was dispatched."""
+    """The last decision that has changed the call, or None if the retry could not be started."""
     why_not: str = ""
-    """The reason if no compensation was dispatched."""
+    """The reason if the retry could not be started."""
 
     @property
     def undone(self) -> bool:
@@ -78,12 +72,11 @@ class Resolved(NamedTuple):
         return self.newest is not None and state_after(self.newest.decision) is State.KEPT
 
 
-class Operator:
-    """Resolves the calls that need an operator. There are three kinds:
+ResolveResult = Resolved
 
-    - *Escalated*: the undo has run out of attempts.
-    - *Unsettled*: the tool's result arrived late, and the undo of that effect has not succeeded yet.
-    - With a *reported effect*: a success arrived after the call had closed, and its policy is only to report that.
+
+class Operator:
+    """Resolves calls whose undo has run out of attempts, or whose tool succeeded late and has not been undone.
 
     `name` is recorded as the events' source, and is not authenticated.
 
@@ -105,10 +98,10 @@ class Operator:
                     await planner.give_up(await planner.open("charge", call_id="order/42"))
                     await planner.settled("order/42", within_ms=30_000)
                 operator = Operator(connection, "support")
-                assert [call.call_id for call in await operator.standing()] == ["order/42"]
-                async for committed in operator.done("order/42"):  # an operator has refunded it by hand
-                    print(committed.decision.verdict)
-                assert await operator.standing() == []
+                assert [call.call_id for call in await operator.list_unresolved()] == ["order/42"]
+                async for response in operator.mark_undone("order/42"):  # refunded by hand
+                    print(response.decision.verdict)
+                assert await operator.list_unresolved() == []
 
         asyncio.run(main())
     """
@@ -117,12 +110,11 @@ class Operator:
     def __init__(self, connection: Connection, name: str, *, answer_timeout_ms: int = 30_000) -> None:
         require_text(name=name)
         self._connection = connection
-        self._name = name
         warn_if_seconds("answer_timeout_ms", answer_timeout_ms)
-        self._decision_timeout_ms = answer_timeout_ms
+        self._requests = OperatorRequests(connection, name, answer_timeout_ms)
 
-    @explain_arguments('standing(tool="NAME")')
-    async def standing(
+    @explain_arguments('list_unresolved(tool="NAME")')
+    async def list_unresolved(
         self, *, tool: str | None = None, since_ms: int | None = None, until_ms: int | None = None
     ) -> list[CallRecord]:
         """List the calls whose effect may still exist, longest waiting first.
@@ -130,49 +122,29 @@ class Operator:
         - `tool`: filter by tool name. If nothing matches exactly, prefixed names such as `shop/TOOL` match too.
         - `since_ms`, `until_ms`: filter by when the last epoch started or the late success arrived, in broker time.
 
-        Includes calls with `has_flagged_effect`, which cannot be undone because an old processor dropped the arguments.
+        Includes calls that cannot be undone, because an old processor dropped their arguments.
         """
-        has_exact_name = False
+        return await fetch_unresolved(self._connection, tool, since_ms, until_ms)
 
-        def visit_and_filter(record: CallRecord) -> bool:
-            nonlocal has_exact_name
-            has_exact_name = has_exact_name or record.tool == tool  # a closed call counts too
-            if tool is not None and not matches_tool_name(record.tool, tool):
-                return False
-            waiting_since_ms = _waiting_since_ms(record)
-            if waiting_since_ms < (since_ms or 0) or (until_ms is not None and waiting_since_ms >= until_ms):
-                return False
-            return record.may_stand or record.has_flagged_effect
-
-        records = await as_log_reader(self._connection).calls(visit_and_filter)
-        if has_exact_name:
-            records = [record for record in records if record.tool == tool]
-        return sorted(records, key=_waiting_since_ms)
-
-    async def compensate_again(self, call_id: str) -> AsyncIterator[CommittedDecision]:
-        """Dispatch the undo again, even if the call has used up its epochs (docs/protocol.md, row 13)."""
+    async def retry_undo(self, call_id: str) -> AsyncIterator[CommittedDecision]:
+        """Request another undo attempt, even if the call has used up its epochs. Yields the decision."""
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
-            epoch_response = await self._start_undo_epoch(watch, state_response.decision)
+            epoch_response = await self._requests.start_epoch(watch, state_response.decision)
             await self._raise_if_closed(epoch_response)
             yield epoch_response
 
-    async def leave_to_a_person(self, again: Decision) -> CommittedDecision:
-        """Re-escalate a call after `compensate_again`, so that it stays listed until its undo succeeds.
+    async def escalate(self, again: Decision) -> CommittedDecision:
+        """Mark a call as needing an operator again, so that it stays listed until its undo succeeds.
 
-        `again` is the decision that dispatched the undo. The processor's watchdog would escalate the call once that
-        undo is overdue. This sends the same Timeout right away.
+        `again` is the decision that `retry_undo` yielded.
         """
-        event = self._build_timeout(again, Cause.WATCHDOG)
-        with self._connection.watch(again.call_id) as watch:
-            return await submit_event(self._connection, watch, event, self._decision_timeout_ms)
+        return await self._requests.escalate(again)
 
-    async def compensate_all_again(
-        self, call_ids: Iterable[str], *, silence_ms: int = 10_000
-    ) -> AsyncIterator[Resolved]:
+    async def retry_undos(self, call_ids: Iterable[str], *, silence_ms: int = 10_000) -> AsyncIterator[ResolveResult]:
         """Retry the undos of many calls, and yield each call once it is closed or escalated again.
 
-        If no compensator responds for `silence_ms`, the remaining calls are yielded in their current states. A call
+        If nothing happens to any of them for `silence_ms`, the rest are yielded in their current states. A call
         that cannot be retried is yielded with the reason.
         """
         ids = iter(call_ids)
@@ -185,27 +157,27 @@ class Operator:
             finally:
                 await cancel_and_wait([task for task in tasks if not task.done()])
 
-    async def _retry_undo_and_wait(self, call_id: str, idle_timer: IdleTimer) -> Resolved:
+    async def _retry_undo_and_wait(self, call_id: str, idle_timer: IdleTimer) -> ResolveResult:
         with self._connection.watch(call_id) as watch:
             tracker = ChangeTrackingWatch(watch)
             try:
                 state_response = await self._query_resolvable_state(watch, call_id)
-                epoch_response = await self._start_undo_epoch(tracker, state_response.decision)
+                epoch_response = await self._requests.start_epoch(tracker, state_response.decision)
                 await self._raise_if_closed(epoch_response)
             except EpochfenceError as error:
                 if tracker.newest is not None and ends_call(tracker.newest.decision):
-                    return Resolved(call_id, tracker.newest)
-                return Resolved(call_id, None, str(error))
+                    return ResolveResult(call_id, tracker.newest)  # another client closed it first
+                return ResolveResult(call_id, None, str(error))
             idle_timer.start()
             newest = tracker.newest or epoch_response
             while not ends_call(newest.decision) and newest.decision.verdict is not Verdict.ESCALATE:
-                committed = await idle_timer.next_decision(tracker)
-                if committed is None:
+                response = await idle_timer.next_decision(tracker)
+                if response is None:
                     break
-                newest = tracker.newest or committed
-            return Resolved(call_id, newest)
+                newest = tracker.newest or response
+            return ResolveResult(call_id, newest)
 
-    async def done(
+    async def mark_undone(
         self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
     ) -> AsyncIterator[CommittedDecision]:
         """Declare that the call's effect no longer exists, and close the call. Yields each decision.
@@ -213,49 +185,53 @@ class Operator:
         The last decision gives the call's state. It stems from another client's event if someone else closed the call
         first, or if a late result arrived meanwhile.
 
-        Pass a record from `standing` as `reviewed` to get CallChangedError if the call has since had a late result or a
-        new epoch. Raises UsageError if the note is too long.
+        Pass a record from `list_unresolved` as `reviewed` to get CallChangedError if the call has since had a late
+        result or a new epoch. Raises UsageError if the note is too long.
         """
-        reason = self._format_reason(ReasonCode.UNDONE_BY_HAND, note)
-        async for committed in self._close(call_id, reason, new_id(), reviewed):
-            yield committed
+        reason = self._requests.format_reason(ReasonCode.UNDONE_BY_HAND, note)
+        async for response in self._close(call_id, reason, new_id(), reviewed):
+            yield response
 
     async def keep(
         self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
     ) -> AsyncIterator[CommittedDecision]:
-        """Declare that the call's effect stays, and close the call. Yields and raises like `done`."""
-        reason = self._format_reason(ReasonCode.KEPT, note)
-        async for committed in self._close(call_id, reason, KEPT_EXECUTION_ID, reviewed):
-            yield committed
+        """Declare that the call's effect stays, and close the call. Yields and raises like `mark_undone`."""
+        reason = self._requests.format_reason(ReasonCode.KEPT, note)
+        async for response in self._close(call_id, reason, KEPT_EXECUTION_ID, reviewed):
+            yield response
 
     async def _close(
         self, call_id: str, reason: str, execution_id: str, reviewed: CallRecord | None
     ) -> AsyncIterator[CommittedDecision]:
-        """Close a call with an OK, starting a new epoch only if it cannot be closed in the current one.
+        """Close a call, and yield each response. The requests depend on its state:
 
-        An OK covers only the effects that were known when its epoch started, so a later result requires a new epoch.
-        That epoch has the reason code OPERATOR_EPOCH, which tells compensators not to run the undo.
+            close                       its current epoch is still open
+            start epoch, close          it had closed before the tool's late success arrived
+            close, start epoch, close   a result arrived during the epoch, and closing covers only earlier effects
 
-        Always starting an epoch would be wrong, because the call's record stores an undo's first OK, even a stale one.
-        If Ann started epoch 3 to keep the effect, and Bob epoch 4 to declare it undone, Bob's OK would close the call,
-        yet the record could say "kept". Within one epoch, the first OK is also the accepted one.
+        Always starting an epoch would be wrong, because the call's record stores the first closing request, even a
+        stale one. If Ann started epoch 3 to keep the effect, and Bob epoch 4 to declare it undone, Bob would close the
+        call, yet the record could say "kept". Within one epoch, the first request is also the accepted one.
+
+        After `_MAX_REQUESTS`, this stops without an error. The last response then shows that the call is unresolved.
         """
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
             state = state_response.decision
             if reviewed is not None:
                 await self._raise_if_changed(call_id, reviewed, state_response)
-            should_send_ok = await self._is_awaiting_ok(state_response)
+            has_open_epoch = await self._has_open_epoch(state_response)
             tracker = ChangeTrackingWatch(watch)
             for _ in range(_MAX_REQUESTS):
-                if should_send_ok:
-                    response = await self._send_ok(tracker, state, reason, execution_id)
-                    # If this OK was not enough, use the epoch that someone has just started, or else start one.
-                    should_send_ok = response.decision.live_epoch != state.live_epoch
+                if has_open_epoch:
+                    response = await self._requests.close_call(tracker, state, reason, execution_id)
+                    # This epoch is used up, but another client may have started the next one.
+                    has_open_epoch = response.decision.live_epoch != state.live_epoch
                 else:
-                    response = await self._start_undo_epoch(tracker, state, ReasonCode.OPERATOR_EPOCH)
-                    should_send_ok = True
-                if tracker.final_decision is not None:
+                    # OPERATOR_EPOCH tells the clients that run undos to ignore this epoch.
+                    response = await self._requests.start_epoch(tracker, state, ReasonCode.OPERATOR_EPOCH)
+                    has_open_epoch = True
+                if tracker.final_decision is not None:  # the call has closed, or yet another late effect has appeared
                     yield response
                     if tracker.final_decision is not response:  # another client's event came first
                         yield tracker.final_decision
@@ -265,15 +241,15 @@ class Operator:
                 state = response.decision
 
     async def _raise_if_changed(self, call_id: str, reviewed: CallRecord, state_response: CommittedDecision) -> None:
-        if _has_changed(reviewed, state_response.decision):
-            closing = await self._describe_closing(state_response)
+        if has_changed(reviewed, state_response.decision):
+            closing = await describe_closing(self._connection, state_response)
             detail = f" ({closing})" if closing else ""
             raise CallChangedError(f"call {call_id!r} has changed since it was listed{detail}")
 
-    async def _is_awaiting_ok(self, state_response: CommittedDecision) -> bool:
-        """Whether the current epoch takes an OK. For a reported effect, an operator must have started that epoch."""
+    async def _has_open_epoch(self, state_response: CommittedDecision) -> bool:
+        """Whether the call still awaits an undo, or an operator has started an epoch and not yet closed it."""
         state = state_response.decision
-        if _is_escalated_or_unsettled(state):
+        if is_escalated_or_unsettled(state):
             return True
         has_epoch_since_closing = state.live_epoch != state.committed_epoch
         if not has_epoch_since_closing:
@@ -283,109 +259,26 @@ class Operator:
 
     async def _raise_if_closed(self, response: CommittedDecision) -> None:
         if response.decision.reason is Reason.ALREADY_COMMITTED:
-            raise _build_nothing_to_resolve_error(response.decision, await self._describe_closing(response))
-
-    async def _describe_closing(self, later: CommittedDecision) -> str:
-        """Describe who closed the call with an OK. Return "" if it is open, or if that is unknown."""
-        if later.decision.status is not Status.COMMITTED or later.decision.unsettled:
-            return ""
-        with suppress(ClusterError):
-            transition = await find_last_transition(self._connection, later)
-            if transition is not None and transition.outcome is Outcome.OK:
-                return describe_resolution(transition)
-        return ""
-
-    def _format_reason(self, reason_code: str, note: str) -> str:
-        """Combine the reason code and the signed note, which travel in the event id. Raises UsageError if too long."""
-        detail = format_operator_note(self._name, note)
-        if len(detail) > MAX_DETAIL_CHARS:
-            raise UsageError(
-                f"the note is too long: together with your name, the limit is {MAX_DETAIL_CHARS} characters"
-            )
-        return f"{reason_code}\n{detail}"
+            closing = await describe_closing(self._connection, response)
+            raise NothingToResolveError(explain_nothing_to_resolve(response.decision, closing))
 
     async def _query_resolvable_state(self, watch: Watch, call_id: str) -> CommittedDecision:
-        """Query the call's state. Raises NoSuchCallError or NothingToResolveError.
-
-        The response does not show reported effects, so any call that might have one is accepted. If it has none, the
-        processor rejects the request for a new epoch, and `_raise_if_closed` raises then.
-        """
-        event = build_state_query(call_id, self._name, self._connection.now_ms())
-        state_response = await submit_event(self._connection, watch, event, self._decision_timeout_ms)
+        """A closed call can pass this check. The processor then rejects the next request: see `_raise_if_closed`."""
+        state_response = await self._requests.query_state(watch, call_id)
         decision = state_response.decision
-        if decision.status is None:
-            raise NoSuchCallError(
-                f"there is no call {call_id!r}: it was never opened, or it has expired (retention_ms)"
-            )
-        if not _is_escalated_or_unsettled(decision) and not _may_have_reported_effect(decision):
-            raise _build_nothing_to_resolve_error(decision)
+        if not may_need_operator(decision):
+            raise NothingToResolveError(explain_nothing_to_resolve(decision))
         return state_response
 
-    def _build_timeout(self, state: Decision, cause: Cause, reason: str = "") -> Timeout:
-        now_ms = self._connection.now_ms()
-        return Timeout(new_id(reason), state.call_id, state.live_epoch, state.incarnation, cause, self._name, now_ms)
+    # Released names.
+    compensate_again = retry_undo
+    compensate_all_again = retry_undos
+    leave_to_a_person = escalate
+    done = mark_undone
 
-    async def _start_undo_epoch(self, watch: Watch, state: Decision, reason_code: str = "") -> CommittedDecision:
-        """End the current epoch with a Timeout event. An operator's Timeout may exceed the call's limit on epochs."""
-        event = self._build_timeout(state, Cause.OPERATOR, reason_code)
-        return await submit_event(self._connection, watch, event, self._decision_timeout_ms)
-
-    async def _send_ok(self, watch: Watch, state: Decision, reason: str, execution_id: str) -> CommittedDecision:
-        assert state.incarnation is not None, "a call that waits for a person has been opened"
-        event = Compensation(
-            event_id=new_id(reason),
-            call_id=state.call_id,
-            epoch=state.live_epoch,
-            incarnation=state.incarnation,
-            execution_id=execution_id,
-            outcome=Outcome.OK,
-            payload=None,
-            source=self._name,
-            occurred_at_ms=self._connection.now_ms(),
-        )
-        return await submit_event(self._connection, watch, event, self._decision_timeout_ms)
-
-
-def _waiting_since_ms(record: CallRecord) -> int:
-    return record.live_since_ms if record.closed_at_ms is None else record.closed_at_ms
-
-
-def _may_have_reported_effect(decision: Decision) -> bool:
-    """Whether the call closed (COMMITTED) as failed or undone, so that a late success may have been reported since."""
-    return decision.status is Status.COMMITTED and decision.committed_outcome is not Outcome.SUCCESS
-
-
-def _has_changed(reviewed: CallRecord, state: Decision) -> bool:
-    """Whether the call has had a late result or a new epoch since review. A failed undo retry does not count."""
-    if state.incarnation != reviewed.incarnation:  # the id now belongs to another call
-        return True
-    return state.live_epoch != reviewed.live_epoch or (state.unsettled and not reviewed.unsettled)
-
-
-def _build_nothing_to_resolve_error(decision: Decision, closing: str = "") -> NothingToResolveError:
-    """`closing` describes who closed the call, if known."""
-    if decision.status is not Status.COMMITTED:
-        outcome = _OPEN_STATE_BY_STATUS.get(decision.status, "failed")
-    elif closing:
-        outcome = closing
-    elif decision.committed_by is CommittedBy.COMPENSATION:
-        outcome = "undone or kept"
-    elif decision.committed_outcome is Outcome.SUCCESS:
-        outcome = "its tool succeeded"
-    else:
-        outcome = "failed"
-    return NothingToResolveError(
-        f"call {decision.call_id!r} has nothing to resolve: it is {decision.status} ({outcome}) and does not need a "
-        "person. `epochfence audit timeline` shows its history"
-    )
-
-
-def _is_escalated_or_unsettled(decision: Decision) -> bool:
-    return decision.status is Status.ESCALATED or decision.unsettled
-
-
-def is_request_fulfilled(decision: Decision, *, done: bool) -> bool:
-    """Whether the final decision closed the call (with `done`), or dispatched its undo again (without)."""
-    if done:
-        return not _is_escalated_or_unsettled(decision)
-    return decision.verdict is Verdict.FENCE and decision.dispatch is not None
+    @explain_arguments('standing(tool="NAME")')  # not an alias, so that usage errors name the method that was called
+    async def standing(
+        self, *, tool: str | None = None, since_ms: int | None = None, until_ms: int | None = None
+    ) -> list[CallRecord]:
+        """The same as `list_unresolved`."""
+        return await fetch_unresolved(self._connection, tool, since_ms, until_ms)

@@ -16,7 +16,7 @@ from typing import Any
 
 from epochfence.clients.call_state import CallHistory, DecisionMetadata
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.compensator import MissingCompensatorCheck
+from epochfence.clients.compensator_check import MissingCompensatorCheck
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.function_runner import (
     NO_THREAD_IN_TIME,

@@ -12,7 +12,8 @@ from collections.abc import AsyncIterator, Callable, Container, Iterable, Sequen
 from enum import Enum
 from typing import NamedTuple
 
-from epochfence.clients.operator import NothingToResolveError, Operator, Resolved, is_request_fulfilled
+from epochfence.clients.operator import NothingToResolveError, Operator, ResolveResult
+from epochfence.clients.operator_requests import has_restarted_undo
 from epochfence.clients.round_trip import NoSuchCallError, cancel_and_wait
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
@@ -50,7 +51,7 @@ class ResolveAction(Enum):
 
     def is_fulfilled_by(self, decision: Decision) -> bool:
         if self is ResolveAction.UNDO_AGAIN:
-            return is_request_fulfilled(decision, done=False)  # the undo was dispatched again
+            return has_restarted_undo(decision)
         return state_after(decision) is self.final_state
 
 
@@ -151,7 +152,7 @@ class Resolver:
             elif newest.tool in tools_without_undo and state is State.BEING_UNDONE:
                 to_escalate.append(newest)
         for decision in to_escalate:
-            await self._operator.leave_to_a_person(decision)
+            await self._operator.escalate(decision)
         pending = len(resolvable) - closed - len(errors)
         return BulkResolveResult(len(calls), closed, len(calls) - len(resolvable), pending, errors)
 
@@ -167,16 +168,16 @@ class Resolver:
         if self._action is ResolveAction.KEEP:
             return self._operator.keep(call_id, self._note, reviewed=reviewed)
         if self._action is ResolveAction.DONE:
-            return self._operator.done(call_id, self._note, reviewed=reviewed)
-        return self._operator.compensate_again(call_id)
+            return self._operator.mark_undone(call_id, self._note, reviewed=reviewed)
+        return self._operator.retry_undo(call_id)
 
-    def _resolve_many(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
+    def _resolve_many(self, records: Sequence[CallRecord]) -> AsyncIterator[ResolveResult]:
         if self._action is ResolveAction.UNDO_AGAIN:
             timeout_ms = min(max(len(records) * _IDLE_TIMEOUT_PER_CALL_MS, _MIN_IDLE_TIMEOUT_MS), _MAX_IDLE_TIMEOUT_MS)
-            return self._operator.compensate_all_again([record.call_id for record in records], silence_ms=timeout_ms)
+            return self._operator.retry_undos([record.call_id for record in records], silence_ms=timeout_ms)
         return self._close_all(records)
 
-    async def _close_all(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
+    async def _close_all(self, records: Sequence[CallRecord]) -> AsyncIterator[ResolveResult]:
         for start in range(0, len(records), _CLOSE_BATCH_SIZE):
             tasks = [asyncio.create_task(self._close(record)) for record in records[start : start + _CLOSE_BATCH_SIZE]]
             try:
@@ -185,9 +186,9 @@ class Resolver:
             finally:
                 await cancel_and_wait([task for task in tasks if not task.done()])
 
-    async def _close(self, record: CallRecord) -> Resolved:
+    async def _close(self, record: CallRecord) -> ResolveResult:
         try:
             decisions = [committed async for committed in self._send(record.call_id, reviewed=record)]
         except EpochfenceError as error:
-            return Resolved(record.call_id, newest=None, why_not=str(error))
-        return Resolved(record.call_id, decisions[-1])
+            return ResolveResult(record.call_id, newest=None, why_not=str(error))
+        return ResolveResult(record.call_id, decisions[-1])

@@ -31,7 +31,7 @@ POINTS = (
     line(ToolGateway._report_outcome, "await self._send"),
     line(ToolGateway._on_decision, "del self._undecided_results"),
     line(Compensator._compensate, "await _run_undo"),
-    line(Compensator._compensate, "await self._done_writer.submit"),
+    line(Compensator._compensate, "await self._completed_undos.record"),
     line(Compensator._compensate, "await self._report_outcome"),
 )
 

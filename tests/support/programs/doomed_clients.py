@@ -27,13 +27,13 @@ from typing import Any
 
 import structlog
 
-from epochfence.clients import compensator, dispatch_loop, gateway
+from epochfence.clients import compensator, dispatch_loop, gateway, sent_events, undo_sender
 from epochfence.clients.compensator import CompensationRun, Compensator
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.gateway import ToolGateway
-from epochfence.clients.journal import batch_writer, file, statements
+from epochfence.clients.journal import batch_writer, completed_undos, file, statements
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.planner import Planner
 from epochfence.settings import load_settings
@@ -41,7 +41,9 @@ from epochfence.testing import run as run_in_virtual_time
 from tests.support.logs.kept_cluster import KeptCluster
 from tests.support.programs.fork_loop import fork_lives, names_by_path
 
-MODULES = names_by_path(dispatch_loop, compensator, gateway, file, batch_writer, statements)
+MODULES = names_by_path(
+    dispatch_loop, compensator, gateway, file, batch_writer, statements, completed_undos, sent_events, undo_sender
+)
 FUNCTIONS = ("_claim_start", "_report_outcome", "_compensate", "_save")
 """What a kill may come after."""
 LONG_MS = 600_000

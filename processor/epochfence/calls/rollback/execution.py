@@ -520,7 +520,7 @@ class RollbackExecutor:
 
     async def _retry_undo(self, undo: Escalated) -> None:
         with suppress(NothingToResolveError):
-            async for _ in Operator(self._call_log.connection, self._call_log.source).compensate_again(undo.call_id):
+            async for _ in Operator(self._call_log.connection, self._call_log.source).retry_undo(undo.call_id):
                 pass
 
     async def _wait_for_other_process(self, undo_state: CallState, tool: str, execution: _PlanExecution) -> bool:

@@ -1,14 +1,14 @@
-"""Classifies a tool's exception by whether its request may have been executed, and so may need an undo.
+"""Classify a tool's exception by whether the tool's write may have been executed, and so may need an undo.
 
-    ErrorKind    example               executed?
+    ErrorKind    example               was the write executed?
     REFUSED      HTTP 400              no
     TRANSIENT    connection refused    no, and a retry may succeed
-    LOST         read timeout          possibly
+    LOST         read timeout          possibly: the response was lost
+    LOST         HTTP 429 on a GET     possibly: the GET may have been polling for the result of a write
     UNKNOWN      KeyError              no evidence
 
-`is_refusal` covers both kinds of "no". A wrong "no" leaves a booking that nobody undoes, so every doubt is resolved
-towards LOST or UNKNOWN. `classify_single` judges one exception by its status code or else its class (see `table.py`).
-`classify` applies it along the exception chain.
+A wrong "no" leaves a booking that nobody undoes, so every doubt is resolved towards LOST or UNKNOWN.
+`classify_single` judges one exception by its status code or else its class. `classify` also considers its chain.
 """
 
 from collections.abc import Callable, Iterator
@@ -34,8 +34,7 @@ class Classification(NamedTuple):
     response: HttpResponse | None = None
 
     @property
-    def is_refusal(self) -> bool:
-        """Whether the request was refused or never sent."""
+    def proves_no_effect(self) -> bool:
         return self.kind in (ErrorKind.REFUSED, ErrorKind.TRANSIENT)
 
     @property
@@ -50,8 +49,8 @@ class Classification(NamedTuple):
 
     @property
     def is_last_request_refused(self) -> bool:
-        """Whether the last request was refused or never sent. An earlier one may still have an effect."""
-        if self.is_refusal:
+        """Weaker than `proves_no_effect`: also true of a 429 on a GET, where an earlier write may have succeeded."""
+        if self.proves_no_effect:
             return True
         response = self.response  # BY_HTTP_STATUS lists only the statuses that are refusals
         return response is not None and response.status in table.BY_HTTP_STATUS and not response.may_follow_write
@@ -79,17 +78,18 @@ def is_refusal(error: BaseException) -> bool:
     It supports HTTP and gRPC SDKs, smtplib and database drivers. It judges only the failed request, so use it only for
     a tool whose sole write is its last request.
     """
-    return classify(error, trust_user_status=True).is_refusal
+    return classify(error, trust_user_status=True).proves_no_effect
 
 
 def classify(error: BaseException, *, trust_user_status: bool = False) -> Classification:
     """Classify by the first error along `__cause__` that has a status or a known class.
 
-    A status on a user-defined class is only a fallback, since it is often meant for the application's own caller. It
-    proves a refusal only with `trust_user_status` (the tool declares `is_refusal`), and if it is not hard-coded.
+    The status of a user's own `SoldOut(status=400)` may be meant for the application's caller, and say nothing about
+    the backend. So the search goes on, with that status as a fallback. It counts as REFUSED only with
+    `trust_user_status`, and only if it is not hard-coded.
     """
     fallback = Classification(ErrorKind.UNKNOWN)
-    for cause in _walk_chain(error, lambda current: current.__cause__):
+    for cause in walk_chain(error, lambda current: current.__cause__):
         kind = classify_single(cause)
         response = extract_http_response(cause)
         if kind is ErrorKind.UNKNOWN and response is None:
@@ -109,46 +109,15 @@ def _is_user_defined_status(error: BaseException, response: HttpResponse) -> boo
 
 
 def _is_from_known_sdk(response: HttpResponse) -> bool:
+    """Whether we know how the SDK retries, and so can tell if an earlier request may have run."""
     return response.has_known_retries
 
 
-def indicates_lost_request(error: BaseException, *, is_deliberate: bool) -> bool:
-    """Return whether the error is LOST, or is inconclusive and was raised while handling a LOST error.
-
-    `is_deliberate` means that user code explicitly raised a `no_effect` error, asserting that nothing was written. A
-    rate-limited read is then ignored, since it is LOST only because a write might have preceded it.
-    """
-    for current in _walk_chain(error, _get_context_or_cause):
-        classification = classify(current)
-        if _may_have_written(current, classification, ignore_refused_read=is_deliberate):
-            return True
-        is_refusal_itself = classification.is_refusal and classify_single(current) is not ErrorKind.UNKNOWN
-        if is_refusal_itself:
-            # `classify` found no lost request before this refusal. Going on would mistake the TimeoutError inside a
-            # connect failure for one.
-            return False
-    return False
-
-
-def _may_have_written(error: BaseException, classification: Classification, *, ignore_refused_read: bool) -> bool:
-    is_ignored = _is_refused_read(classification) and ignore_refused_read
-    if classification.kind is ErrorKind.LOST and not is_ignored:
-        return True
-    if classification.is_refusal or is_user_class(type(error)):
-        return False
-    return responses.hints_at_server_error(error)  # it has a code that looks like 408 or 5xx
-
-
-def _is_refused_read(classification: Classification) -> bool:
-    response = classification.response
-    return response is not None and response.is_read_request and classification.is_last_request_refused
-
-
-def _get_context_or_cause(error: BaseException) -> BaseException | None:
+def get_context_or_cause(error: BaseException) -> BaseException | None:
     return error.__cause__ if error.__context__ is None else error.__context__
 
 
-def _walk_chain(
+def walk_chain(
     error: BaseException | None, get_next: Callable[[BaseException], BaseException | None]
 ) -> Iterator[BaseException]:
     """Yield the error and its predecessors. The length is capped, because a chain can be cyclic."""
@@ -160,14 +129,16 @@ def _walk_chain(
 
 
 def _follows_lost_request(error: BaseException, kind: ErrorKind) -> bool:
-    """Whether the error was raised while handling an earlier request's LOST error.
+    """Whether the error was raised while handling an earlier request's LOST error. In the order of raising:
 
-    A library's ConnectTimeout wraps a socket's TimeoutError, which looks LOST but belongs to the same attempt. So the
-    first socket error is skipped, unless `error` cannot be such a wrapper.
+        ReadTimeout, then HTTP 409                   yes: the retry may have conflicted with the first attempt
+        socket TimeoutError, then ConnectTimeout     no: the library only wrapped the socket error of the same attempt
+
+    So the nearest socket error is skipped if `error` may be such a wrapper.
     """
     has_response = kind is ErrorKind.REFUSED or extract_http_response(error) is not None
     should_skip_socket_error = not has_response and not _is_socket_error(error)
-    for earlier in _walk_chain(_get_context_or_cause(error), _get_context_or_cause):
+    for earlier in walk_chain(get_context_or_cause(error), get_context_or_cause):
         if should_skip_socket_error and _is_socket_error(earlier):
             should_skip_socket_error = False
         elif classify_single(earlier) is ErrorKind.LOST:
@@ -223,6 +194,7 @@ def _classify_by_class(error: BaseException) -> ErrorKind:
 
 
 def _look_up_class(error: BaseException) -> ErrorKind:
+    """Use the nearest listed base class. A generic wrapper around a failure to connect is TRANSIENT like its cause."""
     names = get_mro_names(error)
     if not table.WRAPPER_CLASSES.isdisjoint(names):
         candidates = (getattr(error, "reason", None), *error.args, error.__cause__)

@@ -14,13 +14,8 @@ from typing import Any, NamedTuple
 
 from epochfence.clients.lazy_results import to_sync_bool
 from epochfence.clients.tool_errors import user_code
-from epochfence.clients.tool_errors.classification import (
-    Classification,
-    classify,
-    classify_single,
-    indicates_lost_request,
-    is_refusal,
-)
+from epochfence.clients.tool_errors.classification import Classification, classify, classify_single, is_refusal
+from epochfence.clients.tool_errors.masked_errors import indicates_lost_request
 from epochfence.clients.tool_errors.messages import add_advice
 from epochfence.clients.tool_errors.responses import extract_http_response
 from epochfence.clients.tool_errors.table import ErrorKind, get_top_package
@@ -153,7 +148,7 @@ def _choose_suggestion(error: BaseException, *, is_declared: bool, has_is_refusa
     if kind is ErrorKind.UNKNOWN and classify_single(error) is ErrorKind.REFUSED:
         message = "the status of your own exception may not be the backend's, so its call is in doubt"
         return _Suggestion(message, _HINT_USER_STATUS)
-    if classification.is_refusal:
+    if classification.proves_no_effect:
         if response is not None and response.is_read_request:  # the tool may have written before this read
             return _Suggestion("a refused read leaves its call in doubt", _HINT_RAISE_USER_CLASS)
         return _Suggestion("a refused request leaves its call in doubt", _HINT_USE_IS_REFUSAL, attach_to_error=True)
