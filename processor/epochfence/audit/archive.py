@@ -19,12 +19,7 @@ from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.replay.sealed_runs import DecisionReader, LoggedDecision, decode_logged_decision
-from epochfence.wire.codec import (
-    EventDecoder,
-    OutputDecoder,
-    SchemaLookup,
-    build_event_decoders,
-)
+from epochfence.wire.codec import EventDecoder, OutputDecoder, SchemaLookup, build_event_decoders
 
 _MAX_FETCH_GAP: Final = 2_000
 """On a cluster, records at most this many offsets apart are fetched in one read."""

@@ -21,10 +21,7 @@ from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from epochfence.settings import Settings
-from epochfence.wire.codec import (
-    OutputDecoder,
-    SchemaLookup,
-)
+from epochfence.wire.codec import OutputDecoder, SchemaLookup
 
 
 class ClusterSource:

@@ -8,18 +8,10 @@ from collections.abc import Iterable
 from itertools import groupby
 from typing import Final
 
-from epochfence.audit.archive import (
-    LogSource,
-    MissingDecision,
-    fetch_expected_seqs,
-)
+from epochfence.audit.archive import LogSource, MissingDecision, fetch_expected_seqs
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.log.interface import Bounds, LogRecord
-from epochfence.wire.codec import (
-    FRAME_BYTES,
-    OutputDecoder,
-    get_frame,
-)
+from epochfence.wire.codec import FRAME_BYTES, OutputDecoder, get_frame
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.varint import read_length, read_long
 

@@ -1,18 +1,17 @@
 """Tracks the calls and ledgers that `audit verify` cannot replay.
 
 A call cannot be replayed if one of its inputs was deleted, or if it opened before the verified range. The verifier
-skips it until the processor would have expired it, `retention_ms` after it closed. From then on its id can be reused by
-a call that must be replayed. So this module follows the processor's steps, using only the logged decisions:
+skips it until the processor would have expired it. From then on its id can be reused by a call that must be replayed.
+So this module works out that expiry from the logged decisions alone.
 
-1. `apply` sees that a call has closed: it is cancelled, or has a final (committed) outcome and no undo pending. A late
-   result can reopen it, until another undo *settles* that result's effect.
-2. `end_transaction` stamps it with the stream time (the newest broker timestamp so far), and expires older calls.
-3. Where the time of closing is unknown, `drop_if_expired` waits for a decision that proves the expiry.
+A call expires `retention_ms` after it closed, measured in stream time (the newest broker timestamp so far). A late
+result, such as a booking that succeeds after its timeout, can reopen the call until that effect is undone.
 """
 
 from collections import deque
 from collections.abc import MutableMapping
 from dataclasses import dataclass
+from enum import Enum, auto
 
 from mypy_extensions import mypyc_attr
 
@@ -24,36 +23,51 @@ from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import Reason, Status, Verdict
 
 
+class _Arguments(Enum):
+    """Whether the processor still has a call's arguments. Version 1 of its rules could drop them when a call closed."""
+
+    KEPT = auto()
+    DROPPED = auto()
+    UNKNOWN = auto()  # the call closed under version 1, and no decision shows a drop
+
+
 @mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class _UnreplayableCall:
-    settled_epoch: int | None = None
-    """The newest epoch in which an undo succeeded after the commit."""
+    undone_epoch: int | None = None
+    """The epoch (attempt number) of the last successful undo of a late effect."""
     closed_at_ms: int | None = None
     needs_close_time: bool = False
-    lost_arguments: bool | None = False
-    """Whether the processor dropped the arguments on closing the call, as only version 1 of its decision rules did.
-
-    No decision shows the drop, so this is None ("maybe") if the call closed under those rules while unreplayable.
-    """
+    """Whether it closed in the current transaction, whose end determines `closed_at_ms`."""
+    arguments: _Arguments = _Arguments.KEPT
     is_expiry_unknown: bool = False
 
     def __init__(
         self,
-        settled_epoch: int | None = None,
+        undone_epoch: int | None = None,
         closed_at_ms: int | None = None,
         needs_close_time: bool = False,
-        lost_arguments: bool | None = False,
+        arguments: _Arguments = _Arguments.KEPT,
         is_expiry_unknown: bool = False,
     ) -> None:
-        self.settled_epoch = settled_epoch
+        self.undone_epoch = undone_epoch
         self.closed_at_ms = closed_at_ms
         self.needs_close_time = needs_close_time
-        self.lost_arguments = lost_arguments
+        self.arguments = arguments
         self.is_expiry_unknown = is_expiry_unknown
 
     def __reduce__(self) -> tuple[object, ...]:
         return reduce_dataclass(self)
+
+
+def _is_closed(decision: Decision, undone_epoch: int | None) -> bool:
+    """Whether the call is cancelled, or has its final (committed) outcome and no undo waiting or running."""
+    if decision.status is not Status.COMMITTED:
+        return decision.status is Status.CANCELLED
+    is_undo_waiting = decision.unsettled
+    # After the commit, the current epoch advances only to start an undo.
+    is_undo_running = decision.live_epoch not in (decision.committed_epoch, undone_epoch)
+    return not is_undo_waiting and not is_undo_running
 
 
 class UnreplayableCalls:
@@ -65,22 +79,24 @@ class UnreplayableCalls:
         self._changed_ids: list[str] = []
         self.missing_input_count = 0
         self.opened_before_count = 0
+        self.was_used = False
+        """False in the usual case of a complete log, which then needs no disk lookups."""
 
     def __contains__(self, call_id: str) -> bool:
-        # The counters avoid a disk lookup in the usual case, where nothing is tracked.
-        return bool(self.missing_input_count or self.opened_before_count) and call_id in self._calls
+        return self.was_used and call_id in self._calls
 
     def add_missing_input(self, call_id: str, record: CallRecord | None) -> None:
         """Track a call with a missing input. `record` is its last replayed state."""
         if call_id in self._calls:
             return
         self.missing_input_count += 1
+        self.was_used = True
         self._changed_ids.append(call_id)
         call = self._calls[call_id] = _UnreplayableCall()
         if record is not None:
-            call.settled_epoch = record.settled_epoch
+            call.undone_epoch = record.settled_epoch
             call.closed_at_ms = record.closed_at_ms
-            call.lost_arguments = has_dropped_arguments(record)
+            call.arguments = _Arguments.DROPPED if has_dropped_arguments(record) else _Arguments.KEPT
             if record.closed_at_ms is not None:
                 self._expiry_queue.append((record.closed_at_ms, call_id))
 
@@ -88,43 +104,41 @@ class UnreplayableCalls:
         if call_id in self._calls:
             return
         self.opened_before_count += 1
+        self.was_used = True
         self._changed_ids.append(call_id)
         self._calls[call_id] = _UnreplayableCall(is_expiry_unknown=True)
 
     def drop_if_expired(self, decision: Decision) -> None:
         """Drop a call whose expiry time is unknown, once a decision shows that the processor no longer knows it."""
-        if not self.missing_input_count and not self.opened_before_count:
-            return
         call = self._calls.get(decision.call_id)
         if call is None or not call.is_expiry_unknown:
             return
-        if decision.call_seq == 1 or decision.reason is Reason.UNKNOWN_CALL:  # 1: a new call has reused the id
+        is_id_reused = decision.call_seq == 1  # the first decision of a new call
+        if is_id_reused or decision.reason is Reason.UNKNOWN_CALL:
             del self._calls[decision.call_id]
             self._changed_ids = [call_id for call_id in self._changed_ids if call_id != decision.call_id]
 
-    def apply(self, decision: Decision) -> None:
-        """Update the call's retention period: it starts when the call closes, and is cleared if the call reopens."""
+    def update_retention(self, decision: Decision) -> None:
+        """Start the call's retention period if the decision closes it, and cancel the period if it reopens the call."""
         call = self._calls[decision.call_id]
-        if decision.verdict is Verdict.SETTLE:
-            call.settled_epoch = decision.live_epoch
-        # Each attempt at the tool or its undo has an epoch. `unsettled` means that a late effect awaits its undo.
-        has_last_attempt_ended = decision.live_epoch in (decision.committed_epoch, call.settled_epoch)
-        is_closed = decision.status is Status.CANCELLED or (
-            decision.status is Status.COMMITTED and not decision.unsettled and has_last_attempt_ended
-        )
-        # If a late effect is left to an operator, the processor restarts the retention period to give them time for an
-        # undo, provided that it still has the call's arguments. If that is unknown, so is the expiry.
-        may_have_arguments = not call.lost_arguments
-        if decision.reports_effect and may_have_arguments:
-            call.is_expiry_unknown |= call.lost_arguments is None
+        if decision.verdict is Verdict.SETTLE:  # the undo of a late effect succeeded
+            call.undone_epoch = decision.live_epoch
+
+        # The processor restarts the period to give an operator time for an undo, unless the arguments for it are gone.
+        is_late_effect_left_to_operator = decision.reports_effect
+        if is_late_effect_left_to_operator and call.arguments is not _Arguments.DROPPED:
             call.closed_at_ms = None
-        call.needs_close_time = is_closed and call.closed_at_ms is None
-        if call.needs_close_time:
-            if decision.rules_version == 1 and may_have_arguments:
-                call.lost_arguments = None
+            if call.arguments is _Arguments.UNKNOWN:
+                call.is_expiry_unknown = True
+
+        call.needs_close_time = False
+        if not _is_closed(decision, call.undone_epoch):
+            call.closed_at_ms = None
+        elif call.closed_at_ms is None:
+            call.needs_close_time = True
             self._changed_ids.append(decision.call_id)
-        elif not is_closed:
-            call.closed_at_ms = None
+            if decision.rules_version == 1 and call.arguments is _Arguments.KEPT:
+                call.arguments = _Arguments.UNKNOWN
 
     def end_transaction(self, stream_time_ms: int, retention_ms: int) -> tuple[list[str], list[str]]:
         """Return the ids of the calls added or closed in this transaction, and the ids of those that expire now."""
@@ -157,15 +171,15 @@ class UnreplayableLedgers:
     def __contains__(self, key: str) -> bool:
         return key in self._incarnations
 
-    def apply(self, decision: Decision, first_incarnation: int, is_input_missing: bool) -> bool:
+    def track(self, decision: Decision, min_incarnation: int, is_input_missing: bool) -> bool:
         """Track a decision about a ledger, and return whether it can be replayed.
 
-        Ledgers with an incarnation below `first_incarnation` predate the verified range.
+        Ledgers with an incarnation below `min_incarnation` predate the verified range.
         """
         key = to_table_key(decision.call_id)
         response = parse_ledger_response(decision)
         incarnation = None if response is None else response.state.incarnation
-        if incarnation is not None and (is_input_missing or incarnation < first_incarnation):
+        if incarnation is not None and (is_input_missing or incarnation < min_incarnation):
             self._incarnations[key] = incarnation
         elif response is not None and incarnation != self._incarnations.get(key):
             # The tracked incarnation has expired.

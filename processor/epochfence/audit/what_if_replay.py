@@ -17,7 +17,7 @@ from typing import NamedTuple
 from epochfence.audit.archive import LogSource, read_decisions
 from epochfence.audit.erasure import is_marked_erased
 from epochfence.audit.missing_data import describe_missing_data
-from epochfence.audit.verification.findings import find_first_difference
+from epochfence.audit.verification.differences import find_first_difference
 from epochfence.audit.what_if import (
     MAX_DIFFERENCES_PER_CALL,
     CallDifference,

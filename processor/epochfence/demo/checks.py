@@ -1,14 +1,14 @@
 """The demo's final checks: a ghost write must occur without fencing, and must not occur with it.
 
 Call 6 reserves a seat on time. Call 7 times out, is compensated, and then reports success. A ghost write is the
-application recording that freed seat as held. `Proof` is the result of verifying the fenced scenario's log.
+application recording that freed seat as held.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from epochfence.audit.verification.findings import CLAIMS, Proof
+from epochfence.audit.verification.findings import CLAIMS, VerificationReport
 from epochfence.demo.story import LATE_CALL, ON_TIME_CALL
 from epochfence.demo.world import ReservationState, SeatSnapshot
 from epochfence.protocol.decisions import Decision
@@ -28,7 +28,7 @@ class DemoEvidence:
     on_time: SeatSnapshot  # call 6 with the fence
     late: SeatSnapshot  # call 7 with the fence
     decisions: Sequence[Decision]
-    proof: Proof
+    proof: VerificationReport
 
     @property
     def naive_check(self) -> DemoCheck:

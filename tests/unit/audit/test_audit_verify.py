@@ -523,7 +523,7 @@ def test_calls_that_cannot_be_folded_are_forgotten_as_the_processor_does(
 ) -> None:
     used: list[UnreplayableCalls] = []
     monkeypatch.setattr(
-        "epochfence.audit.verification.verifier.UnreplayableCalls",
+        "epochfence.audit.verification.replay.UnreplayableCalls",
         lambda _: used.append(UnreplayableCalls()) or used[-1],
     )
     archive = MemoryArchive(Parameters(retention_ms=retention_ms))

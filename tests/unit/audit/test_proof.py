@@ -256,7 +256,7 @@ def test_the_proof_forgets_the_calls_that_the_processor_forgets(monkeypatch: pyt
             super().__init__(on_disk)
             used.append(self)
 
-    monkeypatch.setattr("epochfence.audit.verification.verifier.CallInvariantChecker", Watched)
+    monkeypatch.setattr("epochfence.audit.verification.partition.CallInvariantChecker", Watched)
     archive = MemoryArchive(Parameters(retention_ms=100))
     for number in range(100):
         archive.say(_now(archive, str(number)))

@@ -1,68 +1,22 @@
-"""The result types of `epochfence audit verify`.
+"""The report of `epochfence audit verify`, which replays a log to check the processor's decision on each input event.
 
-A `Proof` is the verification report. It collects a `Finding` for each fault, and derives from them whether each of the
-guarantees in `CLAIMS` holds.
-
-The *fold* is the pure function that decides each event. The *chain* is a running hash over decisions and inputs, stored
-in the checkpoint that ends each transaction. In messages, an *answer* is the result of a tool or a compensation.
+The report collects a `Finding` for each fault, and derives from them whether each guarantee in `CLAIMS` holds. Several
+checks concern the checkpoint that ends each transaction. It stores a hash chain over all decisions and inputs so far.
 """
 
 from collections import Counter
-from collections.abc import Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Literal, NamedTuple
 
 from epochfence.audit.verification.undo_order import UndoCall
-from epochfence.log.interface import TopicFacts
-from epochfence.protocol.decisions import Chain, Decision, Dispatch
-from epochfence.protocol.events import Input
-from epochfence.text.formatting import ellipsize
-
-_MAX_VALUE_CHARS = 200
-_NESTED_FIELDS: dict[type, tuple[str, ...]] = {
-    Dispatch: tuple(field.name for field in fields(Dispatch)),
-    Input: tuple(field.name for field in fields(Input)),
-    Chain: Chain._fields,
-}
+from epochfence.system.attribute_alias import Alias
 
 
 class FieldDifference(NamedTuple):
     field: str
     logged: str
     computed: str
-
-
-def find_first_difference(names: Sequence[str], logged: object, computed: object) -> FieldDifference:
-    """Return the first field that differs, descending into nested records. At least one must differ."""
-    name = next(name for name in names if getattr(logged, name) != getattr(computed, name))
-    logged_value = getattr(logged, name)
-    computed_value = getattr(computed, name)
-    for nested_type, nested_names in _NESTED_FIELDS.items():
-        if isinstance(logged_value, nested_type) and isinstance(computed_value, nested_type):
-            nested = find_first_difference(nested_names, logged_value, computed_value)
-            return nested._replace(field=f"{name}.{nested.field}")
-    return describe_difference(name, logged_value, computed_value)
-
-
-def describe_difference(name: str, logged: object, computed: object) -> FieldDifference:
-    """Format two unequal values. If they print alike, such as payloads of equal length, prefix one with "other"."""
-    logged_text = format_field_value(name, logged)
-    computed_text = format_field_value(name, computed)
-    prefix = "other " if logged_text == computed_text else ""
-    return FieldDifference(name, logged_text, prefix + computed_text)
-
-
-def format_field_value(name: str, value: Any) -> str:
-    """Format a value briefly. Payloads are shown only by their length."""
-    if value is None:
-        return "null"
-    if isinstance(value, bytes):
-        is_hash = "digest" in name or "chain" in name or name == "first_ok_execution"
-        return value.hex() if is_hash else f"{len(value)} bytes"
-    if isinstance(value, Dispatch):
-        return f"{value.action} of epoch {value.epoch}"
-    return ellipsize(str(value), _MAX_VALUE_CHARS)
 
 
 MAX_FINDINGS = 1_000
@@ -85,11 +39,11 @@ class FindingKind(StrEnum):
     MISSING_INPUT = "MISSING_INPUT"
     """A decision refers to an input record that does not exist or has a different timestamp."""
     DECISIONS_CHAIN = "DECISIONS_CHAIN"
-    """The chain over the decisions breaks. One was lost, added, moved or edited."""
+    """The hash chain over the decisions breaks. One was lost, added, moved or edited."""
     INPUTS_CHAIN = "INPUTS_CHAIN"
-    """The chain over the inputs breaks. One was changed after its decision."""
+    """The hash chain over the inputs breaks. One was changed after its decision."""
     HEAD = "HEAD"
-    """The chain does not end at the value in the export's manifest."""
+    """The hash chain does not end at the value in the export's manifest."""
     CHECKPOINT = "CHECKPOINT"
     """A checkpoint contradicts the decisions before it, or the topics."""
     TORN_TRANSACTION = "TORN_TRANSACTION"
@@ -105,7 +59,7 @@ class FindingKind(StrEnum):
     ANSWERED_EARLY = "ANSWERED_EARLY"
     """An accepted result predates its dispatch: the client did not wait, or the brokers' clocks are skewed."""
     TABLE = "TABLE"
-    """`epoch-table` differs from the fold's result, or has a checkpoint that no decision has."""
+    """`epoch-table` (the stored state of each call) differs from the replayed state, or has a stray checkpoint."""
     SNAPSHOT = "SNAPSHOT"
     """A snapshot of the unfinished calls is damaged, or differs from the decisions before it."""
     UNDONE_EARLY = "UNDONE_EARLY"
@@ -177,8 +131,6 @@ CLAIMS = (
     ),
 )
 """Every `FindingKind` breaks one of these claims."""
-
-
 CHECKS_NEEDING_INPUTS = frozenset(
     {
         _K.MISSING_INPUT,
@@ -195,13 +147,16 @@ CHECKS_NEEDING_INPUTS = frozenset(
 
 
 class ParametersStated(NamedTuple):
-    """A change of processor parameters, recorded in a checkpoint. The chain does not cover it."""
+    """A change of processor parameters, recorded in a checkpoint. The hash chain does not cover it."""
 
     partition: int
     seq: int
     """The new parameters apply after this seq."""
     retention_ms: int
     max_body_bytes: int
+
+
+ParameterChange = ParametersStated
 
 
 class VoidDecisions(NamedTuple):
@@ -258,18 +213,22 @@ class Proof:
     """One for each partition that has a decision."""
     refolded: int = 0
     """The number of decisions replayed."""
+    replayed_count = Alias[int]("refolded")
     table_calls: int = 0
     """Records of the epoch table that were compared."""
     undecided: int = 0
     """Input records after the last checkpoint. If the log is in use, they are lag."""
     departures: int = 0
     """The number of inputs that were decided out of broker timestamp order."""
+    out_of_order_count = Alias[int]("departures")
     largest_departure_ms: int = 0
-    parameter_changes: list[ParametersStated] = field(default_factory=list)
+    max_out_of_order_ms = Alias[int]("largest_departure_ms")
+    parameter_changes: list[ParameterChange] = field(default_factory=list)
     unverified: list[str] = field(default_factory=list)
     """One sentence for each part that could not be verified."""
     partly: set[FindingKind] = field(default_factory=set)
     """The checks that could cover only part of the log."""
+    incomplete_checks = Alias[set[FindingKind]]("partly")
     void: list[VoidDecisions] = field(default_factory=list)
     undos: list[UndoCall] = field(default_factory=list, repr=False)
     """Working state for the undo order check, cleared once all partitions are read."""
@@ -297,49 +256,49 @@ class Proof:
         if len(self.findings) < MAX_FINDINGS:
             self.findings.append(finding)
 
-    def note_parameters(self, stated: ParametersStated) -> None:
+    def add_parameter_change(self, stated: ParameterChange) -> None:
         """Add a change of parameters."""
         if len(self.parameter_changes) < MAX_FINDINGS:
             self.parameter_changes.append(stated)
 
-    def note_void(self, void: VoidDecisions) -> None:
+    def add_void(self, void: VoidDecisions) -> None:
         """Add void decisions."""
         self.counts["void_decisions"] += void.decisions
         if len(self.void) < MAX_FINDINGS:
             self.void.append(void)
 
-    def add_all(self, other: "Proof") -> None:
+    def merge(self, other: "Proof") -> None:
         """Merge in the report for other partitions."""
         self.counts.update(other.counts)
         self.findings_by_kind.update(other.findings_by_kind)
         self.findings += other.findings[: MAX_FINDINGS - len(self.findings)]
         self.contradiction = self.contradiction or other.contradiction
         self.heads += other.heads
-        self.refolded += other.refolded
+        self.replayed_count += other.replayed_count
         self.table_calls += other.table_calls
         self.undecided += other.undecided
-        self.departures += other.departures
-        self.largest_departure_ms = max(self.largest_departure_ms, other.largest_departure_ms)
+        self.out_of_order_count += other.out_of_order_count
+        self.max_out_of_order_ms = max(self.max_out_of_order_ms, other.max_out_of_order_ms)
         self.parameter_changes += other.parameter_changes[: MAX_FINDINGS - len(self.parameter_changes)]
         self.void += other.void[: MAX_FINDINGS - len(self.void)]
         self.unverified += other.unverified
-        self.partly |= other.partly
+        self.incomplete_checks |= other.incomplete_checks
         self.undos += other.undos
 
-    def bears_out(self, claim: ProofClaim) -> bool:
+    def confirms(self, claim: ProofClaim) -> bool:
         """Whether the claim is true for this log."""
         return not claim.broken_by & self.findings_by_kind.keys()
 
     def verdict_on(self, claim: ProofClaim) -> Literal["yes", "part", "NO"]:
         """The verdict on a claim. `part` means true as far as it could be verified."""
-        if not self.bears_out(claim):
+        if not self.confirms(claim):
             return "NO"
-        if claim.broken_by & self.partly:
+        if claim.broken_by & self.incomplete_checks:
             return "part"
         return "yes"
 
     def to_json(self) -> dict[str, Any]:
-        """The proof as JSON data."""
+        """The report as JSON data."""
         return {
             "prefix": self.prefix,
             "holds": self.holds,
@@ -348,13 +307,13 @@ class Proof:
             "unverified": self.unverified,
             "void": [void._asdict() for void in self.void],
             "counts": dict(self.counts),
-            "refolded": self.refolded,
+            "refolded": self.replayed_count,
             "table_calls": self.table_calls,
             "undecided": self.undecided,
-            "out_of_broker_order": {"decisions": self.departures, "largest_ms": self.largest_departure_ms},
+            "out_of_broker_order": {"decisions": self.out_of_order_count, "largest_ms": self.max_out_of_order_ms},
             "parameter_changes": [change._asdict() for change in self.parameter_changes],
             "claims": [
-                {"claim": claim.text, "holds": self.bears_out(claim), "wholly": self.verdict_on(claim) != "part"}
+                {"claim": claim.text, "holds": self.confirms(claim), "wholly": self.verdict_on(claim) != "part"}
                 for claim in CLAIMS
             ],
             "findings": [{**finding._asdict(), "kind": str(finding.kind)} for finding in self.findings],
@@ -362,32 +321,11 @@ class Proof:
             "chain": [head._asdict() for head in self.heads],
         }
 
+    # Released names.
+    note_parameters = add_parameter_change
+    note_void = add_void
+    add_all = merge
+    bears_out = confirms
 
-class FindingReporter:
-    def __init__(self, proof: Proof, topic_metadata: TopicFacts, partition: int) -> None:
-        self._proof = proof
-        self._topic_metadata = topic_metadata
-        self._partition = partition
 
-    def report_decision(
-        self,
-        kind: FindingKind,
-        offset: int | None,
-        decision: Decision | None,
-        detail: str,
-        field: str | None = None,
-        logged: str | None = None,
-        computed: str | None = None,
-    ) -> None:
-        """Report a fault in a record of `decisions`, or in the whole topic."""
-        topic = self._topic_metadata.decisions_topic
-        call_id = None if decision is None else decision.call_id
-        seq = None if decision is None else decision.seq
-        self._proof.add(Finding(kind, topic, self._partition, offset, call_id, detail, seq, field, logged, computed))
-
-    def report_table(
-        self, call_id: str | None, detail: str, field: str | None, logged: object, computed: object
-    ) -> None:
-        topic = self._topic_metadata.table_topic
-        diff = {} if field is None else describe_difference(field, logged, computed)._asdict()
-        self._proof.add(Finding(FindingKind.TABLE, topic, self._partition, None, call_id, detail, **diff))
+VerificationReport = Proof

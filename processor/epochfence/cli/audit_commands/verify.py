@@ -1,6 +1,6 @@
 """`epochfence audit verify`: checks that the log is complete and unaltered.
 
-`prove` replays the log and returns a `Proof`, which this module prints and maps to an exit code. A finding is either a
+`prove` replays the log and returns a report, which this module prints and maps to an exit code. A finding is either a
 contradiction within the log, or a protocol violation by a client.
 """
 
@@ -13,7 +13,7 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
-from epochfence.audit.verification.findings import CLAIMS, Finding, FindingKind, Proof
+from epochfence.audit.verification.findings import CLAIMS, Finding, FindingKind, VerificationReport
 from epochfence.audit.verification.verifier import prove, verify_in_parallel
 from epochfence.cli import _log_options
 from epochfence.cli._line_printer import LinePrinter, fix_plurals
@@ -73,7 +73,7 @@ def verify(
     report_proof(proof, as_json)
 
 
-def report_proof(proof: Proof, as_json: bool) -> None:
+def report_proof(proof: VerificationReport, as_json: bool) -> None:
     """Print the result. Raises LogError for a contradiction, and EpochfenceError for client faults or gaps."""
     printer = LinePrinter()
     if as_json:
@@ -105,16 +105,16 @@ def _describe_contradiction(finding: Finding) -> str:
     return f"the log contradicts itself. First place: {finding}{mismatch}"
 
 
-def format_proof(proof: Proof) -> Iterator[str]:
+def format_proof(proof: VerificationReport) -> Iterator[str]:
     counts = proof.counts
     yield fix_plurals(
         f"{proof.prefix}*: {counts['decisions']:,} decisions in {counts['transactions']:,} transactions, "
         f"{counts['inputs']:,} inputs, {counts['calls']:,} calls"
     )
-    yield f"decided again {proof.refolded:,} events; compared {proof.table_calls:,} records of the epoch table"
+    yield f"decided again {proof.replayed_count:,} events; compared {proof.table_calls:,} records of the epoch table"
     yield (
-        f"not in the order of the broker's clock {proof.departures:,} decisions, by up to "
-        f"{proof.largest_departure_ms:,} ms; not decided yet {proof.undecided:,} inputs"
+        f"not in the order of the broker's clock {proof.out_of_order_count:,} decisions, by up to "
+        f"{proof.max_out_of_order_ms:,} ms; not decided yet {proof.undecided:,} inputs"
     )
     for change in proof.parameter_changes[:_MAX_SHOWN_FINDINGS]:
         yield (

@@ -1,0 +1,138 @@
+"""The checks that `audit verify` runs after it has replayed a partition's last decision.
+
+Decisions are numbered by `seq`. If the newest ones were lost, the rest still looks valid. So the last seq is compared
+with an export's manifest, and with the *epoch table*, the compacted topic that stores each call's state. Whatever
+missing data left unchecked is listed in the report as `unverified`, and is not a finding.
+"""
+
+from collections import Counter
+from typing import Final, NamedTuple
+
+from epochfence.audit.archive import Extent
+from epochfence.audit.erasure import NOT_RECOMPUTED
+from epochfence.audit.unreplayable_calls import UnreplayableCalls
+from epochfence.audit.verification.differences import PartitionFindings, describe_difference
+from epochfence.audit.verification.findings import CHECKS_NEEDING_INPUTS, ChainHead, FindingKind, VerificationReport
+from epochfence.audit.verification.table import TableChecker
+from epochfence.protocol.decisions import Chain
+
+_MAX_SCHEMAS_SHOWN: Final = 3
+_CHECKS_NEEDING_BODIES: Final = {
+    FindingKind.DECISIONS_CHAIN,
+    FindingKind.INPUTS_CHAIN,
+    FindingKind.REFOLD,
+    FindingKind.TABLE,
+    FindingKind.UNDONE_EARLY,
+    FindingKind.UNDONE_TWICE,
+}
+
+
+class ReplayEnd(NamedTuple):
+    """The state after a partition's last decision was replayed."""
+
+    partition: int
+    seq: int
+    chain: Chain
+    start_seq: int  # the seq after which verification started; 0 for a complete log
+    has_void_tail: bool  # the last transaction is void: it has no valid checkpoint
+    is_consistent: bool  # this partition has no findings, other than clients' faults
+    log_start: int  # the first offset of `decisions` that still exists
+
+    @property
+    def head(self) -> ChainHead:
+        return ChainHead(self.partition, self.seq, self.chain.decisions.hex(), self.chain.inputs.hex())
+
+
+def check_export_head(end: ReplayEnd, extent: Extent, findings: PartitionFindings) -> None:
+    """Check that the hash chain ends at the head recorded in the export's manifest."""
+    manifest_head = extent.ends_at
+    if manifest_head is None or manifest_head == end.head:
+        return
+    for name in ("seq", "decisions", "inputs"):
+        if getattr(manifest_head, name) != getattr(end.head, name):
+            diff = describe_difference(name, getattr(manifest_head, name), getattr(end.head, name))
+            findings.add(FindingKind.HEAD, None, None, "it does not end as its export has noted", *diff)
+            return
+
+
+def check_table_position(
+    end: ReplayEnd, table: TableChecker, topic: str, report: VerificationReport, findings: PartitionFindings
+) -> None:
+    """Report an epoch table that is ahead of or behind the decisions, or that could not be compared.
+
+    The table is written with or after its decisions. So it may lag a little, but can be ahead only if the last
+    transaction is void. It is compared when the replay reaches its seq.
+    """
+    position = f"{topic}[{end.partition}] ends at seq {table.checkpoint_seq}"
+    table_seq = table.checkpoint_seq
+    is_before_verified_part = table_seq is not None and 0 < table_seq <= end.start_seq
+    if table_seq is None:
+        _report_table_without_checkpoint(end, table, topic, report, findings)
+    elif table_seq > end.seq and end.has_void_tail:
+        report.incomplete_checks.add(FindingKind.TABLE)
+        report.unverified.append(f"{position}, which no sealed decision has: the next start builds it again")
+    elif table_seq > end.seq:
+        findings.add_for_table(None, "it is ahead of the last decision: decisions were lost", "seq", table_seq, end.seq)
+    elif not table.compared and end.is_consistent and not is_before_verified_part:
+        findings.add_for_table(None, "no transaction ends at its seq", "seq", table_seq, None)
+    elif table.is_behind(end.seq):
+        detail = "it is behind the last decision: its newest records were lost"
+        findings.add_for_table(None, detail, "seq", table_seq, end.seq)
+    elif not table.compared and end.is_consistent:
+        report.unverified.append(f"{position}, before the verified part: it was not compared")
+    elif not table.compared:  # a fault that is already reported may be the reason
+        report.incomplete_checks.add(FindingKind.TABLE)
+
+
+def _report_table_without_checkpoint(
+    end: ReplayEnd, table: TableChecker, topic: str, report: VerificationReport, findings: PartitionFindings
+) -> None:
+    if not table.readable:
+        return  # already reported
+    if end.seq:
+        reason = "has no checkpoint" if table.exists else "was not exported, since the range ends before the log"
+        report.unverified.append(f"{topic}[{end.partition}] {reason}: it was not compared")
+        report.incomplete_checks.add(FindingKind.TABLE)
+    elif table.record_count:
+        detail = "it has calls, but there is no decision: decisions were lost"
+        findings.add_for_table(None, detail, "calls", table.record_count, 0)
+
+
+def record_unverified(
+    report: VerificationReport,
+    end: ReplayEnd,
+    topic: str,
+    calls: UnreplayableCalls,
+    deleted_inputs: int,
+    unknown_schemas: Counter[str],
+) -> None:
+    if end.start_seq:
+        report.incomplete_checks |= set(FindingKind)
+        report.unverified.append(
+            f"{topic}[{end.partition}] is verified after seq {end.start_seq} only: the decisions before are missing, "
+            f"and {calls.opened_before_count} calls that opened before were not folded again"
+        )
+    if not end.seq and end.log_start:
+        report.incomplete_checks |= set(FindingKind)
+        report.unverified.append(
+            f"{topic}[{end.partition}] has no decision left: all before offset {end.log_start} were deleted"
+        )
+    if deleted_inputs:
+        report.incomplete_checks |= CHECKS_NEEDING_INPUTS
+        report.unverified.append(
+            f"{end.partition}: the inputs of {deleted_inputs} decisions were deleted, so {calls.missing_input_count} "
+            "calls were not folded again; seq, call_seq and the chain over the decisions were checked"
+        )
+    if unknown_schemas:
+        report.incomplete_checks |= CHECKS_NEEDING_INPUTS
+        schema_names = ", ".join(list(unknown_schemas)[:_MAX_SCHEMAS_SHOWN])
+        report.unverified.append(
+            f"{end.partition}: the schemas of {unknown_schemas.total()} inputs cannot be found any more "
+            f"({schema_names}), so their calls were not folded again"
+        )
+
+
+def record_erased(report: VerificationReport, partition: int, erased_count: int) -> None:
+    if erased_count:
+        report.incomplete_checks |= _CHECKS_NEEDING_BODIES
+        report.unverified.append(f"{partition}: {erased_count:,} decisions {NOT_RECOMPUTED}")

@@ -1,0 +1,268 @@
+"""Reads one partition for `audit verify`, and passes its records to the checkers in the required order.
+
+The processor writes one decision per input event, numbered by `seq`. The last decision of each transaction carries a
+checkpoint, which *seals* it. Decisions without a valid checkpoint are *void*: readers ignore them, so they are only
+listed in the report.
+
+- Each decision must refer to the next input record, equal the replay of that input, and keep its call's invariants.
+- Each checkpoint must match the recomputed hash chain and input offsets.
+- The table (the stored state of each call) must equal the replayed state at the checkpoint where it was written.
+
+After a mismatch, a checker adopts the logged value or stops comparing that call, so each fault is reported once.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
+
+from epochfence.audit.archive import LogSource, create_decision_reader
+from epochfence.audit.verification.call_rules import CallInvariantChecker
+from epochfence.audit.verification.checkpoints import ChainChecker, CheckpointChecker
+from epochfence.audit.verification.counting import DecisionCounter
+from epochfence.audit.verification.differences import PartitionFindings, describe_difference
+from epochfence.audit.verification.final_checks import (
+    ReplayEnd,
+    check_export_head,
+    check_table_position,
+    record_erased,
+    record_unverified,
+)
+from epochfence.audit.verification.findings import FindingKind, ParameterChange, VerificationReport, VoidDecisions
+from epochfence.audit.verification.inputs import InputChecker, RepairChecker
+from epochfence.audit.verification.replay import ReplayChecker
+from epochfence.audit.verification.snapshots import SnapshotChecker
+from epochfence.audit.verification.table import TableChecker
+from epochfence.audit.verification.undo_order import UndoCallCollector
+from epochfence.errors import UsageError
+from epochfence.log.archive_marks import is_archive_query
+from epochfence.log.running_hash import RunningChain
+from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.decisions import Checkpoint, Decision
+from epochfence.protocol.seal import SealHead
+from epochfence.protocol.vocabulary import RULES_VERSION, Reason
+from epochfence.replay.input_matching import InputCursors, InputMatcher
+from epochfence.replay.sealed_runs import LoggedDecision
+from epochfence.wire.codec import EventDecoder
+
+ProgressCallback = Callable[[int, int, int], None]
+"""Called periodically with (partition, offsets read, total offsets) of `decisions`."""
+_PROGRESS_INTERVAL_DECISIONS: Final = 2_000
+
+
+class PartitionVerifier:
+    def __init__(
+        self,
+        log: LogSource,
+        partition: int,
+        decoders: tuple[EventDecoder, ...],
+        report: VerificationReport,
+        on_disk: bool,
+    ) -> None:
+        self._log = log
+        self._partition = partition
+        self._report = report
+        findings = self._findings = PartitionFindings(report, log.facts, partition)
+        self._contradictions_before = report.contradictions
+
+        self._counter = DecisionCounter(report)
+        self._checkpoints = CheckpointChecker(log.facts, findings)
+        self._chain = ChainChecker(log, findings)
+        self._replay = ReplayChecker(log, findings, on_disk)
+        self._invariants = CallInvariantChecker(on_disk)
+        self._snapshots = SnapshotChecker()  # some checkpoints also list the unfinished calls
+        self._undos = UndoCallCollector(partition, report.undos)
+
+        # A processor may be running. Read the table, then the end offset of the decisions, then those of the inputs, so
+        # that whatever one refers to is present in the next.
+        self._table = TableChecker(log, partition, findings.add_for_table, on_disk)
+        self._bounds = log.partition(partition).bounds(log.facts.decisions_topic)
+        history = log.partition(partition)
+        topics = log.facts.input_topics
+        self._cursors = InputCursors(history, topics, [history.bounds(topic) for topic in topics])
+        matcher = InputMatcher(partition, log.facts, self._cursors, decoders, recheck_undecodable=True)
+        self._inputs = InputChecker(partition, log.facts, matcher, findings, report)
+        self._repairs = RepairChecker(partition, matcher, self._inputs, findings, report)
+        self._encoded_topics = tuple(topic.encode() for topic in topics)
+        self._checkpoint_offsets = [0] * len(topics)
+
+    def verify(self, at_rest: bool, progress: ProgressCallback) -> None:
+        """`at_rest` asserts that no processor is running, so an undecided input is a finding instead of lag."""
+        bounds = self._bounds
+        total_offsets = bounds.high_watermark - bounds.earliest
+        starting_checkpoint = self._log.partitions[self._partition].begins_after  # set if the log's start is omitted
+        # If old records were deleted without leaving such a checkpoint, the first remaining one has to be trusted.
+        needs_starting_checkpoint = starting_checkpoint is None and bounds.earliest > 0
+        head = None
+        if starting_checkpoint is not None:
+            self._start_after(starting_checkpoint)
+            head = SealHead(starting_checkpoint.seq, starting_checkpoint.chain.decisions)
+        count = 0
+        has_void_tail = False
+        missing_seq = None
+        reader = create_decision_reader(self._log, self._partition)
+        # Each run of records is a sealed transaction, consecutive void decisions, or a single undecodable record.
+        for run in reader.read_runs(bounds, head, self._cursors.refresh_end_offsets):
+            first = run.decisions[0]
+            last = run.decisions[-1]
+            if (count + len(run.decisions)) // _PROGRESS_INTERVAL_DECISIONS > count // _PROGRESS_INTERVAL_DECISIONS:
+                progress(self._partition, last.offset - bounds.earliest, total_offsets)
+            count += len(run.decisions)
+            has_void_tail = not run.is_sealed
+            missing_seq = run.trailing_gap_seq
+            if last.decision is None:
+                self._findings.add(FindingKind.NOT_A_DECISION, last.offset, None, last.error or "")
+            elif not run.is_sealed:
+                self._record_void_run(run.decisions)
+            elif needs_starting_checkpoint and first.decision is not None and first.decision.seq > 1:
+                self._start_at_first_checkpoint(last, last.decision)
+                needs_starting_checkpoint = False
+            elif last.decision.checkpoint is not None:
+                self._check_transaction(run.decisions, last.decision.checkpoint)
+                needs_starting_checkpoint = False
+        if missing_seq is not None:
+            detail = f"seq {missing_seq} is missing, so that nothing after it counts"
+            self._findings.add(FindingKind.SEQ_GAP, None, None, detail, *describe_difference("seq", None, missing_seq))
+        self._inputs.check_remaining(self._checkpoint_offsets, at_rest)
+        self._finish(has_void_tail)
+        progress(self._partition, total_offsets, total_offsets)
+
+    def _start_at_first_checkpoint(self, last: LoggedDecision, decision: Decision) -> None:
+        checkpoint = decision.checkpoint
+        assert checkpoint is not None
+        self._checkpoints.check_topics(last, checkpoint)
+        self._checkpoints.check_position(last, checkpoint, decision.seq, self._checkpoints.get_next_offsets(checkpoint))
+        self._start_after(replace(checkpoint, seq=decision.seq))
+
+    def _start_after(self, checkpoint: Checkpoint) -> None:
+        self._checkpoint_offsets = self._checkpoints.get_next_offsets(checkpoint)
+        self._replay.start_after(checkpoint, self._checkpoint_offsets)
+        self._counter.newest_ms = checkpoint.stream_time_ms
+        self._chain.running = RunningChain(checkpoint.chain)
+        self._cursors.seek(self._checkpoint_offsets)
+
+    def _record_void_run(self, run: list[LoggedDecision]) -> None:
+        first = run[0].decision
+        last = run[-1].decision
+        assert first is not None
+        assert last is not None
+        continues_log = first.seq == self._replay.state.seq + 1
+        if continues_log and last.checkpoint is not None:  # it looks complete, so its checkpoint may be corrupt
+            self._chain.check_void_run(run, last.checkpoint)
+        void = VoidDecisions(self._partition, run[0].offset, run[-1].offset, first.seq, last.seq, len(run))
+        self._report.add_void(void)
+
+    def _check_transaction(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> None:
+        last = transaction[-1]
+        if (detail := self._snapshots.check_transaction(transaction, checkpoint)) is not None:
+            self._findings.add(FindingKind.SNAPSHOT, last.offset, last.decision, detail)
+        findings_before = self._report.findings_by_kind[FindingKind.CHECKPOINT]
+        self._checkpoints.check_topics(last, checkpoint)
+        self._checkpoint_offsets = self._checkpoints.get_next_offsets(checkpoint)
+        self._replay_transaction(transaction, checkpoint)
+        self._checkpoints.check_position(last, checkpoint, self._replay.state.seq, self._cursors.next_offsets)
+        self._report.counts["transactions"] += 1
+        if self._replay.state.seq == self._table.checkpoint_seq:
+            is_checkpoint_valid = self._report.findings_by_kind[FindingKind.CHECKPOINT] == findings_before
+            self._report.table_calls += self._replay.compare_table(
+                self._table, checkpoint if is_checkpoint_valid else None
+            )
+
+    def _replay_transaction(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> None:
+        """Check each decision, expire calls as the processor did, then check the hash chain and the stream time."""
+        replay = self._replay
+        last = transaction[-1]
+        assert last.decision is not None
+        clock_ms = last.decision.decided_at_ms  # read it now, because `_check_decision` clears it
+        parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
+        replay.begin_transaction(parameters)
+        if _is_configuration_change(transaction, replay.state.parameters, parameters):
+            self._report.add_parameter_change(
+                ParameterChange(self._partition, checkpoint.seq, parameters.retention_ms, parameters.max_body_bytes)
+            )
+        self._chain.detect_erasure(transaction, checkpoint)
+        if self._chain.is_erased:  # archived without its user data, so it can be neither hashed nor replayed
+            replay.begin_erased_transaction(checkpoint, self._checkpoint_offsets)
+
+        deleted_before = self._inputs.deleted_count
+        for logged in transaction:
+            self._check_decision(logged)
+        self._repairs.end_transaction(self._checkpoint_offsets)
+
+        newest_ms = max(logged.decision.input.timestamp_ms for logged in transaction if logged.decision is not None)
+        expired_ids = replay.end_transaction(checkpoint, parameters, newest_ms)
+        self._invariants.evict(expired_ids)
+        self._chain.check(transaction, checkpoint, has_deleted_inputs=self._inputs.deleted_count > deleted_before)
+        replay.check_stream_time(last, checkpoint, newest_ms, clock_ms)
+
+    def _check_decision(self, logged: LoggedDecision) -> None:
+        decision = logged.decision
+        assert decision is not None
+        if decision.rules_version > RULES_VERSION:
+            raise UsageError(
+                f"{self._log.facts.decisions_topic}[{self._partition}]@{logged.offset} was decided under rules_version "
+                f"{decision.rules_version}, but this version supports up to {RULES_VERSION}: use a newer epochfence to "
+                "verify it"
+            )
+        self._counter.count(decision)
+        opened_before = self._replay.begin_decision(logged, decision)
+        chain = self._chain
+        chain.running.add_decision(chain.strip_unhashed_fields(logged, decision))
+        event = None
+        if decision.reason is Reason.REPAIRED:  # written by `epochfence repair`, without an input
+            self._repairs.add(logged, decision)
+            self._replay.check_repair(logged, decision)
+        else:
+            matched_input, is_input_lost = self._inputs.find(logged, decision)
+            if matched_input is not None and not chain.is_erased:
+                record = matched_input.record
+                topic = self._encoded_topics[matched_input.topic_index]
+                chain.running.add_input(topic, record.offset, record.key, record.value)
+            event = self._replay.check_input(logged, decision, matched_input, is_input_lost or chain.is_erased)
+        self._replay.end_decision(decision)
+
+        def add_finding(kind: FindingKind, violation: str) -> None:
+            self._findings.add(kind, logged.offset, decision, violation)
+
+        is_late_result = self._invariants.check(
+            decision, event, logged.offset, logged.timestamp_ms, add_finding, opened_before
+        )
+        self._undos.add(decision, event, logged.offset)
+        if is_late_result:
+            self._report.counts["late_answers"] += 1
+
+    def _finish(self, has_void_tail: bool) -> None:
+        report = self._report
+        replay = self._replay
+        self._counter.finish()
+        report.replayed_count += replay.replayed_count
+        end = ReplayEnd(
+            partition=self._partition,
+            seq=replay.state.seq,
+            chain=self._chain.running.head,
+            start_seq=replay.start_seq,
+            has_void_tail=has_void_tail,
+            is_consistent=report.contradictions == self._contradictions_before,
+            log_start=self._bounds.earliest,
+        )
+        if end.seq:
+            report.heads.append(end.head)
+        check_export_head(end, self._log.partitions[self._partition], self._findings)
+        check_table_position(end, self._table, self._log.facts.table_topic, report, self._findings)
+        topic = self._log.facts.decisions_topic
+        deleted_inputs = self._inputs.deleted_count
+        record_unverified(
+            report, end, topic, replay.unreplayable_calls, deleted_inputs, replay.inputs_by_unknown_schema
+        )
+        record_erased(report, self._partition, self._chain.erased_count)
+
+
+def _is_configuration_change(transaction: list[LoggedDecision], old: Parameters, new: Parameters) -> bool:
+    """Whether an operator changed the parameters.
+
+    That excludes `epochfence archive`, which expires old calls by briefly lowering a log file's unlimited retention.
+    """
+    if new == old:
+        return False
+    if new.max_body_bytes != old.max_body_bytes or RETAIN_UNTIL_ARCHIVED_MS not in (new.retention_ms, old.retention_ms):
+        return True
+    return not all(logged.decision is not None and is_archive_query(logged.decision) for logged in transaction)
