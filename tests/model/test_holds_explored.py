@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from epochfence.calls.call_log import CallLog
+from epochfence.calls import undo_refusals
 from epochfence.calls.rollback import plan
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.calls.rollback.plan_loader import PlanLoader
@@ -85,8 +85,8 @@ async def test_the_refusal_of_an_earlier_epoch_does_not_end_a_new_try(shop, monk
     """The new try is slow, so the watchdog escalates it. That state looks like the one after the refusal."""
     (fence, add), (other, _) = await shop.replica(), await shop.replica()
     if not names_its_epoch:
-        refusal = CallLog.fetch_undo_refusal
-        monkeypatch.setattr(CallLog, "fetch_undo_refusal", lambda calls, state: refusal(calls, replace(state, epoch=0)))
+        refusal = undo_refusals.fetch_reason
+        monkeypatch.setattr(undo_refusals, "fetch_reason", lambda calls, state: refusal(calls, replace(state, epoch=0)))
     async with fence.transaction("trip", timeout=5):
         await add("a")
     await shop.ask(fence, add, "a", conversation="other")

@@ -36,12 +36,13 @@ from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.recall import RECALL_TOOL_NAME
 from epochfence.agents.scope.call_sites import current_model_call
-from epochfence.calls.call_log import TRANSACTION, parse_call_kind
+from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.conversation_calls import fetch_call_ids_before
 from epochfence.calls.rollback import NotUndone, UnknownConversationError
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
+from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.system.attribute_alias import Alias, replace_fields, resolve_aliases
 
 log = Logger()

@@ -38,8 +38,8 @@ from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.answers import AWAITED, CONVERTED, NOT_STORED, TOO_LARGE_PAYLOAD, AnswerNotStoredError
 from epochfence.agents.values.serialization import StoredValue, ValueChangedError, decode_bytes, has_omitted_fields
 from epochfence.calls.advice.rules import AdviceInputs, ErrorSummary
-from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.request import CallResult
+from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.function_runner import should_record_messages
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.clients.tool_errors.api_hints import suggest_fix

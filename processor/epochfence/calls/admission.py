@@ -17,7 +17,8 @@ cannot use up the threads.
 import asyncio
 from contextlib import aclosing
 
-from epochfence.calls.call_log import is_settled
+from epochfence.calls import undo_refusals
+from epochfence.calls.call_states import is_settled
 from epochfence.calls.open_calls import compute_target, hash_target
 from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import NO_WAIT, BusyError, FreeResource, ResourceWait
@@ -181,7 +182,7 @@ class EarlierCallWait:
             async for state in states_until_deadline:
                 if is_settled(state):
                     return
-                if isinstance(state, Escalated) and await self._call_log.fetch_undo_refusal(state):
+                if isinstance(state, Escalated) and await undo_refusals.fetch_reason(self._call_log, state):
                     return  # a refused undo is not retried, so there is nothing more to wait for
             if call_id in self._open_calls.calls:
                 raise BusyError(call_id)

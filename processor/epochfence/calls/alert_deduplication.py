@@ -18,7 +18,8 @@ from enum import Enum, auto
 from functools import lru_cache, partial
 from pathlib import PurePath
 
-from epochfence.calls.call_log import CallLog, LedgerRecord, TypedLedger
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.typed_ledger import LedgerRecord, TypedLedger
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions import replica_coordination

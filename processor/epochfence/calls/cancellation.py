@@ -9,7 +9,8 @@ neither its tool nor its undo has work left.
 import asyncio
 from contextlib import aclosing
 
-from epochfence.calls.call_log import CallLog, CallState, OpenedState, is_settled, require_known, to_call_ref
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, OpenedState, is_settled, require_known, to_call_ref
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Running

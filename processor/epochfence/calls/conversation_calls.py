@@ -12,11 +12,13 @@ from dataclasses import replace
 
 from epochfence.calls.advice.rules import NOT_DONE, AbortedState, ReportedEffect, classify_effect
 from epochfence.calls.bookmarks import Bookmark
-from epochfence.calls.call_log import CallLog, CallState, LedgerRecord, OpenedState, is_settled
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, OpenedState, is_settled
 from epochfence.calls.conversations import LoggedCall
 from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.rollback import to_listed_call
 from epochfence.calls.rollback.reused_ids import read_opening_records
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Kept, Running
 from epochfence.protocol.conventions import ledgers

@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from epochfence.calls.bookmarks import Bookmark
-from epochfence.calls.call_log import CallLog, LedgerRecord
+from epochfence.calls.call_log import CallLog
 from epochfence.calls.conversations import ConversationUpdates
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry
 

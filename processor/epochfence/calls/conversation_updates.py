@@ -13,13 +13,15 @@ import asyncio
 from collections.abc import Container
 
 from epochfence.calls.bookmarks import Bookmark
-from epochfence.calls.call_log import CallLog, LedgerRecord, OpenedState, is_settled
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import OpenedState, is_settled
 from epochfence.calls.conversation_scan import ConversationRecord, ConversationScan, IsMissing
 from epochfence.calls.conversations import ConversationUpdates, LoggedCall
 from epochfence.calls.exclusive_runs import ExclusiveRun, read_valid_records
 from epochfence.calls.interim_results import collect_outcomes, find_delivered_ids, mark_retried_calls
 from epochfence.calls.lost_calls import LostCallCollector
 from epochfence.calls.rollback import find_first_requests
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers

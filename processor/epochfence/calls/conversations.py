@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from epochfence.calls.advice.rules import AdviceInputs
-from epochfence.calls.call_log import OpenedState, has_no_effect
+from epochfence.calls.call_states import OpenedState, has_no_effect
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions.request_metadata import RequestView
 from epochfence.protocol.events import ToolCall

@@ -22,7 +22,8 @@ from collections.abc import Callable, Hashable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 
-from epochfence.calls.call_log import CallLog, CallState, has_no_effect
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, has_no_effect
 from epochfence.clients import call_ids
 from epochfence.clients.outcomes import Cancelled
 from epochfence.clients.round_trip import CallConflictError

@@ -8,12 +8,13 @@ ended. Nothing is reported that the model already knows.
 import math
 from collections.abc import Container
 
-from epochfence.calls.call_log import CallState, LedgerRecord, has_no_effect
+from epochfence.calls.call_states import CallState, has_no_effect
 from epochfence.calls.conversation_calls import load_call
 from epochfence.calls.conversation_scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
 from epochfence.calls.conversations import LoggedCall
 from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.rollback.holding import record_reuse
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Failed, Running
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.json_mapping import Fields

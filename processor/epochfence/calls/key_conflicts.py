@@ -12,7 +12,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from epochfence.calls.advice.texts import FLAGGED
-from epochfence.calls.call_log import CallLog, CallState, has_no_effect
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, has_no_effect
 from epochfence.calls.identity import Identity, Key
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Kept
 from epochfence.errors import EpochfenceError, LogError

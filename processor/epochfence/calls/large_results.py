@@ -19,9 +19,9 @@ async def replace_if_oversized(call_log: CallLog, tool: Tool, result: bytes) -> 
     """Return `result`, or the tool's `answer_if_too_large` placeholder if it has one and `result` is too large."""
     if tool.answer_if_too_large is None:
         return result
-    if call_log.max_body_bytes is None and len(result) > _SMALL_RESULT_BYTES:
-        call_log.max_body_bytes = await retry(as_log_reader(call_log.connection).max_body_bytes)
-    if call_log.max_body_bytes is None or len(result) <= call_log.max_body_bytes:
+    if call_log.info.max_body_bytes is None and len(result) > _SMALL_RESULT_BYTES:
+        call_log.info.max_body_bytes = await retry(as_log_reader(call_log.connection).max_body_bytes)
+    if call_log.info.max_body_bytes is None or len(result) <= call_log.info.max_body_bytes:
         return result
     log.warning("an answer is larger than max_body_bytes, so only its first caller gets it", tool=tool.name)
     return tool.answer_if_too_large

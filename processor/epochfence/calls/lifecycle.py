@@ -23,11 +23,11 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from epochfence.calls import repetition_rules, used_keys
+from epochfence.calls import repetition_rules, undo_refusals, used_keys
 from epochfence.calls.admission import EarlierCallWait
 from epochfence.calls.advice.inputs import load_request_inputs
 from epochfence.calls.advice.rules import AbortedState, AdviceInputs
-from epochfence.calls.call_log import (
+from epochfence.calls.call_states import (
     CallState,
     OpenedState,
     has_no_effect,
@@ -571,7 +571,7 @@ class Call:
         state = completed.effective_state
         is_undo_refused = False
         if isinstance(state, Compensated) and state.unsettled:  # a result arrived after the undo
-            is_undo_refused = await self._call_log.fetch_undo_refusal(state) is not None
+            is_undo_refused = await undo_refusals.fetch_reason(self._call_log, state) is not None
         return repetition_rules.to_caller_outcome(completed, is_undo_refused=is_undo_refused)
 
     async def _select_next_run(self, action: RunAction, completed: CompletedRun) -> None:

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Callable, Container
 from contextlib import aclosing
 
-from epochfence.calls.call_log import CallState, OpenedState, has_no_effect, to_call_ref
+from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, to_call_ref
 from epochfence.calls.conversation_calls import find_unsettled_parent, load_call, wait_while_open
 from epochfence.calls.conversation_scan import ConversationScan, RequestRecord
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, ExclusiveRun

@@ -7,7 +7,8 @@ the tool has not started and never will. The call then fails as "not started", a
 
 from functools import partial
 
-from epochfence.calls.call_log import CallLog, to_call_ref
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.open_calls import UnfinishedCall

@@ -29,7 +29,7 @@ from typing import Any
 
 from epochfence.calls import used_keys
 from epochfence.calls.admission import EarlierCallWait
-from epochfence.calls.call_log import TRANSACTION, parse_call_kind
+from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, SupersededError
 from epochfence.calls.finishing.duplicate_calls import target_digest
 from epochfence.calls.identity import Identity, fetch_newest_run
@@ -50,6 +50,7 @@ from epochfence.protocol.conventions.ledgers import (
     StartEntry,
 )
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, SAME_AS_FIELD
+from epochfence.protocol.conventions.relations import TRANSACTION
 
 
 class Prerequisites:

@@ -24,7 +24,8 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 from epochfence.calls.alert_deduplication import AlertDeduplicator
-from epochfence.calls.call_log import NO_RUNNER, CallLog
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import NO_RUNNER
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.legacy.replicas import LegacyReplicaMonitor
 from epochfence.calls.liveness import fetch_alive_until_ms

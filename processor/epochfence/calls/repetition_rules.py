@@ -8,7 +8,7 @@ return this run's outcome or go on to the next. The tool runs again only if the 
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
-from epochfence.calls.call_log import CallState, OpenedState, has_no_effect, is_settled
+from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,

@@ -14,7 +14,8 @@ from collections.abc import Collection, Mapping
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
-from epochfence.calls.call_log import CallLog, CallState, to_call_ref
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, to_call_ref
 from epochfence.calls.resources import FreeResource, Resources, get_writer
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Kept, Running

@@ -23,9 +23,12 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from epochfence.calls.call_log import CallLog, CallState, TypedLedger, has_no_effect, is_settled
+from epochfence.calls import undo_refusals
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, has_no_effect, is_settled
 from epochfence.calls.resource_queue import Ticket, is_foreign_ticket, watch_queue
 from epochfence.calls.run_state import ToolExecution
+from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead
@@ -217,7 +220,9 @@ class Resources:
             return True
         if not isinstance(state, Escalated | Compensated):
             return False
-        return self._call_log.now_ms() >= expiry_ms or await self._call_log.fetch_undo_refusal(state) is not None
+        return (
+            self._call_log.now_ms() >= expiry_ms or await undo_refusals.fetch_reason(self._call_log, state) is not None
+        )
 
     async def _wait_for_release(self, call_id: str, expiry_ms: float, deadline_s: float) -> None:
         """Wait until the call releases the resource or a future `expiry_ms` passes. Raise BusyError at the deadline."""

@@ -34,7 +34,8 @@ from typing import Any, NamedTuple
 from epochfence.calls import conversation_calls, conversation_updates, conversations
 from epochfence.calls.advice.inputs import load_call_inputs
 from epochfence.calls.advice.rules import AbortedState
-from epochfence.calls.call_log import ROLLBACK, TRANSACTION, CallLog, require_known
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import require_known
 from epochfence.calls.cancellation import abort_call
 from epochfence.calls.conversation_scan import IsMissing
 from epochfence.calls.exclusive_runs import ExclusiveRun
@@ -75,6 +76,7 @@ from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import attempts_ledger
 from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.relations import ROLLBACK, TRANSACTION
 from epochfence.protocol.events import Result
 from epochfence.stories import State
 from epochfence.system.asyncio_compat import timeout
@@ -379,7 +381,7 @@ class Calls:
                 await self._require_ledger_support()
             call_result = await (_run_in_span(call) if tracing.is_tracing() else call.run())
             if call.request.identity.is_key and call.request.tool.name != self._builtin_tools[TRANSACTION].name:
-                self._warn_if_keys_expire_soon(self.log.retention_ms)
+                self._warn_if_keys_expire_soon(self.log.info.retention_ms)
             return call_result
         finally:
             del self._task_by_call[call]

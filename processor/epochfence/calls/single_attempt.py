@@ -15,7 +15,8 @@ import asyncio
 from contextlib import nullcontext, suppress
 from functools import partial
 
-from epochfence.calls.call_log import CallLog, CallState, require_known, to_call_ref
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, require_known, to_call_ref
 from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.finishing.lease import AttemptLease, lease_duration_ms

@@ -82,7 +82,7 @@ class Takeover:
                 return None  # an outcome is recorded, or the backend may have forgotten the idempotency key
             if self._run.call_id in self._services.open_calls.executions:
                 return None  # the tool is running in this very process
-            if not self._call_log.has_ledgers:
+            if not self._call_log.info.has_ledgers:
                 return None  # an upgrade is under way, and the processor cannot store leases yet
             remaining_ms = (
                 attempt_state.deadline_ms(snapshot.attempts, self._run.tool.settle_ms) - self._call_log.now_ms()

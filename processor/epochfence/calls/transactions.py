@@ -31,7 +31,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from epochfence.calls.call_log import TRANSACTION
 from epochfence.calls.identity import Key
 from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.rollback import NotUndone
@@ -44,6 +43,7 @@ from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import ClusterError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.attribute_alias import Alias

@@ -7,7 +7,7 @@ from itertools import permutations
 import pytest
 
 from epochfence.calls import BusyError, PersonNeeded
-from epochfence.calls.call_log import to_call_ref
+from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.resource_conflicts import RESOURCE_CHANGED_REASON, ResourceConflicts
 from epochfence.calls.resource_queue import TicketsAhead
 from epochfence.protocol.conventions.replica_coordination import QueueJoined, QueueLeft, queue_ledger

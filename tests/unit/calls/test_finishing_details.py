@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import httpx
 import pytest
 
-from epochfence.calls.call_log import to_call_ref
+from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.monitoring.measurement import RECORDERS
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Escalated, Failed

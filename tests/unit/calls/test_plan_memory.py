@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from epochfence.calls import Key
-from epochfence.calls.call_log import to_call_ref
+from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.plan_types import CallListing, MissingCall, RollbackScope, ScopeKind
 from epochfence.calls.rollback.retention import PlanRetention

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from epochfence.calls import TAKEN_BACK, Key, OuterCallEndedError
-from epochfence.calls.call_log import has_no_effect, is_settled
+from epochfence.calls.call_states import has_no_effect, is_settled
 from epochfence.calls.identity import StepIdentity, StepSlots, build_run_id
 from epochfence.calls.repetition_rules import (
     CompletedRun,

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls import UnknownConversationError
-from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.rollback.reused_ids import find_opening_record
 from epochfence.calls.rollback.rollbacks import RollbackRange, find_first_requests, to_listed_call
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
     CallRequested,

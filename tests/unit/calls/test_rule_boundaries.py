@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls import Key, Tool
-from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.finishing import attempt_state, rules
 from epochfence.calls.finishing.lease import lease_duration_ms
 from epochfence.calls.finishing.opened_call import compute_backoff_ms
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, RecoveryOptions
 from epochfence.calls.labels import validate_labels
 from epochfence.calls.rollback.reused_ids import find_opening_record
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.calls.undoing import rules as undo_rules
 from epochfence.calls.undoing.rules import LeaseState, UndoStage
 from epochfence.errors import UsageError

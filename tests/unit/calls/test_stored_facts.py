@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from epochfence.calls import Key, used_keys
-from epochfence.calls.call_log import to_call_ref
+from epochfence.calls import Key, undo_refusals, used_keys
+from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.identity import advance_newest_run, build_run_id
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, find_differing_keys
 from epochfence.calls.labels import belongs_to_agent
@@ -44,10 +44,14 @@ FIRST, SECOND, THIRD = (CallRef("a", number) for number in (1, 2, 3))
 async def test_a_refusal_holds_up_to_its_epoch_and_only_a_later_one_replaces_it(fleet):
     log = (await fleet.replica()).calls.log
     for epoch, reason in [(2, "old"), (3, "new"), (3, "again"), (2, "stale")]:
-        await log.record_undo_refusal(FIRST, epoch, reason)
-    assert [await log.fetch_undo_refusal(Escalated(*FIRST, epoch)) for epoch in (2, 3, 4)] == ["new", "new", None]
+        await undo_refusals.record_reason(log, FIRST, epoch, reason)
+    assert [await undo_refusals.fetch_reason(log, Escalated(*FIRST, epoch)) for epoch in (2, 3, 4)] == [
+        "new",
+        "new",
+        None,
+    ]
     await log.ledger(ledgers.undo_leases(FIRST)).append(UndoLeaseEntry(refusal_reason="of an older release"))
-    assert await log.fetch_undo_refusal(Escalated(*FIRST, 9)) == "of an older release"
+    assert await undo_refusals.fetch_reason(log, Escalated(*FIRST, 9)) == "of an older release"
 
 
 @scenario
@@ -55,7 +59,7 @@ async def test_a_refusal_keeps_the_lease_that_overtakes_it(fleet):
     replica = await fleet.replica()
     leases = replica.calls.log.ledger(ledgers.undo_leases(FIRST))
     replica.delay(to_ledger(ledgers.undo_leases(FIRST).name), 2)
-    refusing = asyncio.create_task(replica.calls.log.record_undo_refusal(FIRST, 2, "shipped"))
+    refusing = asyncio.create_task(undo_refusals.record_reason(replica.calls.log, FIRST, 2, "shipped"))
     await asyncio.sleep(1)
     await leases.append(UndoLeaseEntry("key", lease_until_ms=7))
     await refusing
@@ -124,7 +128,7 @@ def test_the_memory_of_the_log_is_trusted_only_after_it_has_named_its_retention(
         await raw_ledger(log, "any").fetch_head()
         oldest_ms = log.now_ms() - remembered_ms
         assert [log.is_within_retention(at_ms) for at_ms in (None, oldest_ms, oldest_ms + 1)] == [False, False, True]
-        assert (log.is_expiry_expected, log.open_call_keep_ms > 0) == (forgets, forgets)
+        assert (log.info.is_expiry_expected, log.info.open_call_keep_ms > 0) == (forgets, forgets)
 
     play(check, retention_ms=retention_ms)
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from epochfence.agents import NotDone
-from epochfence.calls.call_log import parse_call_kind
+from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.transactions import NestedCall
 from epochfence.clients.outcomes import (
     Committed,

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from epochfence.calls import Key, PersonNeeded
-from epochfence.calls.call_log import to_call_ref
+from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.identity import build_run_id
 from epochfence.calls.rollback import NotUndoneReason
 from epochfence.calls.rollback.operator_rollback import LEFT_OUT, OperatorRollback

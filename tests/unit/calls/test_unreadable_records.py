@@ -7,10 +7,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from epochfence.calls import Key
-from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.monitoring.monitor import Monitor
 from epochfence.calls.open_calls import compute_target
 from epochfence.calls.skipped_calls import SkippedCalls
+from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.outcomes import Committed, Compensated
 from epochfence.errors import ClusterError, LogError
 from tests.support.logs.scripted_calls import (

@@ -20,8 +20,9 @@ from epochfence.agents.scope.call_sites import short_hash
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import TAKEN_BACK
 from epochfence.calls.advice.texts import describe_rollback
-from epochfence.calls.call_log import has_no_effect, parse_json_object
+from epochfence.calls.call_states import has_no_effect
 from epochfence.calls.conversations import LoggedCall
+from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
 from epochfence.text.formatting import ellipsize
 

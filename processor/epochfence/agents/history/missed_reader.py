@@ -38,13 +38,13 @@ from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.call_sites import CallSite
 from epochfence.agents.tool_options import FencedTool
-from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.conversation_calls import attach_parent_undo, count_seen_entries, fetch_calls
 from epochfence.calls.conversation_updates import read_pending_records
 from epochfence.calls.conversations import ConversationUpdates
 from epochfence.calls.exclusive_runs import ExclusiveRun, drop_superseded_requests
 from epochfence.calls.rollback import find_first_requests
 from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Kept
 from epochfence.protocol.conventions import ledgers

@@ -11,7 +11,7 @@ from epochfence.agents.legacy.advice import ADVICE_UNTIL_0_6
 from epochfence.calls.advice import texts
 from epochfence.calls.advice.rules import NOT_DONE, AbortedState, Advice, AdviceInputs, classify_effect
 from epochfence.calls.advice.texts import ADVICE, FLAGGED
-from epochfence.calls.call_log import parse_json_object as parse_json_object
+from epochfence.calls.typed_ledger import parse_json_object as parse_json_object
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,

@@ -25,9 +25,10 @@ from epochfence.agents.history.missed_calls import Audience, CallPath, PendingUp
 from epochfence.agents.history.model_messages import describe_completion, describe_retried_call
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.advice.texts import describe_rollback
-from epochfence.calls.call_log import TRANSACTION, parse_call_kind
+from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.conversations import ConversationUpdates, LoggedCall
 from epochfence.clients.outcomes import Committed
+from epochfence.protocol.conventions.relations import TRANSACTION
 
 
 class _UpdateDraft(NamedTuple):

@@ -11,8 +11,8 @@ from epochfence.agents.history.logged_turns import LoggedConversation, LoggedMod
 from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.rewind_position import RetainedHistory, find_history_end
 from epochfence.calls.bookmarks import Bookmark
-from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.conversation_calls import count_seen_entries
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, OutcomeReported, TurnMark

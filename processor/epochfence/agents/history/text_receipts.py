@@ -19,9 +19,10 @@ from functools import cached_property
 from epochfence.agents.history import text_turns
 from epochfence.agents.history.turn_digests import HistoryDigests
 from epochfence.calls.bookmarks import Bookmark
-from epochfence.calls.call_log import CallLog, LedgerRecord
+from epochfence.calls.call_log import CallLog
 from epochfence.calls.conversation_calls import count_seen_entries
 from epochfence.calls.conversations import LoggedCall
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, TurnReceipt

@@ -37,9 +37,9 @@ from epochfence.agents.tool_errors.stored_errors import format_error_for_model
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
 from epochfence.agents.values.answers import serialize_result
 from epochfence.agents.values.serialization import decode_bytes
-from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.request import CallResult
 from epochfence.calls.run_state import ExecutionContext
+from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.errors import EpochfenceError, UsageError

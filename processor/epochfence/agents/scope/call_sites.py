@@ -28,13 +28,14 @@ from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.block_coverage import Block, find_block_frame, walk_stack
 from epochfence.agents.tool_options import FencedTool, FenceInterface
-from epochfence.calls.call_log import TRANSACTION, parse_call_kind
+from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.calls.identity import StepSlots
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.calls.transactions import Transaction
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError, require_callable
+from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.protocol.conventions.request_metadata import (
     ModelCallRef,
     build_model_call_metadata,

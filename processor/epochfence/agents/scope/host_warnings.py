@@ -19,7 +19,8 @@ from contextvars import ContextVar
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallSite
 from epochfence.agents.tool_options import FencedTool
-from epochfence.calls.call_log import TRANSACTION, parse_call_kind
+from epochfence.calls.call_states import parse_call_kind
+from epochfence.protocol.conventions.relations import TRANSACTION
 
 _DEFAULT_THREAD_PREFIXES = ("ThreadPoolExecutor", "asyncio_", "Thread-")
 """Names of threads that inherit no context."""

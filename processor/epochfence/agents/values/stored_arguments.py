@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from epochfence.agents.values.serialization import Shape, StoredValue
-from epochfence.calls.call_log import parse_json_object
+from epochfence.calls.typed_ledger import parse_json_object
 
 CURRENT_FORMAT = 4
 TYPES_KEY = "@types"

@@ -11,7 +11,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from epochfence.calls.advice.rules import AbortedState, AdviceInputs, ErrorSummary
-from epochfence.calls.call_log import CallLog, OpenedState, has_no_effect, parse_call_kind, to_call_ref
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import OpenedState, has_no_effect, parse_call_kind, to_call_ref
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.calls.request import Request, Services
 from epochfence.calls.run_state import ExecutionPhase, ToolExecution

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
-from epochfence.calls.call_log import has_no_effect
+from epochfence.calls.call_states import has_no_effect
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import Compensated, Compensating, Escalated, Kept, UnderWay
 from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX

@@ -8,11 +8,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from epochfence.calls.call_log import UNDO_KEEP_MS, CallLog, TypedLedger
+from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing import attempt_state
 from epochfence.calls.legacy.undo_barrier import set_undo_barrier
+from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.protocol.conventions.attempts import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts, attempts_ledger
-from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, CallRef
 
 MAX_START_DELAY_MS = 1_000
 """A first attempt that starts within this time of its ToolCall has an implicit lease and writes no entry."""
@@ -71,7 +72,7 @@ class AttemptLedger:
         ):
             # The barrier keeps 0.3.0 replicas from undoing the call. One has already begun, so it cannot be completed.
             stored = replace(snapshot.attempts, outcome=AttemptOutcome.ROLLED_BACK)
-        keep_ms = UNDO_KEEP_MS if self.recovers_forward else self._call_log.open_call_keep_ms
+        keep_ms = UNDO_KEEP_MS if self.recovers_forward else self._call_log.info.open_call_keep_ms
         head = await self._ledger.append(stored, expect=snapshot.entry_count, keep_ms=keep_ms)
         return head is not None and head.accepted and stored == updated  # None: the log has no ledger support
 
@@ -82,7 +83,7 @@ class AttemptLedger:
             updated = transition(snapshot.attempts)
             if updated == snapshot.attempts or await self.compare_and_set(snapshot, updated):
                 return updated
-            if not self.recovers_forward and not self._call_log.has_ledgers:
+            if not self.recovers_forward and not self._call_log.info.has_ledgers:
                 return updated
 
     async def set_outcome(self, outcome: AttemptOutcome) -> Attempts:

@@ -19,13 +19,11 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any
 
-from epochfence.calls.call_log import (
-    CallLog,
-    LedgerRecord,
-)
+from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.calls.finishing.delivery import DELIVERY_RETENTION_S, Delivery, parse_delivery
 from epochfence.calls.finishing.outcome_watcher import OutcomeWatcher
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import cancel_and_wait

@@ -18,7 +18,8 @@ import asyncio
 from contextlib import aclosing
 from hashlib import sha256
 
-from epochfence.calls.call_log import CallLog, CallState, LedgerRecord, has_no_effect, to_call_ref
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, has_no_effect, to_call_ref
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.finishing.attempt_state import LEASE_MARGIN_MS
 from epochfence.calls.finishing.duplicate_index import DuplicateIndex, RequestRecord
@@ -26,6 +27,7 @@ from epochfence.calls.finishing.opened_call import to_recovery_options
 from epochfence.calls.finishing.rerun_rules import effect_may_remain
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.tools import Tool
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, KeptAnswer, Running
 from epochfence.protocol.conventions import ledgers
@@ -158,7 +160,7 @@ class DuplicateDetector:
         return index
 
     def _evict_idle_indexes(self, now_ms: int) -> None:
-        idle_ms = min(self._call_log.retention_ms or _MAX_IDLE_MS, _MAX_IDLE_MS)
+        idle_ms = min(self._call_log.info.retention_ms or _MAX_IDLE_MS, _MAX_IDLE_MS)
         while next(iter(self._indexes.values())).last_used_ms < now_ms - idle_ms:
             self._indexes.popitem(last=False)
 

@@ -12,7 +12,7 @@ A call that is retried or rerun has several requests. They share one `base_id`, 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from epochfence.calls.call_log import LedgerRecord
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, InterimReported, OutcomeReported
 
 _MatchKey = tuple[str, str | None, str | None]

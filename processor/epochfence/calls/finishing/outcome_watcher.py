@@ -16,13 +16,8 @@ from collections.abc import Callable, Container
 from contextlib import aclosing
 from functools import partial
 
-from epochfence.calls.call_log import (
-    CallLog,
-    CallState,
-    OpenedState,
-    has_no_effect,
-    is_settled,
-)
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled
 from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.calls.finishing.delivery import DELIVERY_RETENTION_S, Delivery
 from epochfence.calls.finishing.success_window import fetch_time_to_succeed_ms

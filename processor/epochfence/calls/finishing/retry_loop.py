@@ -21,7 +21,7 @@ import math
 from collections.abc import Coroutine
 from typing import Any
 
-from epochfence.calls.call_log import CallState, is_settled, require_known
+from epochfence.calls.call_states import CallState, is_settled, require_known
 from epochfence.calls.finishing import attempt_state, rules
 from epochfence.calls.finishing.attempt import RecoveryAttempt, fail_without_effect
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot, initial_attempts

@@ -5,11 +5,8 @@ the end of the *lease* under which a replica works on the call, and the last mom
 effect. Both come from the call's attempts in the log.
 """
 
-from epochfence.calls.call_log import (
-    CallLog,
-    OpenedState,
-    to_call_ref,
-)
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import OpenedState, to_call_ref
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.attempt_state import LEASE_MARGIN_MS, lease_end_ms
 from epochfence.clients.outcomes import Compensating, Running

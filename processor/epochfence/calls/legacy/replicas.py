@@ -17,7 +17,8 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
-from epochfence.calls.call_log import CallLog, parse_call_kind
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.legacy.undo_barrier import has_undo_barrier
 from epochfence.calls.open_calls import OpenCalls, UnfinishedCall, compute_target

@@ -3,10 +3,11 @@
 The barrier is an undo lease that never expires. Version 0.3.0 waits for it, while later versions ignore it.
 """
 
-from epochfence.calls.call_log import UNDO_KEEP_MS, CallLog, LedgerRecord
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import LEGACY_UNDO_BARRIER
-from epochfence.protocol.conventions.ledgers import CallRef, UndoLeaseEntry
+from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, CallRef, UndoLeaseEntry
 
 _UPGRADE_WINDOW_MS = 7 * 24 * 3_600_000
 """How long after its last call a legacy replica may still be running or be restarted."""

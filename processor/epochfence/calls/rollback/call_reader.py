@@ -11,7 +11,8 @@ position of its result, which `PlanRetention` has saved. But the records that wo
 If such a record may be lost, the call is reported as EXPIRED, rather than undone twice or while someone relies on it.
 """
 
-from epochfence.calls.call_log import CallLog, CallState, OpenedState, has_no_effect, require_known, to_call_ref
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, require_known, to_call_ref
 from epochfence.calls.identity import build_run_id
 from epochfence.calls.rollback.plan_types import CallListing, LoadedCall, MissingCall
 from epochfence.calls.rollback.retention import PlanRetention

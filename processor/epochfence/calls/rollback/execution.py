@@ -25,15 +25,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import NamedTuple
 
-from epochfence.calls.call_log import (
-    NO_RUNNER,
-    CallLog,
-    CallState,
-    OpenedState,
-    has_no_effect,
-    require_known,
-    to_call_ref,
-)
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import NO_RUNNER, CallState, OpenedState, has_no_effect, require_known, to_call_ref
 from epochfence.calls.cancellation import abort_call
 from epochfence.calls.identity import build_run_id
 from epochfence.calls.open_calls import OpenCalls
@@ -323,7 +316,7 @@ class RollbackExecutor:
         state = await self.open_without_runner(undo, history)
         if not isinstance(state, Running | Cancelled) and not await call_log.is_undo_of(state, success):
             raise _ReusedIdError(undo.call_id)
-        if not call_log.expires_by_time:
+        if not call_log.info.expires_by_time:
             return await self.cancel(state, history)
         # The undo call will expire. Without a longer-lived marker, a later rollback could undo the success again.
         state, _ = await asyncio.gather(self.cancel(state, history), mark_undo_opened(call_log, to_call_ref(success)))
@@ -331,7 +324,7 @@ class RollbackExecutor:
 
     def _is_proven_leaf(self, loaded: LoadedCall, loader: PlanLoader) -> bool:
         """Whether planning found no nested calls and barred new ones. A ONE_CALL plan only reads, so it bars none."""
-        is_list_final = self._call_log.has_ledgers and loader.scope.kind is not ScopeKind.ONE_CALL
+        is_list_final = self._call_log.info.has_ledgers and loader.scope.kind is not ScopeKind.ONE_CALL
         return is_list_final and loader.inputs.nested_calls.get(loaded.nested_ledger_id) == []
 
     async def open_without_runner(self, call: ToolCall, history: CallHistory) -> CallState:

@@ -21,7 +21,8 @@ upgrade still keeps the processor at an older rules version, which has no ledger
 
 from collections.abc import Callable
 
-from epochfence.calls.call_log import CallLog, to_call_ref
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.resources import BusyError
 from epochfence.calls.rollback.plan_types import LoadedCall
 from epochfence.calls.rollback.retention import to_outcome_pointer
@@ -155,6 +156,6 @@ class HoldsLedger:
         """
         state, call = self._loaded
         # The call may expire before its undo runs, so store where in the log its result is.
-        result_seq = to_outcome_pointer(state) if self._call_log.expires_by_time else None
+        result_seq = to_outcome_pointer(state) if self._call_log.info.expires_by_time else None
         entry = holds.LastReleased(call.call_id, call.tool, result_seq)
         await self._call_log.ledger(holds.last_released_ledger(rollback_id)).append(entry, keep_ms=UNDO_KEEP_MS)

@@ -17,7 +17,9 @@ from datetime import datetime
 from enum import StrEnum
 from typing import NamedTuple
 
-from epochfence.calls.call_log import CallLog, CallState, has_no_effect, is_settled, to_call_ref
+from epochfence.calls import undo_refusals
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, has_no_effect, is_settled, to_call_ref
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resource_conflicts import RESOURCE_CHANGED_REASON
 from epochfence.calls.rollback import plan
@@ -251,7 +253,7 @@ class OperatorRollback:
             # An escalation from before this request proves nothing yet, because an agent may now retry the undo.
             has_agent_had_time = is_rollback_finished or is_pickup_overdue
             if isinstance(undo, Escalated) and (has_agent_had_time or undo != row.undo_at_forecast):
-                if (refusal := await self._call_log.fetch_undo_refusal(undo)) is not None:
+                if (refusal := await undo_refusals.fetch_reason(self._call_log, undo)) is not None:
                     return CANNOT_UNDO, f"{refusal}. It needs a person"
                 if not lease_count:
                     return CANNOT_UNDO, NO_TOOL

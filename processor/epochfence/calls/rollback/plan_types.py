@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
-from epochfence.calls.call_log import TRANSACTION, OpenedState, parse_call_kind, to_call_ref
+from epochfence.calls.call_states import OpenedState, parse_call_kind, to_call_ref
 from epochfence.calls.rollback.reports import Blocker
 from epochfence.clients.outcomes import Failed
 from epochfence.protocol.conventions.holds import Holder, HoldState
 from epochfence.protocol.conventions.ledgers import to_label
-from epochfence.protocol.conventions.relations import KEY_LABEL, RESUMED_FROM_LABEL, Order
+from epochfence.protocol.conventions.relations import KEY_LABEL, RESUMED_FROM_LABEL, TRANSACTION, Order
 from epochfence.protocol.events import ToolCall
 
 UNORDERED = ""

@@ -32,9 +32,11 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from epochfence.calls.call_log import CallLog, CallState, TypedLedger, has_no_effect, is_settled, to_call_ref
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, has_no_effect, is_settled, to_call_ref
 from epochfence.calls.rollback.plan_types import LoadedCall, MissingCall, PlanInputs, RollbackScope, ScopeKind
 from epochfence.calls.run_state import ToolExecution
+from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed
@@ -77,7 +79,7 @@ async def record_nested_outcome(call_log: CallLog, parent: ToolExecution, tool: 
     The pointer goes into the parent's ledger of nested calls. This is best effort:
     without the pointer, undoing the call after it expires needs an operator.
     """
-    if call_log.expires_by_time:
+    if call_log.info.expires_by_time:
         entry = ledgers.NestedCallEntry(state.call_id, tool, parent.lineage.call_id, to_outcome_pointer(state))
         with suppress(ClusterError):
             await call_log.ledger(ledgers.nested_calls(str(parent.lineage))).append(entry)
@@ -89,7 +91,7 @@ async def mark_undo_opened(call_log: CallLog, success: CallRef) -> None:
     That undo is logged as a separate *undo call*, which expires too. A pointer still leads to the original success
     after that, so without the marker the call would be undone again.
     """
-    if call_log.expires_by_time:
+    if call_log.info.expires_by_time:
         await call_log.ledger(ledgers.undo_opened(success)).close(keep_ms=_KEEP_UNDO_OPENED_MS)
 
 
@@ -113,7 +115,7 @@ class PlanRetention:
 
     async def load(self) -> None:
         is_rollback = self._scope.kind is ScopeKind.ROLLBACK
-        if is_rollback and self._pointer_ledger is not None and self._call_log.expires_by_time:
+        if is_rollback and self._pointer_ledger is not None and self._call_log.info.expires_by_time:
             self._saved_in_own_ledger.update(await _read_pointers(self._pointer_ledger))
             self.pointers.update(self._saved_in_own_ledger)
 
@@ -128,7 +130,7 @@ class PlanRetention:
 
     async def record_aborted(self, call_id: str, parent_ledger_id: str | None) -> None:
         """Store NOTHING_TO_UNDO for a call that the plan aborted, for both this plan and the parent's undo."""
-        if not self._call_log.expires_by_time or self.pointers.get(call_id) == NOTHING_TO_UNDO:
+        if not self._call_log.info.expires_by_time or self.pointers.get(call_id) == NOTHING_TO_UNDO:
             return
         entry = RollbackIndexEntry({call_id: NOTHING_TO_UNDO})
         for plan_id in sorted(filter(None, {self._scope.plan_id, parent_ledger_id})):
@@ -142,7 +144,7 @@ class PlanRetention:
         NO_EFFECT means that nothing is left to undo. EXPIRED means that the call can no longer be undone from here.
         """
         state = await self._call_log.fetch_state(call_id)
-        if state is None and call_id not in self.pointers and self._call_log.expires_by_time:
+        if state is None and call_id not in self.pointers and self._call_log.info.expires_by_time:
             await self._adopt_pointer(call_id)
         pointer = self.pointers.get(call_id)
         if pointer is None:
@@ -217,14 +219,14 @@ class PlanRetention:
 
     async def renew_periodically(self, inputs: PlanInputs) -> None:
         """Renew until cancelled, often enough to save a pointer to each newly completed call before it expires."""
-        while self._call_log.expires_by_time:
-            lifetime_s = min(self._call_log.guaranteed_retention_ms, UNDO_KEEP_MS) / 1000
+        while self._call_log.info.expires_by_time:
+            lifetime_s = min(self._call_log.info.guaranteed_retention_ms, UNDO_KEEP_MS) / 1000
             await asyncio.sleep(max(lifetime_s / 2, 1.0))
             await retry(lambda: self.renew(inputs))
 
     async def renew(self, inputs: PlanInputs) -> None:
         """Save pointers to the calls that the plan has read (`inputs`), and extend the ledgers that it needs."""
-        if not self._call_log.expires_by_time:
+        if not self._call_log.info.expires_by_time:
             return
         loaded_calls = [loaded for loaded in inputs.calls.values() if isinstance(loaded, LoadedCall)]
         await run_in_batches(loaded_calls, self._retain_call)

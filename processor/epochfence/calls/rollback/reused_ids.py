@@ -8,8 +8,9 @@ call must belong to the expired one. A rollback reports the expired call and ord
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from epochfence.calls.call_log import CallLog, LedgerRecord
+from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback.retention import run_in_batches
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.outcomes import Cancelled
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, RollbackStarted
@@ -33,7 +34,7 @@ async def read_opening_records(
         entry = record.entry
         if isinstance(entry, CallRequested) and entry.agent == agent:
             requests_by_id.setdefault(entry.call_id, []).append(LedgerRecord(record.number, record.at_ms, entry))
-    retention_ms = call_log.guaranteed_retention_ms
+    retention_ms = call_log.info.guaranteed_retention_ms
     opened_ms_by_id: dict[str, int | None] = {}
 
     async def load_opened_ms(call_id: str) -> None:

@@ -27,7 +27,7 @@ from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from epochfence.calls.call_log import ROLLBACK, CallLog, LedgerRecord, parse_json_object
+from epochfence.calls.call_log import CallLog
 from epochfence.calls.exclusive_runs import drop_superseded_requests, find_new_owner
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.rollback.execution import RollbackExecutor
@@ -38,6 +38,7 @@ from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, Rollback
 from epochfence.calls.rollback.reused_ids import find_rollbacks_with_reusable_outcomes, read_opening_records
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.turn_order import TurnId, TurnOrder, hash_turn_id, validate_turn_id
+from epochfence.calls.typed_ledger import LedgerRecord, parse_json_object
 from epochfence.clients import call_ids
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.cluster_retries import retry
@@ -48,7 +49,7 @@ from epochfence.errors import LogError, UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, to_label
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, ROLLBACK
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 
@@ -275,7 +276,7 @@ class Rollbacks:
         except LogError:  # the beginning of the log is archived
             return True
         log_age_ms = first_entry_ms - oldest.decision.input.timestamp_ms
-        return log_age_ms >= (self._call_log.retention_ms or 0)
+        return log_age_ms >= (self._call_log.info.retention_ms or 0)
 
     # ---- storing the request -----------------------------------------------------------------------------------------
 
@@ -314,7 +315,7 @@ class Rollbacks:
         """Store a rollback in the log and trigger its compensation."""
         # This entry is the cutoff: earlier calls are rolled back, and queued calls see it and do not start.
         ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
-        keep_ms = ledgers.UNDO_KEEP_MS if self._call_log.expires_by_time else 0
+        keep_ms = ledgers.UNDO_KEEP_MS if self._call_log.info.expires_by_time else 0
         head = await ledger.append(ledgers.RollbackStarted(call_id, self._agent, supersedes), keep_ms=keep_ms)
         if head is not None:  # None during an upgrade, until the processor has ledgers enabled
             selection = replace(selection, until_entry=head.count)
@@ -415,12 +416,12 @@ class Rollbacks:
         if not expired:
             return []
         started_ms = await retry(lambda: self._fetch_started_ms(rollback))
-        retained_since_ms = started_ms - self._call_log.guaranteed_retention_ms
+        retained_since_ms = started_ms - self._call_log.info.guaranteed_retention_ms
         return [result for step, result in expired if (step.listed.at_ms or 0) > retained_since_ms]
 
     async def _keep_ledger_alive(self, conversation: str) -> None:
         ledger = self._call_log.ledger(ledgers.conversation(conversation))
-        while self._call_log.expires_by_time:
+        while self._call_log.info.expires_by_time:
             await asyncio.sleep(_RENEWAL_INTERVAL_S)
             await retry(lambda: ledger.fetch_head(keep_ms=ledgers.UNDO_KEEP_MS))
 

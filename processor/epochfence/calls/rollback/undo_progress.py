@@ -7,14 +7,9 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from epochfence.calls.call_log import (
-    CallLog,
-    CallState,
-    OpenedState,
-    has_no_effect,
-    is_settled,
-    to_call_ref,
-)
+from epochfence.calls import undo_refusals
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled, to_call_ref
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.clients.outcomes import Cancelled, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
@@ -39,7 +34,7 @@ async def wait_for_undo(
                 return Blocker(NotUndoneReason.KEPT_BY_OPERATOR)
             has_late_effect = getattr(state, "unsettled", False)
             if isinstance(state, Escalated) or has_late_effect:
-                if (refusal := await call_log.fetch_undo_refusal(state)) is not None:
+                if (refusal := await undo_refusals.fetch_reason(call_log, state)) is not None:
                     return Blocker(NotUndoneReason.REFUSED, refusal)
                 if has_no_undo(call):
                     return Blocker(NotUndoneReason.NO_UNDO)

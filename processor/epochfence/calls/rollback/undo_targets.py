@@ -11,10 +11,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
-from epochfence.calls.call_log import (
-    CallLog,
-    to_call_ref,
-)
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.labels import get_user_labels
 from epochfence.clients.outcomes import Cancelled, Committed
 from epochfence.errors import LogError

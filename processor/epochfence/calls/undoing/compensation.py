@@ -22,8 +22,8 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from epochfence.calls import used_keys
-from epochfence.calls.call_log import UNDO_KEEP_MS, parse_call_kind
+from epochfence.calls import undo_refusals, used_keys
+from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.attempt_state import settled_at_ms
 from epochfence.calls.finishing.opened_call import OpenedCall
@@ -51,7 +51,7 @@ from epochfence.clients.undo_slots import UndoSlots
 from epochfence.protocol.conventions import ledgers, relations
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
-from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
+from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, CallRef, StartEntry
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import CLAIMS_LABEL, KEY_LABEL, KEY_RUN_LABEL, is_undo
 from epochfence.protocol.conventions.start_election import MAX_START_WINDOW_MS
@@ -83,13 +83,15 @@ class CompensationRunner:
             call = self._recovery.require_live_call(dispatch)
             if error.reason != ReasonCode.NO_UNDO:
                 ref = CallRef(dispatch.call_id, dispatch.token.incarnation)
-                await retry(partial(self._call_log.record_undo_refusal, ref, dispatch.token.epoch, error.reason))
+                await retry(
+                    partial(undo_refusals.record_reason, self._call_log, ref, dispatch.token.epoch, error.reason)
+                )
             call.is_undo_refused = True
             raise
 
     async def _compensate(self, dispatch: CompensationRun) -> None:
         if self._recovery.require_due(dispatch).is_escalated:
-            refusal = await self._call_log.fetch_undo_refusal(Escalated(dispatch.call_id, *dispatch.token))
+            refusal = await undo_refusals.fetch_reason(self._call_log, Escalated(dispatch.call_id, *dispatch.token))
             if refusal is not None:  # an earlier attempt raised PersonNeeded
                 self._recovery.leave_to_operator(dispatch)  # raises NoAnswer
         if is_undo(dispatch.call_id):
@@ -236,7 +238,7 @@ class CompensationAttempt:
     def _may_have_expired(self) -> bool:
         """Ledgers last for the log's retention plus `effect_window_ms`."""
         age_ms = self._call_log.now_ms() - self._target.occurred_ms
-        return age_ms > self._call_log.guaranteed_retention_ms + self._tool.effect_window_ms
+        return age_ms > self._call_log.info.guaranteed_retention_ms + self._tool.effect_window_ms
 
     async def _roll_back_nested_calls(self, local_call_ids: list[str]) -> PersonNeeded | None:
         """Undo the nested calls. Return the error to escalate with if one of them cannot be undone."""

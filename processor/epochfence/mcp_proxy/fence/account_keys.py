@@ -14,9 +14,11 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from epochfence.calls import Key
-from epochfence.calls.call_log import CallLog, CallState, parse_json_object
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState
 from epochfence.calls.identity import fetch_newest_run, find_run_with_effect
 from epochfence.calls.key_conflicts import find_differing_keys
+from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients import Cancelled, call_ids
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig

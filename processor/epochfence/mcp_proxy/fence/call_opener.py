@@ -19,7 +19,7 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 from epochfence.calls import BusyError, Identity, Request
-from epochfence.calls.call_log import CallState
+from epochfence.calls.call_states import CallState
 from epochfence.calls.finishing.remote_attempt import report_late_outcome
 from epochfence.calls.key_conflicts import KeyConflictError
 from epochfence.calls.request import CallResult

@@ -7,7 +7,7 @@ runtime serializes calls that share one.
 from collections.abc import Iterable
 from typing import Any
 
-from epochfence.calls.call_log import is_settled
+from epochfence.calls.call_states import is_settled
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients import Escalated
 from epochfence.clients.outcomes import Running

@@ -16,7 +16,8 @@ from dataclasses import dataclass
 
 from epochfence.calls.advice.rules import AbortedState, Advice, AdviceInputs
 from epochfence.calls.advice.texts import ADVICE, describe_rollback
-from epochfence.calls.call_log import CallLog, CallState, has_no_effect
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, has_no_effect
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients import Committed, Escalated, Failed

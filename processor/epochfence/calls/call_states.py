@@ -1,0 +1,57 @@
+"""The states that a tool call can have in the log, and small helpers for inspecting a call."""
+
+from epochfence.clients.outcomes import (
+    Cancelled,
+    Committed,
+    Compensated,
+    Compensating,
+    Escalated,
+    Failed,
+    Kept,
+    Running,
+    Unknown,
+)
+from epochfence.errors import ClusterError
+from epochfence.protocol.conventions.ledgers import CallRef
+
+OpenedState = (
+    Running
+    | Committed  # succeeded
+    | Failed  # failed without a side effect
+    | Compensating  # aborted, and being undone
+    | Compensated  # undone
+    | Escalated  # handed to an operator. Its subclass `Kept` means that the operator chose to keep the effect
+)
+CallState = OpenedState | Cancelled
+"""`Cancelled` means that the cancellation reached the log first, so the call never opened."""
+
+NO_RUNNER = "nobody"
+"""The runner name of calls that run no tool and exist only to be compensated: undo calls and rollbacks."""
+
+
+def to_call_ref(state: OpenedState) -> CallRef:
+    return CallRef(state.call_id, state.incarnation)
+
+
+def parse_call_kind(call_id: str) -> str:
+    """Return the call_id's prefix, such as "step" or "key", without the "-sha256" that marks a hashed id."""
+    return call_id.partition("/")[0].removesuffix("-sha256")
+
+
+def is_settled(state: CallState | None) -> bool:
+    """Return whether neither the tool nor its undo has work left. A missing call (None) counts as settled."""
+    if isinstance(state, Committed | Failed | Compensated):
+        return not state.unsettled  # set while the effect of another attempt is still being undone
+    return state is None or isinstance(state, Cancelled | Kept)
+
+
+def has_no_effect(state: CallState | None) -> bool:
+    """Return whether the log proves that the call left no effect. False for a missing call (None)."""
+    return isinstance(state, Cancelled | Failed | Compensated) and is_settled(state)
+
+
+def require_known(response: CallState | Unknown) -> CallState:
+    """Return the state, or raise ClusterError if the log did not provide one."""
+    if isinstance(response, Unknown):
+        raise ClusterError(response.why)
+    return response
