@@ -189,7 +189,7 @@ class Call:
     def detach_finishing_call(self) -> None:
         """Let a finishing call continue without its cancelled caller. A later duplicate request gets its result."""
         if self._retry_loop is not None and self.call_id is not None:
-            self._retry_loop.stop_retrying()
+            self._retry_loop.caller.stop_retrying()
             recorder = self._create_recorder()
             self._services.spawn(recorder.append(recorder.build_unreported_entry(self.call_id)))
 
@@ -200,7 +200,7 @@ class Call:
         """Make the request return now and leave its finishing call in progress, as at `max_timeout`."""
         self._should_stop_waiting = True
         if self._retry_loop is not None:
-            self._retry_loop.stop_waiting()
+            self._retry_loop.caller.stop_waiting()
 
     # ---- 1. open the run ---------------------------------------------------------------------------------------------
 
@@ -409,7 +409,7 @@ class Call:
         if self._prerequisites.error is not None:  # it kept the tool from starting, in the runner's task
             raise self._prerequisites.error
         has_own_attempt = response.has_start_right or (isinstance(runner, SingleAttempt) and runner.has_run_tool)
-        return CallResult(state, runner.run if runner is not None and has_own_attempt else None)
+        return CallResult(state, runner.execution if runner is not None and has_own_attempt else None)
 
     async def _block_parent_until_undone(self, outcome: RunOutcome) -> RunOutcome:
         """If this aborted call shares a resource with a parent, wait for its final undo. Return the latest outcome.

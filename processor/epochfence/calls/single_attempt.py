@@ -71,7 +71,7 @@ class SingleAttempt:
         self._request = request
         self._prerequisites = prerequisites
         self._tool_call = tool_call
-        self.run = run
+        self.execution = run
         self._history = history
         self._permit = permit
 
@@ -95,7 +95,7 @@ class SingleAttempt:
         if the tool starts later than that, so that the lease is written to the log.
         """
         # A slot reserves a thread for a sync tool. The request's reservation passes to the attempt.
-        self.run.assign_slot(self._prerequisites.admission.hand_over_slot())
+        self.execution.assign_slot(self._prerequisites.admission.hand_over_slot())
         self._start_attempt(1, resources_to_lock, is_delayed=is_delayed)
 
     async def wait(self, state: CallState) -> RunOutcome:
@@ -107,19 +107,21 @@ class SingleAttempt:
         finally:
             del self._driver  # break the reference cycle, which is costly to garbage-collect
             if self._has_own_attempt and isinstance(state, Committed | Failed):
-                open_calls.executions.pop(self.run.call_id, None)
+                open_calls.executions.pop(self.execution.call_id, None)
             elif self._has_own_attempt:
                 # The tool may still be running, and the undo needs its late result, so the run stays registered. Index
                 # the call by what it acts on, so that a duplicate call waits for the undo.
-                self.run.apply(ExecutionEvent.ABORTED)
-                open_calls.add_target(self.run.call_id, compute_target(self.run.tool, self._tool_call.arguments))
+                self.execution.apply(ExecutionEvent.ABORTED)
+                open_calls.add_target(
+                    self.execution.call_id, compute_target(self.execution.tool, self._tool_call.arguments)
+                )
         assert not isinstance(state, Running), "the run has ended"
         return state
 
     async def join(self) -> RunOutcome:
         """Wait for a call started by another request, and try to complete it in case that process has died."""
         self._prerequisites.admission.release_slot()
-        query = build_state_query(self.run.call_id, self._call_log.source, self._call_log.connection.now_ms())
+        query = build_state_query(self.execution.call_id, self._call_log.source, self._call_log.connection.now_ms())
         state = require_known(await self._history.submit(query, self._call_log.answer_timeout_ms))
         if isinstance(state, Running) and state.token != self._permit.token:
             # The call was dispatched again, or its id was reused. The recorded attempts are those of the old one.
@@ -133,13 +135,13 @@ class SingleAttempt:
 
     @property
     def has_run_tool(self) -> bool:
-        return self.run.phase not in (ExecutionPhase.PREPARING, ExecutionPhase.NOT_STARTED)
+        return self.execution.phase not in (ExecutionPhase.PREPARING, ExecutionPhase.NOT_STARTED)
 
     def _start_recovery(self, permit: Running) -> list[asyncio.Task[None]]:
-        if self.run.call_id in self._services.open_calls.executions:
+        if self.execution.call_id in self._services.open_calls.executions:
             return []  # the tool is running in this very process
         tasks = []
-        if self.run.tool.lookup is not None:
+        if self.execution.tool.lookup is not None:
             lookup = _complete_by_lookup(self._call_log, self._request, permit, self._attempt_ledger)
             tasks.append(asyncio.create_task(lookup))
         if self._attempt_ledger is not None and self._tool_call.arguments == self._request.arguments:
@@ -149,36 +151,38 @@ class SingleAttempt:
     def _get_deadline_s(self) -> float:
         """Return when to abort the call. Another request's attempt gets more time if it was paused or is a takeover."""
         if self._has_own_attempt:
-            return self.run.deadline_s
-        active_run = self._services.open_calls.executions.get(self.run.call_id, self.run)
+            return self.execution.deadline_s
+        active_run = self._services.open_calls.executions.get(self.execution.call_id, self.execution)
         takeover_deadline_s = 0.0 if self._takeover is None else self._takeover.deadline_s
         return max(self._permit.deadline_s + active_run.paused_s, takeover_deadline_s)
 
     async def _take_over(self, ledger: AttemptLedger) -> None:
-        self._takeover = Takeover(self._services, self._request, self._prerequisites, self._tool_call, self.run, ledger)
+        self._takeover = Takeover(
+            self._services, self._request, self._prerequisites, self._tool_call, self.execution, ledger
+        )
         acquired = await self._takeover.acquire_lease()
         if acquired is None:
             return
         self._start_attempt(acquired.attempts.started_count, resources_to_lock=[], is_delayed=False)
         # This process's background recovery times out calls that no local task follows. The new attempt has a later
         # deadline, so follow the call until `join` cancels this task.
-        self._services.open_calls.follow(self.run.call_id)
+        self._services.open_calls.follow(self.execution.call_id)
         try:
             await asyncio.Future()
         finally:
-            self._services.open_calls.unfollow(self.run.call_id)
+            self._services.open_calls.unfollow(self.execution.call_id)
 
     # ---- running an attempt ------------------------------------------------------------------------------------------
 
     def _start_attempt(self, attempt_number: int, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
         self._has_own_attempt = True
-        self._services.open_calls.executions[self.run.call_id] = self.run
+        self._services.open_calls.executions[self.execution.call_id] = self.execution
         run_attempt = partial(self._run_attempt, resources_to_lock, is_delayed)
         self._driver.start(self._tool_call, run_attempt, self._permit, attempt_number)
 
     async def _run_attempt(self, resources_to_lock: list[FreeResource], is_delayed: bool, tool_run: ToolRun) -> bytes:
         """Run `_execute` while renewing the lease. `_driver` sends the log whatever this returns or raises."""
-        run = self.run
+        run = self.execution
         open_calls = self._services.open_calls
         run.task = asyncio.current_task()
         assert run.task is not None
@@ -207,21 +211,21 @@ class SingleAttempt:
         which is safe only if there was no other attempt. Otherwise it becomes OtherTryInDoubtError.
         """
         try:
-            prior_state = await self._prerequisites.complete(self.run, resources_to_lock)
+            prior_state = await self._prerequisites.complete(self.execution, resources_to_lock)
             result = await _execute_with_lookup(self._request, call, prior_state)
         except NoEffect as refusal:
             is_only_attempt = call.attempt <= 1 and await _record_first_refusal(self._attempt_ledger)
             if not is_only_attempt:
-                self.run.apply(ExecutionEvent.RAISED)
+                self.execution.apply(ExecutionEvent.RAISED)
                 raise OtherTryInDoubtError from refusal
-            await roll_back_nested_calls(self._services, self.run, refusal)
-            self.run.apply(ExecutionEvent.REFUSED)
+            await roll_back_nested_calls(self._services, self.execution, refusal)
+            self.execution.apply(ExecutionEvent.REFUSED)
             raise
         except BaseException:
-            self.run.apply(ExecutionEvent.RAISED)
+            self.execution.apply(ExecutionEvent.RAISED)
             raise
-        self.run.apply(ExecutionEvent.RETURNED)
-        return await replace_if_oversized(self._call_log, self.run.tool, result)
+        self.execution.apply(ExecutionEvent.RETURNED)
+        return await replace_if_oversized(self._call_log, self.execution.tool, result)
 
 
 async def _record_first_refusal(ledger: AttemptLedger | None) -> bool:

@@ -145,13 +145,13 @@ def test_the_request_that_can_land_last_decides_when_a_call_is_quiet():
     [
         ("NO_EFFECT", "can_wait_out_lag is_permanent", "FAIL", "FAIL"),
         ("NO_EFFECT", "can_wait_out_rate_limit is_last", "FAIL", "FAIL"),
-        ("REFUSED", "can_wait_out_lag", "REPEAT", "DROP"),
-        ("REFUSED", "can_wait_out_lag is_last", "DROP", "DROP"),
-        ("REFUSED", "can_wait_out_lag is_permanent is_retry", "DROP", "DROP"),
-        ("REFUSED", "is_retry", "STOP_WAITING", "LOOKUP_ONLY"),
-        ("REFUSED", "is_retry is_last", "STOP_WAITING", "STOP_WAITING"),
+        ("REFUSED", "can_wait_out_lag", "REPEAT", "GIVE_UP"),
+        ("REFUSED", "can_wait_out_lag is_last", "GIVE_UP", "GIVE_UP"),
+        ("REFUSED", "can_wait_out_lag is_permanent is_earlier_attempt_in_doubt", "GIVE_UP", "GIVE_UP"),
+        ("REFUSED", "is_earlier_attempt_in_doubt", "STOP_WAITING", "LOOKUP_ONLY"),
+        ("REFUSED", "is_earlier_attempt_in_doubt is_last", "STOP_WAITING", "STOP_WAITING"),
         ("IN_DOUBT", "can_wait_out_lag can_wait_out_rate_limit", "CONTINUE", "CONTINUE"),
-        ("IN_DOUBT", "is_last is_permanent", "DROP", "DROP"),
+        ("IN_DOUBT", "is_last is_permanent", "GIVE_UP", "GIVE_UP"),
     ],
 )
 def test_the_reaction_to_a_failed_attempt(verdict, facts, without_lookup, with_lookup):

@@ -1,7 +1,7 @@
 """Stores the state of a call's attempts in a ledger (an append-only list in the log) that all replicas share.
 
 Each entry holds the complete state and is appended with an expected entry count, so every write is a compare-and-set.
-The state transitions are in `rules`. An *attempt* is one execution of the tool, and holds a time-limited *lease*.
+The state transitions are in `attempt_state`. An *attempt* executes the tool under a time-limited *lease*.
 """
 
 from collections.abc import Callable

@@ -2,14 +2,17 @@
 
 A client disconnects from replica A during `charge_card`, and repeats the call on replica B. It should get the first
 result, not a second charge. But had it received that result, the repeat would be a new purchase. To tell the two apart,
-the replicas share a *ledger* (an append-only list in the log). The proxy calls:
+the replicas share a *ledger* (an append-only list in the log). A call is *pending* if its client has left without
+the outcome. The proxy calls:
 
-1. `record_request` on A, before the tool starts. It appends `CallRequested`, so B can find the call even if A dies.
-2. `mark_pending` on A, when the client leaves. It appends `InterimReported`. A *pending* call's outcome is still owed.
-3. `refresh` on B, which reads the call into `pending`. If step 2 is missing, `find_running_duplicate` finds the call.
-4. `mark_received` on B, once the client has the outcome. It appends `OutcomeReported`.
+    replica   method           when                         ledger entry
+    A         record_request   before the tool starts       CallRequested
+    A         mark_pending     the client leaves            InterimReported
+    B         refresh          to read A's entries
+    B         mark_received    the client has the outcome   OutcomeReported
 
-The ledger holds no outcomes. `read_outcome` and `watch` get them from the call's own state in the log.
+If A has not marked the call as pending, perhaps because it died, B finds it with `find_running_duplicate`.
+The ledger holds no outcomes: `watcher` reads those from each call's own state in the log.
 """
 
 import asyncio
@@ -40,12 +43,12 @@ _FLUSH_TIMEOUT_S = 10.0
 
 
 class DeliveryTracker:
-    """One replica's view of an agent's deliveries. Under an older processor without ledgers, it sees only its own."""
+    """One replica's view of an agent's deliveries. If the log is too old for ledgers, it sees only its own."""
 
     def __init__(self) -> None:
         self.pending: dict[str, Delivery] = {}
-        self._peer_requests: dict[str, Delivery] = {}
-        """Requests made through other replicas, whose clients are presumed to be connected."""
+        self._peer_calls: dict[str, Delivery] = {}
+        """Calls made through other replicas, whose clients are presumed to be connected."""
         self._latest_peer_call_by_account: dict[str, Delivery] = {}
         self._replica_id = secrets.token_hex(4)
         self._ledger_incarnation: int | None = None
@@ -77,7 +80,7 @@ class DeliveryTracker:
         head = await self._ledger.append(entry, keep_ms=DELIVERY_RETENTION_S * 1000)
         await self._read_up_to(head)
         self.record_account_call(delivery.account_digest, delivery.digest)
-        delivery.entry_number = 0 if head is None else head.count  # no head: no ledgers
+        delivery.entry_number = 0 if head is None else head.count  # None: the log does not support ledgers
         self._republish_old_pending()
 
     def _republish_old_pending(self) -> None:
@@ -89,7 +92,7 @@ class DeliveryTracker:
     def mark_pending(self, delivery: Delivery) -> "asyncio.Task[None]":
         """Record that no client has the call's outcome. Call this again whenever a stored field changes."""
         delivery.entry_number = self._read_position
-        self._peer_requests.pop(delivery.call_id, None)
+        self._peer_calls.pop(delivery.call_id, None)
         self.pending[delivery.call_id] = delivery
         entry = InterimReported(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
         return self._append_in_background(entry)
@@ -104,7 +107,7 @@ class DeliveryTracker:
     def record_account_call(self, account_digest: str, digest: str) -> None:
         """Flag the account's previous call if it differs: after `set(1)`, `set(2)`, another `set(1)` is no retry."""
         newest = self._latest_peer_call_by_account.pop(account_digest, None)
-        if newest is not None and newest.digest != digest and newest.call_id in self._peer_requests:
+        if newest is not None and newest.digest != digest and newest.call_id in self._peer_calls:
             newest.has_write_after = True
 
     def _build_metadata(self, delivery: Delivery) -> dict[str, Any]:
@@ -152,8 +155,9 @@ class DeliveryTracker:
             self._read_position = 0
         first_number = max(self._read_position, head.count - _READ_WINDOW) + 1
         records: list[LedgerRecord[ConversationEntry]] = []
-        ends_with_own_entry = head.accepted
-        if first_number > (head.count - 1 if ends_with_own_entry else head.count):
+        # `accepted`: the head is the response to our own append, whose entry we need not read.
+        last_number = head.count - 1 if head.accepted else head.count
+        if first_number > last_number:
             return records
         with suppress(LogError):  # older entries may be deleted
             async for record in self._ledger.iter_newest_first(head):
@@ -167,11 +171,11 @@ class DeliveryTracker:
         entry = record.entry
         if not isinstance(entry, CallRequested | InterimReported | OutcomeReported) or entry.metadata is None:
             return
-        existing = self.pending.get(entry.call_id) or self._peer_requests.get(entry.call_id)
+        existing = self.pending.get(entry.call_id) or self._peer_calls.get(entry.call_id)
         stored = DeliveryView(entry.metadata)
         if stored.replica_id == self._replica_id or (existing is not None and existing.has_client):
             return
-        self._peer_requests.pop(entry.call_id, None)
+        self._peer_calls.pop(entry.call_id, None)
         if isinstance(entry, OutcomeReported):
             self.pending.pop(entry.call_id, None)
             return
@@ -183,13 +187,13 @@ class DeliveryTracker:
             delivery.rejected_accounts = stored.rejected_accounts
             self.pending[entry.call_id] = delivery
         else:
-            self._add_peer_request(entry.call_id, delivery)
+            self._add_peer_call(entry.call_id, delivery)
 
-    def _add_peer_request(self, call_id: str, delivery: Delivery) -> None:
+    def _add_peer_call(self, call_id: str, delivery: Delivery) -> None:
         self.record_account_call(delivery.account_digest, delivery.digest)
-        self._peer_requests[call_id] = self._latest_peer_call_by_account[delivery.account_digest] = delivery
-        if len(self._peer_requests) > _READ_WINDOW:
-            evicted = self._peer_requests.pop(next(iter(self._peer_requests)))
+        self._peer_calls[call_id] = self._latest_peer_call_by_account[delivery.account_digest] = delivery
+        if len(self._peer_calls) > _READ_WINDOW:
+            evicted = self._peer_calls.pop(next(iter(self._peer_calls)))
             if self._latest_peer_call_by_account.get(evicted.account_digest) is evicted:
                 del self._latest_peer_call_by_account[evicted.account_digest]
 
@@ -203,9 +207,9 @@ class DeliveryTracker:
         - SUCCEEDED: stop. Unless it is pending, its client is presumed to have the result.
         - UNKNOWN: stop. A live replica reports this status. If none has, presume it dead and make the call pending.
         """
-        duplicates = [other for other in self._peer_requests.values() if other.digest == delivery.digest]
+        duplicates = [other for other in self._peer_calls.values() if other.digest == delivery.digest]
         for other in reversed(duplicates):
-            may_share_account = other.identity_digest == delivery.identity_digest
+            may_share_account = other.identity_digest == delivery.identity_digest  # survives token rotation
             if other.entry_number > delivery.entry_number or not may_share_account:
                 continue
             await self.watcher.read_outcome(other)
@@ -214,7 +218,8 @@ class DeliveryTracker:
                 return other
             # The other call's client may have disconnected since the last read.
             await self.refresh()
-            is_replica_silent = self._peer_requests.pop(other.call_id, None) is not None
+            # `refresh` removes the call from `_peer_calls` if its replica has marked it as pending or received.
+            is_replica_silent = self._peer_calls.pop(other.call_id, None) is not None
             if is_replica_silent and other.status is EffectStatus.UNKNOWN:
                 self.mark_pending(other)
                 self.watcher.watch(other)
@@ -223,7 +228,7 @@ class DeliveryTracker:
         return None
 
     async def adopt(self, call_id: str) -> None:
-        """Mark a request as pending because its replica is known to have died."""
+        """Mark a call as pending because its replica is known to have died."""
         await self.refresh()
-        if call_id in self._peer_requests:
-            await self.mark_pending(self._peer_requests[call_id])
+        if call_id in self._peer_calls:
+            await self.mark_pending(self._peer_calls[call_id])

@@ -4,14 +4,8 @@
 the charge is still completed, so if the model calls again, the card would be charged twice. Once the outcome has been
 reported to the model, though, an identical call is deliberate and must run.
 
-Unless the tool's `key=` already deduplicates it, `Prerequisites` calls `find_original` before it starts. That searches
-the conversation's *ledger* (its numbered list of requested, abandoned and reported calls). For identical calls A, B, C:
-
-    `_find_later_retry`       A is undone, the model retries it as B, and A reruns after a crash      A gets B's result
-    `_find_latest_abandoned`  A is abandoned, or its process dies, and the model retries it as B      B gets A's
-    `_find_any_abandoned`     A and B run concurrently, only A is abandoned, and it is retried as C   C gets A's
-
-A call that reruns gets a new call_id and a new request in the ledger. All its runs share one `base_id`.
+Before a tool starts, `find_original` searches the conversation's *ledger*, an append-only list of its requested,
+abandoned and reported calls. In the examples below, A, B and C are identical calls that the model made in that order.
 """
 
 import asyncio
@@ -41,7 +35,7 @@ _MAX_IDLE_MS = 24 * 3600 * 1000
 
 
 def target_digest(target: bytes | None) -> str | None:
-    """Hash a `Tool.target` value, which identifies duplicate calls. None means that the call has no duplicates."""
+    """Hash a call's *target*, the form of its arguments by which calls are compared. None never matches."""
     return None if target is None else sha256(target).hexdigest()[:32]
 
 
@@ -52,27 +46,28 @@ class DuplicateDetector:
         self._indexes: BoundedDict[str, DuplicateIndex] = BoundedDict(_MAX_CACHED_CONVERSATIONS)
 
     async def find_original(
-        self, conversation: str, head: LedgerHead, request: CallRequested, tool: Tool, replaces: str | None
+        self, conversation: str, head: LedgerHead, request: CallRequested, tool: Tool, undone_call_id: str | None
     ) -> str | None:
         """Return the `base_id` of the call that `request` duplicates, or None if it is a new call.
 
-        `head` is the end of the ledger, including the entry for `request` if that has been written. If `request` is a
-        rerun, `replaces` is its previous run, which left no effect.
+        `head` is the end of the ledger. An agent that resumes after a crash may replay a call that has been undone.
+        The replay keeps the `base_id` but gets a new call_id, and `undone_call_id` is the old one.
         """
         index = await self._refresh_index(conversation, head, request)
         original = (
-            await self._find_later_retry(index, request, tool, replaces)
+            await self._find_replacement(index, request, tool, undone_call_id)
             or await self._find_latest_abandoned(index, request, tool)
             or await self._find_any_abandoned(index, request, tool)
         )
         return None if original is None else original.base_id
 
-    async def _find_later_retry(
-        self, index: DuplicateIndex, request: CallRequested, tool: Tool, undone_run_id: str | None
+    async def _find_replacement(
+        self, index: DuplicateIndex, request: CallRequested, tool: Tool, undone_call_id: str | None
     ) -> CallRequested | None:
-        if undone_run_id is None:
+        """A was undone, and the model made up for it with B. If A is now replayed, it gets B's result."""
+        if undone_call_id is None:
             return None
-        for later in index.duplicates_since_abandoned(request, undone_run_id):
+        for later in index.duplicates_since_abandoned(request, undone_call_id):
             if await self._has_id_collision(later.entry, index, tool):
                 continue
             if await self._call_log.may_have_effect(later.entry.call_id):
@@ -82,7 +77,7 @@ class DuplicateDetector:
     async def _find_latest_abandoned(
         self, index: DuplicateIndex, request: CallRequested, tool: Tool
     ) -> CallRequested | None:
-        """Check only the latest duplicate that may have started."""
+        """A was abandoned, or its process died, so B gets A's result. Skip calls whose tool never started."""
         for earlier in index.duplicates_before(request):
             if await self._has_id_collision(earlier.entry, index, tool):
                 continue
@@ -92,8 +87,8 @@ class DuplicateDetector:
             elif call_id in index.succeeded or self._open_calls.is_awaited(call_id):
                 break  # its caller has received the outcome, or is waiting for it in this process
             else:
-                state = await self._wait_while_in_flight(earlier, tool)
-            if await self._is_outcome_owed(state, index, tool):
+                state = await self._wait_while_running(earlier, tool)
+            if await self._may_have_unreported_effect(state, index, tool):
                 return earlier.entry
             if not _failed_before_start(state):
                 break
@@ -102,10 +97,13 @@ class DuplicateDetector:
     async def _find_any_abandoned(
         self, index: DuplicateIndex, request: CallRequested, tool: Tool
     ) -> CallRequested | None:
+        """A and B ran concurrently, and only A was abandoned. C gets A's result, although B is more recent."""
         for earlier in index.abandoned_before(request):
             if await self._has_id_collision(earlier.entry, index, tool):
                 continue
-            if await self._is_outcome_owed(await self._call_log.fetch_state(earlier.entry.call_id), index, tool):
+            if await self._may_have_unreported_effect(
+                await self._call_log.fetch_state(earlier.entry.call_id), index, tool
+            ):
                 return earlier.entry
         return None
 
@@ -113,8 +111,9 @@ class DuplicateDetector:
         index = self._get_index(conversation, head.incarnation)
         index.last_used_ms = head.now_ms
         self._evict_idle_indexes(head.now_ms)
-        if head.accepted and head.count == index.entry_count + 1:
-            index.apply(LedgerRecord(head.count, head.now_ms, request))  # this request appended the only new entry
+        is_request_newest_entry = head.accepted  # `head` is the response to appending it
+        if is_request_newest_entry and head.count == index.entry_count + 1:
+            index.apply(LedgerRecord(head.count, head.now_ms, request))  # the only new entry, so skip the read
         else:
             ledger = self._call_log.ledger(ledgers.conversation(conversation))
             for record in await ledger.read_records(head, index.entry_count):
@@ -122,25 +121,25 @@ class DuplicateDetector:
         return index
 
     async def _has_id_collision(self, entry: CallRequested, index: DuplicateIndex, tool: Tool) -> bool:
-        """Whether the entry's call_id actually belongs to a call with a different tool or target."""
-        if index.key_by_call_id[entry.call_id] is not None:  # all requests with this id agree
+        """Whether a different call owns the entry's call_id. Entries are written before their id is checked."""
+        if not index.has_conflicting_requests(entry.call_id):
             return False
         state = await self._call_log.fetch_state(entry.call_id)
         if state is None or isinstance(state, Cancelled):
             return False
         call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
-        is_other_tool = self._get_tool_scope(call.tool) != self._get_tool_scope(entry.tool)
+        is_other_tool = self._get_stable_tool_id(call.tool) != self._get_stable_tool_id(entry.tool)
         return is_other_tool or target_digest(tool.target(call.arguments or b"")) != entry.request_digest
 
-    def _get_tool_scope(self, name: str) -> str:
+    def _get_stable_tool_id(self, name: str) -> str:
         """Return an identifier that stays the same when a tool is renamed."""
         tool = self._open_calls.tools.get(name)
         return name if tool is None else tool.target_scope or name
 
     def was_always_duplicate(self, conversation: str, request: CallRequested, original_id: str) -> bool:
-        """Whether `find_original` must also have returned `original_id` for all earlier requests of this call.
+        """Whether every process that handled `request` must have found the same original, and so not started the tool.
 
-        If so, none of them started the tool. An outcome that is owed now has been owed since its call was abandoned.
+        If the ledger reads "A requested, A abandoned, B requested", each process that handled B has seen A abandoned.
         """
         index = self._indexes.get(conversation)
         return index is not None and index.directly_follows_abandoned(request, original_id)
@@ -152,7 +151,7 @@ class DuplicateDetector:
             index.succeeded.add(success.call_id)
 
     def _get_index(self, conversation: str, incarnation: int | None) -> DuplicateIndex:
-        """Return the conversation's index and mark it as recently used."""
+        """Return the index and mark it as recently used. A recreated ledger has a new `incarnation`."""
         index = self._indexes.pop(conversation, None)
         if index is None or index.incarnation != incarnation:
             index = DuplicateIndex(incarnation)
@@ -164,7 +163,7 @@ class DuplicateDetector:
         while next(iter(self._indexes.values())).last_used_ms < now_ms - idle_ms:
             self._indexes.popitem(last=False)
 
-    async def _wait_while_in_flight(self, earlier: RequestRecord, tool: Tool) -> CallState | None:
+    async def _wait_while_running(self, earlier: RequestRecord, tool: Tool) -> CallState | None:
         """Return the call's last state. Its process may have died, so wait no longer than the call's deadline."""
         call_id = earlier.entry.call_id
         remaining_ms = earlier.at_ms + tool.timeout_ms + LEASE_MARGIN_MS - self._call_log.now_ms()
@@ -172,12 +171,11 @@ class DuplicateDetector:
         state = None
         async with aclosing(self._call_log.watch_states(call_id, until_s)) as states:
             async for state in states:
-                if not _is_in_flight(state) or call_id in self._open_calls.executions:
+                if not isinstance(state, Running) or call_id in self._open_calls.executions:
                     break
         return state
 
-    async def _is_outcome_owed(self, state: CallState | None, index: DuplicateIndex, tool: Tool) -> bool:
-        """Whether the call may have a lasting effect whose outcome the conversation has not received."""
+    async def _may_have_unreported_effect(self, state: CallState | None, index: DuplicateIndex, tool: Tool) -> bool:
         if state is None or state.call_id in index.reported or has_no_effect(state):
             return False
         if isinstance(state, Committed):  # succeeded
@@ -186,11 +184,7 @@ class DuplicateDetector:
         if isinstance(state, Compensating | Escalated):  # aborted, but not undone yet
             outcome = await read_attempt_outcome(self._call_log, to_call_ref(state))
             return effect_may_remain(to_recovery_options(tool), outcome)
-        return _is_in_flight(state)
-
-
-def _is_in_flight(state: CallState | None) -> bool:
-    return isinstance(state, Running)
+        return isinstance(state, Running)
 
 
 def _failed_before_start(state: CallState | None) -> bool:

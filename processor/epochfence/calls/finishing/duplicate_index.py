@@ -63,6 +63,9 @@ class DuplicateIndex:
             duplicates.append(record)
             self.succeeded.discard(request.call_id)  # if the call has expired from the log, this request reopens it
 
+    def has_conflicting_requests(self, call_id: str) -> bool:
+        return self.key_by_call_id[call_id] is None
+
     def duplicates_before(self, request: CallRequested) -> Iterator[RequestRecord]:
         """Yield the duplicates that precede this call's first request, newest first."""
         key = _to_match_key(request)

@@ -1,13 +1,13 @@
-"""Decides whether to keep or undo an `in_doubt="finish"` call that timed out or raised.
+"""Decides whether to keep or undo a call with forward recovery (`in_doubt="finish"`) that timed out or raised.
 
-When `book` times out, the processor orders its undo (a *compensation*), but this tool would rather keep the booking.
-So before undoing, any replica calls `reconcile`, which loops:
+When `book` times out, the event log's processor orders its undo (a *compensation*), but this tool would rather keep the
+booking. So before undoing, a replica calls `reconcile`. That waits, and searches the backend with the tool's `lookup`,
+until some replica has stored one of these outcomes by compare-and-set:
 
-1. Read the call's `Attempts`, a state that replicas share in the log. If it has an outcome, obey that.
-2. Otherwise `_run_next_step` waits, searches the backend with the tool's `lookup`, or proposes an outcome by
-   compare-and-set, so that one replica cannot keep what another undoes. It never starts the tool.
-
-A lookup is *final* once the request can no longer take effect. Only then does finding nothing prove anything.
+    KEPT          a late result arrived, so the booking stays
+    NO_EFFECT     the tool never started, or a lookup found nothing when the request could no longer take effect
+    UNKNOWN       there is no way left to learn what happened, so undo
+    ROLLED_BACK   the booking is no longer wanted, so undo
 
 Keeping takes two compensations. During the first, the tool or `lookup` logs a late result. The processor reacts by
 ordering a second one, with that result as its `evidence`, and the `reconcile` of the second keeps the call.
@@ -36,29 +36,23 @@ from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome, Status
 
-_OUTCOME_BY_ACTION = {
-    RecoveryAction.KEEP: AttemptOutcome.KEPT,  # there is a result
-    RecoveryAction.CLOSE_NO_EFFECT: AttemptOutcome.NO_EFFECT,
-    RecoveryAction.UNDO: AttemptOutcome.UNKNOWN,  # there is no way left to learn what happened
-}
-
 
 class Reconciler:
-    """Serves one compensation, `run`. `nested_ledger_id` names the list of calls that the tool itself made."""
+    """Serves one compensation. `nested_ledger_id` names the list of calls that the tool itself made."""
 
     def __init__(
         self,
         recovery: CallRecovery,
         open_calls: OpenCalls,
         call: OpenedCall,
-        run: CompensationRun,
+        compensation: CompensationRun,
         nested_ledger_id: str,
     ) -> None:
         self._recovery = recovery
         self._open_calls = open_calls
         self._call = call
         self._call_log = call.call_log
-        self._compensation = run
+        self._compensation = compensation
         self._nested_calls = call.call_log.ledger(ledgers.nested_calls(nested_ledger_id))
         self._lookups = LookupRunner(call.call_log, call.tool)
 
@@ -66,7 +60,7 @@ class Reconciler:
         """Return the final `Attempts` if the call is not kept. `effect` is passed to `lookup`.
 
         Raises NoAnswer, which ends the compensation silently, if the call is kept or the compensation is obsolete.
-        Raises PersonNeeded to escalate to an operator, and UndoFailedError if the final lookup fails.
+        Raises PersonNeeded to escalate to an operator, and UndoFailedError if a conclusive lookup fails.
         """
         while True:
             was_running = self._open_calls.is_tool_running(self._compensation.call_id)
@@ -75,18 +69,19 @@ class Reconciler:
                 await self._advance(snapshot, effect, was_running=was_running)
             elif snapshot.attempts.outcome is AttemptOutcome.KEPT:
                 await self._report_kept(snapshot.attempts)
-                raise NoAnswer
+                raise NoAnswer  # already reported, so skip the undo and its report
             else:
                 return snapshot.attempts
 
     async def _advance(self, snapshot: AttemptSnapshot, effect: Effect, *, was_running: bool) -> None:
         """Read the rest of the call's state, and take at most one step towards an outcome."""
-        start = await self._call.read_start_record()  # None if the call locks resources and has not started
+        # A call that locks resources logs its start, with the backend's state `before` it. None means not started.
+        start = await self._call.read_start_record()
         nested_head = await self._nested_calls.fetch_head()
-        live_call = self._recovery.require_live_call(self._compensation)
+        live_call = self._recovery.require_live_call(self._compensation)  # raises NoAnswer if it is obsolete
         if was_running != self._open_calls.is_tool_running(self._compensation.call_id):
             return  # the tool started or finished during the reads, so they may be stale
-        if _is_too_late_to_keep(live_call) or _legacy_has_undo_started(nested_head):
+        if _is_too_late_to_keep(live_call) or _is_legacy_replica_undoing(nested_head):
             await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
             return
         inputs = RecoveryInputs(
@@ -102,12 +97,13 @@ class Reconciler:
 
     async def _run_next_step(self, inputs: RecoveryInputs, snapshot: AttemptSnapshot, effect: Effect) -> None:
         action, until_ms = rules.next_step(self._call.options, inputs)
-        final_from_ms = attempt_state.settled_at_ms(inputs.attempts, self._call.tool.settle_ms)
+        # From this time on no request can take effect, so a lookup is conclusive.
+        settled_at_ms = attempt_state.settled_at_ms(inputs.attempts, self._call.tool.settle_ms)
         if action is RecoveryAction.WAIT:
             wake_ms = math.inf if until_ms is None else until_ms
-            await self._recovery.wait_for_change(self._compensation, wake_ms, final_from_ms)
+            await self._recovery.wait_for_change(self._compensation, wake_ms, needed_until_ms=settled_at_ms)
         elif action is RecoveryAction.LOOKUP:
-            await self._run_lookup(effect, snapshot, is_final=inputs.now_ms >= final_from_ms)
+            await self._run_lookup(effect, snapshot, is_conclusive=inputs.now_ms >= settled_at_ms)
         elif action is RecoveryAction.ESCALATE:
             raise PersonNeeded(ReasonCode.NO_UNDO.value)
         else:
@@ -117,25 +113,25 @@ class Reconciler:
         """Store the outcome unless another process has changed the state. `reconcile` then reads who won."""
         undo_order = self._recovery.require_live_call(self._compensation).undo_decision
         assert undo_order is not None, "a compensation has its decision"
-        # The decision that ordered this compensation carries the late result, so readers find it by that number.
+        # The undo order carries the late result, so its sequence number tells readers where to find that.
         result_seq = undo_order.decision.seq if action is RecoveryAction.KEEP else None
-        updated = attempt_state.set_outcome(snapshot.attempts, _OUTCOME_BY_ACTION[action], result_seq)
+        updated = attempt_state.set_outcome(snapshot.attempts, rules.OUTCOME_BY_ACTION[action], result_seq)
         await self._call.ledger.compare_and_set(snapshot, updated)
 
-    async def _run_lookup(self, effect: Effect, snapshot: AttemptSnapshot, *, is_final: bool) -> None:
-        """Run `lookup`, and log what it finds as a late result. Unless `is_final`, an error just leads to a retry."""
+    async def _run_lookup(self, effect: Effect, snapshot: AttemptSnapshot, *, is_conclusive: bool) -> None:
+        """Run `lookup`, and log what it finds as a late result. Unless `is_conclusive`, errors are ignored."""
         try:
             result = await self._lookups.run(effect, snapshot.attempts.started_count)
         except NoEffect:  # the lookup reports a definite failure
             await self._call.ledger.update(
                 partial(attempt_state.mark_no_effect, attempt_number=snapshot.attempts.started_count)
             )
-        except NoAnswer:
+        except NoAnswer:  # the compensation is obsolete
             raise
         except Exception as error:
-            if is_final and isinstance(error, PersonNeeded):
+            if is_conclusive and isinstance(error, PersonNeeded):
                 raise
-            if is_final:
+            if is_conclusive:
                 raise UndoFailedError(error) from None
         else:
             if result is not None:
@@ -157,11 +153,11 @@ class Reconciler:
 
 
 def _is_too_late_to_keep(call: UnfinishedCall) -> bool:
-    """Once a call is cancelled, or committed as failed or undone, a caller may rely on it having no effect."""
-    is_committed = call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
-    return call.is_cancelled or is_committed
+    """Once a call is cancelled, or closed as failed or undone, a caller may rely on it having no effect."""
+    is_closed = call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
+    return call.is_cancelled or is_closed
 
 
-def _legacy_has_undo_started(nested_head: LedgerHead | None) -> bool:
+def _is_legacy_replica_undoing(nested_head: LedgerHead | None) -> bool:
     """An older release skips this module. It closes the list of nested calls, and then undoes them."""
     return nested_head is not None and nested_head.count > 0 and nested_head.closed

@@ -21,8 +21,7 @@ from epochfence.clients.attempt_verdict import AttemptVerdict
 
 class FailedAttempt(NamedTuple):
     verdict: AttemptVerdict
-    is_retry: bool
-    """An earlier attempt may have an effect."""
+    is_earlier_attempt_in_doubt: bool
     is_last: bool
     """`max_attempts` has been reached."""
     can_wait_out_rate_limit: bool
@@ -36,7 +35,7 @@ class FailureAction(Enum):
     """Fail the call as having had no effect."""
     REPEAT = auto()
     """Wait, and run the tool again under the same lease."""
-    DROP = auto()
+    GIVE_UP = auto()
     """Stop forward recovery."""
     LOOKUP_ONLY = auto()
     """Keep waiting and running lookups, but start no more attempts."""
@@ -51,8 +50,8 @@ def choose_failure_action(failure: FailedAttempt, *, has_lookup: bool) -> Failur
     is_refused = failure.verdict is AttemptVerdict.REFUSED
     if is_refused and failure.can_wait_out_lag and not (has_lookup or failure.is_last or failure.is_permanent):
         return FailureAction.REPEAT
-    if failure.is_permanent or (is_refused and not failure.is_retry):
-        return FailureAction.DROP
+    if failure.is_permanent or (is_refused and not failure.is_earlier_attempt_in_doubt):
+        return FailureAction.GIVE_UP
     if failure.is_last:
         return FailureAction.STOP_WAITING
     if is_refused:

@@ -1,17 +1,13 @@
 """Pure rules for forward recovery (`in_doubt="finish"`): a timed-out payment is looked up or retried, not undone.
 
-The payment may have gone through, so sending it again is safe in only two cases: the backend still honours its
-idempotency key, or the user's `lookup` function finds no payment after the last request could *land* (take effect).
-`RetryLoop`, for a waiting caller, and `Reconciler`, in the background, both ask `next_step` what to do.
+The payment may have gone through, so `next_step` allows sending it again in only two cases:
 
-Processes share a call's `Attempts` through the log. A running attempt renews a lease there. If its process dies:
+- the backend still honours its idempotency key;
+- the user's `lookup` function finds no payment after the call has *settled*: so much time (`settle_ms`) has passed
+  that no request sent so far can still take effect.
 
-    lease_until_ms                                      the lease expires
-    lease_until_ms + LEASE_MARGIN_MS = lease_end_ms()   the attempt no longer counts as running
-    lease_until_ms + settle_ms       = settled_at_ms()  its request can no longer land
-
-Attempts that ended or were replaced can land until `lands_until_ms`, which `settled_at_ms` also covers. All timestamps
-use the log's clock.
+Processes share a call's `Attempts` through an event log, whose clock all timestamps use. An attempt in another process
+counts as running until its lease there ends.
 """
 
 from dataclasses import dataclass
@@ -47,6 +43,7 @@ class RecoveryInputs:
     has_attempted: bool = False
     """This caller has started an attempt."""
     backoff_until_ms: int = 0
+    """This caller's own backoff. The backend's Retry-After ends at `attempts.retry_after_ms`."""
     next_lookup_ms: int = 0
     last_lookup_ms: int = 0
     """When the latest lookup started, regardless of its outcome."""
@@ -55,19 +52,18 @@ class RecoveryInputs:
     has_started: bool = True
     """False if the call must lock resources first, and the log has no record of its tool starting."""
     has_nested_calls: bool = False
+    """The tool has called other tools, which may have undos of their own."""
 
 
 class RecoveryAction(Enum):
     WAIT = auto()
     LOOKUP = auto()
     RETRY_IDEMPOTENT = auto()
-    """Resend with the same key. An earlier attempt may have had an effect, so a refusal is inconclusive."""
+    """Resend with the same key, although an earlier attempt may have had an effect."""
     RETRY_AFTER_NO_EFFECT = auto()
-    """Run the tool again, knowing that the earlier attempts had no effect."""
     KEEP = auto()
     """Accept the result and keep the effect."""
     CLOSE_NO_EFFECT = auto()
-    """Close the call as having had no effect."""
     UNDO = auto()
     ESCALATE = auto()
     """Hand the call to an operator. No outcome is recorded, so a late result is still kept."""
@@ -80,16 +76,20 @@ class RecoveryStep(NamedTuple):
     until_ms: int | None = None
 
 
+OUTCOME_BY_ACTION = {
+    RecoveryAction.KEEP: AttemptOutcome.KEPT,
+    RecoveryAction.CLOSE_NO_EFFECT: AttemptOutcome.NO_EFFECT,
+    RecoveryAction.UNDO: AttemptOutcome.UNKNOWN,  # nobody could find out whether it had an effect
+}
+"""What a process stores before it takes a final action, so that all others take the same one."""
 _ACTION_BY_OUTCOME = {
-    AttemptOutcome.KEPT: RecoveryAction.KEEP,
-    AttemptOutcome.NO_EFFECT: RecoveryAction.CLOSE_NO_EFFECT,
-    AttemptOutcome.UNKNOWN: RecoveryAction.UNDO,  # nobody could find out whether it had an effect
-    AttemptOutcome.ROLLED_BACK: RecoveryAction.UNDO,
+    **{outcome: action for action, outcome in OUTCOME_BY_ACTION.items()},
+    AttemptOutcome.ROLLED_BACK: RecoveryAction.UNDO,  # the effect is no longer wanted
 }
 
 
 def next_step(options: RecoveryOptions, inputs: RecoveryInputs) -> RecoveryStep:
-    """Choose the next step for a call whose outcome the processor has not committed."""
+    """Choose the next step for a call that has neither succeeded nor failed yet."""
     if inputs.attempts.outcome is not None:
         return RecoveryStep(_ACTION_BY_OUTCOME[inputs.attempts.outcome])
     if inputs.has_result:
@@ -102,14 +102,14 @@ def next_step(options: RecoveryOptions, inputs: RecoveryInputs) -> RecoveryStep:
     settled_ms = attempt_state.settled_at_ms(inputs.attempts, options.settle_ms)
     is_proven_absent = not is_running and options.has_lookup and inputs.last_empty_lookup_ms >= settled_ms
     if is_proven_absent:
-        return _rerun_or_close(inputs)
+        return _retry_or_close(inputs)
     return _resolve_doubt(options, inputs, is_running=is_running)
 
 
-def _rerun_or_close(inputs: RecoveryInputs) -> RecoveryStep:
+def _retry_or_close(inputs: RecoveryInputs) -> RecoveryStep:
     if not inputs.caller_can_retry:
         return RecoveryStep(RecoveryAction.CLOSE_NO_EFFECT)
-    if inputs.now_ms < inputs.attempts.retry_after_ms:  # the backend's Retry-After
+    if inputs.now_ms < inputs.attempts.retry_after_ms:
         return RecoveryStep(RecoveryAction.WAIT, inputs.attempts.retry_after_ms)
     return RecoveryStep(RecoveryAction.RETRY_AFTER_NO_EFFECT)
 
@@ -169,9 +169,8 @@ def _schedule_recheck(options: RecoveryOptions, inputs: RecoveryInputs, *, is_ru
 
 
 def reserved_until_ms(options: RecoveryOptions, backoff_until_ms: int) -> int:
-    """Return the minimum `lands_until_ms` for a failed attempt that will be retried at `backoff_until_ms`.
+    """Return until when other processes must leave a call open for its caller's next retry, or 0 if they need not.
 
-    This keeps other processes from closing the call during the backoff. A tool with a lookup does not need it, because
-    they then close the call only if it had no effect.
+    With a lookup they need not, because they then close the call only if it had no effect.
     """
     return backoff_until_ms + LEASE_MARGIN_MS if options.is_idempotent and not options.has_lookup else 0
