@@ -3,7 +3,7 @@
 import pytest
 
 from epochfence.calls.finishing import attempt_state, rules
-from epochfence.calls.finishing.rerun_rules import can_rerun_without_operator
+from epochfence.calls.finishing.rerun_rules import can_rerun, can_rerun_without_operator, effect_may_remain
 from epochfence.calls.finishing.retry_rules import FailedAttempt, choose_failure_action
 from epochfence.calls.finishing.rules import RecoveryInputs, RecoveryOptions
 from epochfence.calls.undoing.rules import UndoInputs, UndoStage, next_step, schedule_stages
@@ -113,9 +113,7 @@ def test_the_next_step_of_a_call_in_doubt(options, tries, facts, expected):
 )
 def test_only_the_future_of_a_dropped_call_depends_on_its_tool(options, stays, runs_anew, is_closed):
     def future(ending):
-        return [
-            rule(options, ending) for rule in (rules.effect_may_remain, rules.can_rerun, can_rerun_without_operator)
-        ]
+        return [rule(options, ending) for rule in (effect_may_remain, can_rerun, can_rerun_without_operator)]
 
     assert future(AttemptOutcome.UNKNOWN) == [stays, runs_anew, is_closed]
     assert future(None) == future(AttemptOutcome.KEPT) == [True, False, False]
