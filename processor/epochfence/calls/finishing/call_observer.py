@@ -4,7 +4,7 @@ There are two sources. The log's processor publishes a *decision* for each event
 cancellation, and these arrive through `history`. The shared record of the call's attempts is read on demand.
 """
 
-from epochfence.calls.call_log import CallState, require_known
+from epochfence.calls.call_states import CallState, require_known
 from epochfence.calls.finishing.attempt_ledger import AttemptSnapshot
 from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.open_calls import OpenCalls
