@@ -22,7 +22,7 @@ if TYPE_CHECKING:
         RepeatedCallWarning,
     )
     from epochfence.agents.identity.changed_tools import ToolChangedError
-    from epochfence.agents.scope.call_sites import carry
+    from epochfence.agents.scope.accessors import carry
     from epochfence.agents.values.answers import AnswerNotStoredError
     from epochfence.calls.exclusive_runs import SupersededError
     from epochfence.calls.monitoring.monitor import Health
@@ -31,7 +31,7 @@ else:
         "fence": "Fence Health",
         "identity.changed_tools": "ToolChangedError",
         "history.model_messages": "FenceAwayError KeyConflictWarning NotDone RepeatedCallWarning",
-        "scope.call_sites": "SupersededError carry",
+        "scope.accessors": "SupersededError carry",
         "decorator": "CallIdentity FencedTool Undo fenced is_refusal this_call",
         "values.answers": "AnswerNotStoredError",
     }

@@ -3,13 +3,8 @@
 from epochfence.agents.history.missed_calls import ListedCall, Missed, MissedCall
 from epochfence.agents.history.rules import MessageKind, without_notes
 from epochfence.agents.history.turns import turn_of
-from epochfence.agents.scope.call_sites import (
-    CallIdentity,
-    ErrorAnswer,
-    ModelCall,
-    current_conversation,
-    current_model_call,
-)
+from epochfence.agents.scope.accessors import current_conversation, current_model_call
+from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelCall
 from epochfence.calls.exclusive_runs import ExclusiveRun
 
 __all__ = [

@@ -12,8 +12,8 @@ does so while another caller, who passed the same deduplication key, waits for t
 from functools import partial
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import WaiterTracker, get_running_future, get_thread_future, is_waiter_cancelled
+from epochfence.agents.scope.site import CallSite
 from epochfence.calls import OuterCallEndedError, Request
 from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.calls.key_conflicts import KeyConflict
@@ -33,7 +33,7 @@ class CallWaiter:
     def __init__(
         self,
         bridge: RuntimeBridge,
-        site: call_sites.CallSite | None,
+        site: CallSite | None,
         transaction: Transaction | None,
         *,
         key_id: str,

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.step_outcomes import StepOutcomes
-from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.accessors import record_fatal_error
 from epochfence.calls.exclusive_runs import SupersededError
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.connections.interface import ConnectionClosedError, OwnerLoop
@@ -59,7 +59,7 @@ class RuntimeBridge:
         except (ClusterError, ConnectionClosedError) as error:
             raise _record_unavailable(operation, error) from error
         except SupersededError as error:
-            call_sites.record_fatal_error(error)
+            record_fatal_error(error)
             raise
 
     def run_blocking(self, make_coroutine: Callable[[], Coroutine[Any, Any, Value]], operation: str) -> Value:
@@ -76,7 +76,7 @@ class RuntimeBridge:
         except (ClusterError, ConnectionClosedError) as error:
             raise _record_unavailable(operation, error) from error
         except SupersededError as error:
-            call_sites.record_fatal_error(error)
+            record_fatal_error(error)
             raise
 
 
@@ -94,5 +94,5 @@ def _record_unavailable(operation: str, error: ClusterError | ConnectionClosedEr
     unavailable = FenceAwayError(f"{operation}: {reason}")
     if isinstance(error, ConnectionClosedError):  # a note, because an MCP server passes the message to the model
         unavailable.add_note("Make the call inside the `with` block that opened the fence, or before fence.close().")
-    call_sites.record_fatal_error(unavailable)
+    record_fatal_error(unavailable)
     return unavailable

@@ -37,8 +37,10 @@ from epochfence.agents.adapter import CallIdentity
 from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.call_sites import ModelToolCall, create_model_tool_call
+from epochfence.agents.scope.current_site import SITE_FINDERS
+from epochfence.agents.scope.site import CallSite
+from epochfence.agents.scope.site_builders import create_model_call_site
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.errors import extra
 from epochfence.system.usage_hints import explain_arguments
@@ -167,10 +169,10 @@ class FenceMiddleware(Middleware):
             )
 
 
-_SITE_BY_DELIVERY: WeakKeyDictionary[object, call_sites.CallSite] = WeakKeyDictionary()
+_SITE_BY_DELIVERY: WeakKeyDictionary[object, CallSite] = WeakKeyDictionary()
 
 
-def _find_task_call_site(fence: FenceInterface) -> call_sites.CallSite | None:
+def _find_task_call_site(fence: FenceInterface) -> CallSite | None:
     """Supply the call site (the source of call identities) in a background worker, where middleware does not run."""
     tasks = sys.modules.get(_TASK_CONTEXT_MODULE)
     if tasks is None or (task := tasks.get_task_context()) is None:
@@ -181,10 +183,10 @@ def _find_task_call_site(fence: FenceInterface) -> call_sites.CallSite | None:
     call = create_model_tool_call(
         lambda: identity, name="", interrupt_types=(InputRequiredResult,), conversation=lambda: None
     )
-    return _SITE_BY_DELIVERY.setdefault(delivery, call_sites.create_model_call_site(fence, call))
+    return _SITE_BY_DELIVERY.setdefault(delivery, create_model_call_site(fence, call))
 
 
-call_sites.SITE_FINDERS.append(_find_task_call_site)
+SITE_FINDERS.append(_find_task_call_site)
 
 
 def _find_parent(request_handle: object) -> _ServedCall | None:

@@ -47,9 +47,13 @@ from epochfence.agents.identity.precomputed_digests import precompute_digests, u
 from epochfence.agents.legacy.whole_runs import LegacyRunMixin
 from epochfence.agents.result_conversion import is_in_database_transaction
 from epochfence.agents.runtime_tools import build_runtime_tools, to_runtime_tool
-from epochfence.agents.scope import call_sites, host_warnings
+from epochfence.agents.scope import host_warnings
+from epochfence.agents.scope.accessors import list_enclosing_call_ids
 from epochfence.agents.scope.call_sites import CallIdentity, ModelToolCall
+from epochfence.agents.scope.current_site import enter_fallback_site, enter_site, get_current_site
 from epochfence.agents.scope.model_calls import find_undelivered_calls, get_result_or_raise
+from epochfence.agents.scope.site import CallSite
+from epochfence.agents.scope.site_builders import create_model_call_site, enter_step
 from epochfence.agents.scope.transactions import TransactionBlock
 from epochfence.agents.sync_wrappers import call_wrapper
 from epochfence.agents.tool_collection import collect_tools
@@ -294,7 +298,7 @@ class Fence(LegacyRunMixin):
             raise UsageError(f'repeats is {repeats!r:.60}: it must be "same" or "new"')
         identity = CallIdentity(scope, str(step), tool_call_id)
         deduplicate = repeats == "same"
-        return call_sites.enter_step(self, identity, deduplicate=deduplicate, undo_if_cancelled=on_cancel == "undo")
+        return enter_step(self, identity, deduplicate=deduplicate, undo_if_cancelled=on_cancel == "undo")
 
     @explain_arguments('fence.transaction("NAME", timeout=SECONDS)')
     def transaction(
@@ -332,7 +336,7 @@ class Fence(LegacyRunMixin):
 
     def _prepare_undo(self, call_id: str) -> Callable[[], Coroutine[Any, Any, RollbackReport]]:
         """Capture the enclosing calls in the caller's context, before switching to the fence's loop."""
-        return partial(self._undo_call, call_id, call_sites.list_enclosing_call_ids(self))
+        return partial(self._undo_call, call_id, list_enclosing_call_ids(self))
 
     async def _undo_call(self, call_id: str, requester_ids: Iterable[str]) -> RollbackReport:
         fence_hints.require_call_id(call_id)
@@ -379,7 +383,7 @@ class Fence(LegacyRunMixin):
     def _prepare_rollback(
         self, conversation: str, after: str | None, bookmark: str | None, after_turn: TurnId | EllipsisType | None
     ) -> Callable[[], Coroutine[Any, Any, RollbackReport]]:
-        requester_ids = call_sites.list_enclosing_call_ids(self)
+        requester_ids = list_enclosing_call_ids(self)
         runtime = self._bridge.runtime
         if isinstance(after_turn, EllipsisType):
             fence_hints.reject_invalid_bookmark(bookmark)
@@ -437,13 +441,13 @@ class Fence(LegacyRunMixin):
         Raises FenceAwayError (the log is unavailable) and SupersededError (a newer run has taken over the conversation)
         even if a sub-agent swallowed them, because they must end the run.
         """
-        site = call_sites.create_model_call_site(self, call)
+        site = create_model_call_site(self, call)
         if site.exclusive_run is not None:
             await self._bridge.run(partial(self._enter_exclusive_run, site), call.name)
         result = None
         error = None
         try:
-            with call_sites.enter_site(site):
+            with enter_site(site):
                 result = await handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
@@ -460,13 +464,13 @@ class Fence(LegacyRunMixin):
 
     def around_blocking(self, call: ModelToolCall, handler: Callable[[], Any]) -> Any:
         """Blocking version of `around`."""
-        site = call_sites.create_model_call_site(self, call)
+        site = create_model_call_site(self, call)
         if site.exclusive_run is not None:
             self._bridge.run_blocking(partial(self._enter_exclusive_run, site), call.name)
         result = None
         error = None
         try:
-            with call_sites.enter_site(site):
+            with enter_site(site):
                 result = handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
@@ -481,7 +485,7 @@ class Fence(LegacyRunMixin):
             describe_effects = partial(describe_nested_effects, self._create_missed_reader(), site, not_done)
             raise self._bridge.run_blocking(describe_effects, call.name) from not_done.__cause__
 
-    async def _enter_exclusive_run(self, site: call_sites.CallSite) -> None:
+    async def _enter_exclusive_run(self, site: CallSite) -> None:
         """Enforce the adapters' `exclusive=True` option: only a conversation's newest agent run may start tools.
 
         A run normally registers as the newest at its first model request. One that resumes after a user's approval
@@ -529,7 +533,7 @@ class Fence(LegacyRunMixin):
 
     def _create_missed_reader(self) -> missed_reader.MissedCallsReader:
         tools = self._index_tools_by_log_name()
-        site = call_sites.get_current_site()
+        site = get_current_site()
         return missed_reader.MissedCallsReader(self._bridge.runtime, tools, site, self._agent_prefix)
 
     # ---- FenceInterface, used by the @fenced wrapper -----------------------------------------------------------------
@@ -564,7 +568,7 @@ class Fence(LegacyRunMixin):
         instance = arguments.pop("self", UNSET)
         registered = self._instance_by_tool.get(tool.name, UNSET)
         # A tool that runs outside its adapter's hooks, as in a FastMCP task, has no site. The adapter may supply one.
-        with call_sites.enter_fallback_site(self):
+        with enter_fallback_site(self):
             runtime_tool = self._runtime_tools[tool.name]
             return FencedCall(
                 self, self._bridge, tool, runtime_tool, arguments, instance=instance, registered_instance=registered

@@ -28,8 +28,10 @@ from epochfence.agents.history.model_messages import FenceAwayError, NotDone, bu
 from epochfence.agents.identity.call_identity import resolve_identity
 from epochfence.agents.identity.key_text import format_key
 from epochfence.agents.result_conversion import ResultConverter
-from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.current_site import get_current_site
 from epochfence.agents.scope.host_warnings import warn_if_scope_ambiguous
+from epochfence.agents.scope.site import CallSite
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
 from epochfence.agents.values.arguments import CallArguments
@@ -71,7 +73,7 @@ def serialize_before(tool: FencedTool, value: Any) -> dict[str, Any]:
     return {"value": json_value, "shape": shape, "kind": type_tag}
 
 
-def _is_called_directly(tool: FencedTool, model_call: call_sites.ModelToolCall | None) -> bool:
+def _is_called_directly(tool: FencedTool, model_call: ModelToolCall | None) -> bool:
     """Whether the model asked for this very tool, say `book`, and not for a `plan_trip` that calls `book`."""
     return model_call is not None and model_call.tool is not None and model_call.tool.name == tool.name
 
@@ -100,7 +102,7 @@ class FencedCall:
         self._runtime_tool = runtime_tool
 
         # The *site* is what encloses the call: a tool call of the model, another fenced tool, a step or a transaction.
-        self._site = site = call_sites.get_current_site()
+        self._site = site = get_current_site()
         self._running_model_call = site.model_calls[-1] if site is not None and site.is_model_call else None
         model_call = None if self._running_model_call is None else self._running_model_call.call
         self.is_direct = _is_called_directly(tool, model_call)
@@ -210,11 +212,11 @@ class FencedCall:
             self._inherit_from_site(request, site)
         return request
 
-    def _inherit_from_site(self, request: Request, site: call_sites.CallSite) -> None:
+    def _inherit_from_site(self, request: Request, site: CallSite) -> None:
         """Link the request to the parent call, the agent run and the model's tool call that enclose it."""
         tool = self.tool
-        request.parent = site.parent_run if site.parent_fence is self._fence else None
-        if site.parent_run is not None and site.parent_fence is not self._fence:
+        request.parent = site.parent_execution if site.parent_fence is self._fence else None
+        if site.parent_execution is not None and site.parent_fence is not self._fence:
             tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
         # The note is stored with the call, so that the call can later be matched to the chat history.
         request.metadata = site.register_request(tool.name, is_direct=self.is_direct)

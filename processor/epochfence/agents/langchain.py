@@ -64,8 +64,8 @@ from epochfence.agents.history.langgraph_streams import hide_from_updates
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.turns import TurnIds
 from epochfence.agents.restoring import BOOKMARK, Restore
-from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.call_sites import ModelToolCall, create_model_tool_call
+from epochfence.agents.scope.current_site import get_current_site
 from epochfence.agents.scope.langchain_retries import track_retries
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import exclusive_runs
@@ -445,7 +445,7 @@ def _build_error_message(call: ToolCall, error: Exception) -> ToolMessage:
 
 def _classify_output(output: ToolOutput, request: ToolCallRequest) -> ToolOutput | ErrorAnswer:
     """Tag output that involved no fenced call, and wrap an error message so that `Fence.around` sees the failure."""
-    scope = call_sites.get_current_site()  # set by `Fence.around`; its last model call is this request
+    scope = get_current_site()  # set by `Fence.around`; its last model call is this request
     made_no_fenced_call = scope is not None and not scope.model_calls[-1].request_count
     if made_no_fenced_call:  # e.g. the tool asked for approval first, and the user denied it
         for message in _list_tool_messages(output, request):

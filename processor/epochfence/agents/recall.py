@@ -10,7 +10,7 @@ from typing import Any
 
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import call_descriptions
-from epochfence.agents.scope.call_sites import current_conversation
+from epochfence.agents.scope.accessors import current_conversation
 from epochfence.calls.conversation_calls import attach_parent_undo
 
 RECALL_TOOL_NAME = "recall_call"

@@ -35,7 +35,7 @@ from epochfence.agents.history.rules import Message, RequestedCall
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.recall import RECALL_TOOL_NAME
-from epochfence.agents.scope.call_sites import current_model_call
+from epochfence.agents.scope.accessors import current_model_call
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.conversation_calls import fetch_call_ids_before
 from epochfence.calls.rollback import NotUndone, UnknownConversationError

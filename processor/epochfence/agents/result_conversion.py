@@ -30,7 +30,7 @@ from epochfence.agents.history.model_messages import (
 )
 from epochfence.agents.identity.call_identity import get_call_fingerprint, warn_key_conflict
 from epochfence.agents.identity.changed_tools import ToolChangedError
-from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.call_sites import ModelToolCall
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
 from epochfence.agents.tool_errors.stored_errors import format_error_for_model, format_refusal
 from epochfence.agents.tool_invocation import ToolInvocation
@@ -73,7 +73,7 @@ class ResultConverter:
         bridge: RuntimeBridge,
         invocation: ToolInvocation,
         waiter: CallWaiter,
-        model_call: call_sites.ModelToolCall | None,
+        model_call: ModelToolCall | None,
         *,
         is_direct: bool,
     ) -> None:
@@ -128,8 +128,8 @@ class ResultConverter:
     def _record_for_repeat_warning(self) -> None:
         """Record the success in the enclosing step, so that an identical call in that step can be warned about."""
         site = self._invocation.site
-        if site is not None and site.step.deduplicate:
-            site.step.returned.add(get_call_fingerprint(self._invocation.arguments))
+        if site is not None and site.numbering.deduplicate:
+            site.numbering.returned_fingerprints.add(get_call_fingerprint(self._invocation.arguments))
 
     def _record_failure_cause(self, call_result: CallResult, stored: dict[str, Any]) -> BaseException | None:
         """Return the tool's exception, if available, and save it as `_declared_error` if `no_effect` declares it."""

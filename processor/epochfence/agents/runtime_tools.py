@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.current_site import IS_IN_UNDO
 from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.values.answers import TOO_LARGE_PAYLOAD, serialize_lookup_result
 from epochfence.agents.values.arguments import fingerprint_target
@@ -28,7 +28,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
     async def undo(effect: Effect) -> None:
         assert tool.undo is not None
         # No reset is needed, because each attempt runs in its own task.
-        call_sites.IS_IN_UNDO.set(True)
+        IS_IN_UNDO.set(True)
         result = await _run_callback(tool.undo, tool, effect)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise UsageError("the undo has returned a generator, so nothing has run")

@@ -24,8 +24,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import WaiterTracker
+from epochfence.agents.scope.current_site import enter_site
+from epochfence.agents.scope.site import CallSite
+from epochfence.agents.scope.site_builders import create_tool_site
 from epochfence.agents.tool_errors.masking import Mask, collect_secret_fragments, is_client
 from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
@@ -52,7 +54,7 @@ class ToolInvocation:
         bridge: RuntimeBridge,
         tool: FencedTool,
         arguments: CallArguments,
-        site: call_sites.CallSite | None,
+        site: CallSite | None,
         waiter_tracker: WaiterTracker | None,
     ) -> None:
         self._fence = fence
@@ -88,8 +90,8 @@ class ToolInvocation:
                 value = self._drain_if_lazy(await await_fully(bound()))
             return self._record_and_serialize(value)
 
-        async def finish_awaitable(awaitable: Awaitable[Any], site: call_sites.CallSite) -> bytes:
-            with self._classify_tool_errors(), call_sites.enter_site(site):
+        async def finish_awaitable(awaitable: Awaitable[Any], site: CallSite) -> bytes:
+            with self._classify_tool_errors(), enter_site(site):
                 value = self._drain_if_lazy(await await_fully(awaitable))
             return self._record_and_serialize(value, was_awaitable=True)
 
@@ -97,7 +99,7 @@ class ToolInvocation:
             _require_not_aborted(call)
             bound = self._bind_arguments(args, kwargs)
             site = self._start_attempt(call)
-            with self._classify_tool_errors(), call_sites.enter_site(site):
+            with self._classify_tool_errors(), enter_site(site):
                 value = self._drain_if_lazy(bound())
             return finish_awaitable(value, site) if inspect.isawaitable(value) else self._record_and_serialize(value)
 
@@ -105,9 +107,9 @@ class ToolInvocation:
 
     def enter_tool_site(self, call: ExecutionContext) -> AbstractContextManager[None]:
         """Return a context manager in which other fenced calls become nested calls of this one."""
-        return call_sites.enter_site(self._start_attempt(call))
+        return enter_site(self._start_attempt(call))
 
-    def _start_attempt(self, call: ExecutionContext) -> call_sites.CallSite:
+    def _start_attempt(self, call: ExecutionContext) -> CallSite:
         """Record the start of an attempt, and return the call site for its nested calls."""
         if self._waiter_tracker is not None:
             # An enclosing transaction detects that it has stopped waiting for this call by a drop in the number of
@@ -118,9 +120,7 @@ class ToolInvocation:
         for value in self.arguments.unlogged_values:
             for run in call.execution.chain:  # this call and those that enclose it
                 run.unlogged_arguments[id(value)] = value
-        return call_sites.create_tool_site(
-            self._fence, call, self.tool.name, self.site, is_rerun=call.execution.is_rerun
-        )
+        return create_tool_site(self._fence, call, self.tool.name, self.site, is_rerun=call.execution.is_rerun)
 
     def _drain_if_lazy(self, value: Any) -> Any:
         """Drain an unannotated tool's generator into a list, so that its code runs within the attempt."""

@@ -16,7 +16,7 @@ FORMER_NAMES = {
         no_effect=build_no_effect_error read=parse_json_object""",
     "agents.identity.changed_tools": "Comparison=CallMatcher Likeness=CallMatch likeness_of=match_call",
     "agents.identity.key_text": "SECRET=SECRET_PREFIX key_text=format_key",
-    "agents.scope.call_sites": """CURRENT=CURRENT_SITE Step=StepState around_new_block=get_parent_site
+    "agents.scope.call_sites": """CURRENT=CURRENT_SITE Step=CallNumbering around_new_block=get_parent_site
         at=enter_site current=get_current_site found_for=enter_fallback_site in_step=enter_step
         of_model_call=create_model_call_site of_tool=create_tool_site of_transaction=create_transaction_site
         short=short_hash tools_around=list_enclosing_call_ids""",

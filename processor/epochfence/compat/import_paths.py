@@ -473,6 +473,27 @@ Compiled modules define their aliases in their own source, because other compile
 """
 
 SPLIT_OFF = {
+    "agents.scope.call_sites": {
+        "CallNumbering": "agents.scope.call_numbering",
+        "short_hash": "agents.scope.call_numbering",
+        "CURRENT_SITE": "agents.scope.current_site",
+        "IS_IN_UNDO": "agents.scope.current_site",
+        "enter_site": "agents.scope.current_site",
+        "OpenBlock": "agents.scope.current_site",
+        "get_current_site": "agents.scope.current_site",
+        "get_parent_site": "agents.scope.current_site",
+        "enter_fallback_site": "agents.scope.current_site",
+        "Function": "agents.scope.accessors",
+        "carry": "agents.scope.accessors",
+        "list_enclosing_call_ids": "agents.scope.accessors",
+        "current_conversation": "agents.scope.accessors",
+        "current_model_call": "agents.scope.accessors",
+        "this_call": "agents.scope.accessors",
+        "enter_step": "agents.scope.site_builders",
+        "create_model_call_site": "agents.scope.site_builders",
+        "create_tool_site": "agents.scope.site_builders",
+        "create_transaction_site": "agents.scope.site_builders",
+    },
     "audit.report": {"make_report": "audit.report_builder"},
     "audit.timeline": {"read_timeline": "audit.timeline_reader"},
     "audit.what_if": {"what_if": "audit.what_if_replay"},

@@ -11,7 +11,10 @@ from collections.abc import Awaitable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
-from epochfence.agents.scope.call_sites import CallIdentity, CallSite, StepState, enter_site
+from epochfence.agents.scope.call_numbering import CallNumbering
+from epochfence.agents.scope.call_sites import CallIdentity
+from epochfence.agents.scope.current_site import enter_site
+from epochfence.agents.scope.site import CallSite
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.clients.lazy_results import await_fully
@@ -72,8 +75,8 @@ class PassThroughFence:
 
     def intercept_calls(self, call: ExecutionContext | None = None) -> AbstractContextManager[None]:
         """Route fenced calls in this block to this object, and make `this_call()` return `call`."""
-        step = StepState(lambda: CallIdentity("test", "direct", uuid.uuid4().hex), deduplicate=False)
-        return enter_site(CallSite(self, step, conversation=lambda: None, running_tool=call))
+        numbering = CallNumbering(lambda: CallIdentity("test", "direct", uuid.uuid4().hex), deduplicate=False)
+        return enter_site(CallSite(self, numbering, conversation=lambda: None, running_tool=call))
 
 
 @explain_arguments("`with unfenced():`, which applies to all tools")

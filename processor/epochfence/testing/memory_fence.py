@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from epochfence.agents.durations import to_seconds, warn_if_wrong_unit
 from epochfence.agents.fence import Fence
-from epochfence.agents.scope.call_sites import this_call
+from epochfence.agents.scope.accessors import this_call
 from epochfence.agents.tool_collection import collect_tools, list_tools
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool, Undo
 from epochfence.calls.tools import PersonNeeded

@@ -7,13 +7,14 @@ from contextlib import contextmanager
 import pytest
 
 from epochfence.agents.fenced_call import FencedCall
-from epochfence.agents.scope.call_sites import CallIdentity, ModelCall, StepState
+from epochfence.agents.scope.call_numbering import CallNumbering
+from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
 from epochfence.calls.lifecycle import Call
 from tests.support.logs.shop import scene
 
 
 def in_memory():
-    return {id(one) for one in gc.get_objects() if type(one) in (Call, FencedCall, StepState)}
+    return {id(one) for one in gc.get_objects() if type(one) in (Call, FencedCall, CallNumbering)}
 
 
 @contextmanager

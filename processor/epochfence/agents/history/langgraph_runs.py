@@ -11,7 +11,7 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from epochfence.agents.history.turns import is_exclusive
-from epochfence.agents.scope.call_sites import current_model_call
+from epochfence.agents.scope.accessors import current_model_call
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.errors import extra
 

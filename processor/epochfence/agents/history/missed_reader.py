@@ -36,7 +36,7 @@ from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.history.turn_assignment import assign_turns, reveal_undos
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
-from epochfence.agents.scope.call_sites import CallSite
+from epochfence.agents.scope.site import CallSite
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.conversation_calls import attach_parent_undo, count_seen_entries, fetch_calls
 from epochfence.calls.conversation_updates import read_pending_records
@@ -228,9 +228,9 @@ class MissedCallsReader:
             ends             pending          completed, or handed to an operator
             taken_back       successful       rolled back, or being rolled back
         """
-        parent_run = None if self.site is None else self.site.parent_run
+        parent_execution = None if self.site is None else self.site.parent_execution
         return await self.runtime.fetch_updates(
-            conversation, bookmark, lambda fields: is_missing(RequestView(fields)), parent_run, head, run
+            conversation, bookmark, lambda fields: is_missing(RequestView(fields)), parent_execution, head, run
         )
 
     async def _consume_older_results(

@@ -29,7 +29,7 @@ from epochfence.agents.history.rules import MessageKind
 from epochfence.agents.history.turn_digests import HistoryDigests
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import History, HistoryAdditions, Restore, create_history
-from epochfence.agents.scope.call_sites import current_model_call
+from epochfence.agents.scope.accessors import current_model_call
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.errors import extra
 from epochfence.protocol.conventions import ledgers

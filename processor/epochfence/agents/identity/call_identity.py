@@ -22,8 +22,10 @@ from epochfence.agents.identity.changed_tools import CallMatcher
 from epochfence.agents.identity.instance_tags import get_identifying_attributes, is_digest_tag
 from epochfence.agents.identity.key_text import format_key, list_former_key_texts
 from epochfence.agents.legacy.identities import is_older_than_0_4_0, list_legacy_key_texts
-from epochfence.agents.scope import call_sites
-from epochfence.agents.scope.call_sites import CallSite, ModelToolCall
+from epochfence.agents.scope.call_numbering import CallNumbering
+from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.current_site import IS_IN_UNDO
+from epochfence.agents.scope.site import CallSite
 from epochfence.agents.tool_options import UNSET, ArgumentsCallback, FenceInterface
 from epochfence.agents.values.arguments import CallArguments, CallbackArguments
 from epochfence.agents.values.stored_arguments import INSTANCE_KEY
@@ -54,7 +56,7 @@ def resolve_identity(
     tool = arguments.tool
     if tool.key is not None:
         return _identify_by_key(fence, arguments, tool.key, site, model_call)
-    if site is None and call_sites.IS_IN_UNDO.get():
+    if site is None and IS_IN_UNDO.get():
         raise UsageError(
             f"{tool.name} is fenced, and an undo must not call it, because each run of an undo must reach the "
             "backend. Move its work into a function without @fenced, and call that from both"
@@ -67,7 +69,7 @@ def resolve_identity(
                 "For a new thread, wrap its target in epochfence.agents.carry(function)"
             )
         if model_call is None:
-            return _identify_by_step(fence, arguments, site.step, matcher)
+            return _identify_by_step(fence, arguments, site.numbering, matcher)
         return _identify_by_model_call(arguments, site, model_call, matcher)
     except UsageError as error:
         raise UsageError(
@@ -101,14 +103,14 @@ def _identify_by_model_call(
 
 
 def _identify_by_step(
-    fence: FenceInterface, arguments: CallArguments, step: call_sites.StepState, matcher: CallMatcher
+    fence: FenceInterface, arguments: CallArguments, step: CallNumbering, matcher: CallMatcher
 ) -> Identity:
     numbered_ids = step.get_slots(fence)
     fingerprint = get_call_fingerprint(arguments)
     if step.deduplicate and arguments.instance is not UNSET:  # a method call; `instance` is its `self`
-        first_instance = step.owners.setdefault(fingerprint, arguments.instance)
+        first_instance = step.instance_by_fingerprint.setdefault(fingerprint, arguments.instance)
         _require_same_instance(arguments, first_instance)
-    if fingerprint in step.returned:
+    if fingerprint in step.returned_fingerprints:
         warnings.warn(
             f"{arguments.tool.name} was called a second time with equal arguments in one step. It gets the first "
             'result, and does not run. Write fence.step(…, repeats="new") if each call is meant to run',
@@ -149,7 +151,7 @@ def _identify_by_key(
     step = ""
     if site is not None and model_call is None:
         with suppress(UsageError):
-            numbered_ids = site.step.get_slots(fence)
+            numbered_ids = site.numbering.get_slots(fence)
             numbered_ids.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
             step = numbered_ids.name
     return Key(

@@ -15,8 +15,9 @@ from weakref import WeakValueDictionary
 
 from epochfence.agents.identity.call_identity import list_key_call_ids
 from epochfence.agents.identity.key_text import PRECOMPUTED_DIGESTS, Digests, slow_digest
-from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import get_running_future
+from epochfence.agents.scope.current_site import get_current_site
+from epochfence.agents.scope.site import CallSite
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.context_parameters import is_context
@@ -41,7 +42,7 @@ def use_digests(digests: Digests) -> Iterator[None]:
 
 async def precompute_digests(tool: FencedTool, name_in_log: str, arguments: dict[str, Any]) -> Digests:
     has_secrets = _has_secrets(tool, arguments)
-    site = call_sites.get_current_site()  # the enclosing step, transaction, tool or model's tool call
+    site = get_current_site()  # the enclosing step, transaction, tool or model's tool call
     if (not has_secrets and tool.resource is None) or _must_start_immediately(site):
         return {}
     needed = _dry_run(tool, name_in_log, arguments, site) if has_secrets else {}
@@ -57,7 +58,7 @@ def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
     return any(list(iter_secrets(value)) for value in objects)
 
 
-def _must_start_immediately(site: call_sites.CallSite | None) -> bool:
+def _must_start_immediately(site: CallSite | None) -> bool:
     """Return True in a task spawned from a transaction block, which could exit while the call awaits its digests."""
     if site is None or site.transaction is None:
         return False
@@ -68,9 +69,7 @@ def _get_order_lock() -> asyncio.Lock:
     return _ORDER_LOCKS.setdefault(asyncio.get_running_loop(), asyncio.Lock())
 
 
-def _dry_run(
-    tool: FencedTool, name_in_log: str, arguments: dict[str, Any], site: call_sites.CallSite | None
-) -> Digests:
+def _dry_run(tool: FencedTool, name_in_log: str, arguments: dict[str, Any], site: CallSite | None) -> Digests:
     """Collect the (text, salt) pairs to hash as the keys of a defaultdict. The real call reports invalid arguments."""
     call = site.model_calls[-1].call if site is not None and site.is_model_call else None
     if call is not None and (call.tool is None or call.tool.name != tool.name):

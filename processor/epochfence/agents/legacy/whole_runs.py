@@ -29,9 +29,10 @@ from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.identity.call_identity import NoKeyError
-from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelToolCall
+from epochfence.agents.scope.current_site import enter_site
 from epochfence.agents.scope.model_calls import unwrap_result
+from epochfence.agents.scope.site_builders import create_model_call_site
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
 from epochfence.agents.tool_errors.stored_errors import format_error_for_model
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
@@ -321,7 +322,7 @@ class LegacyRunMixin(ABC):
         return asyncio.run_coroutine_threadsafe(wait_until_written(), self._bridge.owner.loop)
 
     def _enter_model_call(self, call: ModelToolCall) -> AbstractContextManager[None]:
-        return call_sites.enter_site(call_sites.create_model_call_site(cast(FenceInterface, self), call))
+        return enter_site(create_model_call_site(cast(FenceInterface, self), call))
 
     async def _run_execution(
         self, tool: FencedTool, arguments: dict[str, Any], execute: Any, asks: tuple[type, ...]

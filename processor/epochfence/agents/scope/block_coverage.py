@@ -3,8 +3,8 @@
 A tool call finds its block in a context variable, which can be stale. Suppose a generator yields inside a transaction.
 Its consumer shares its context, so the consumer's own calls would be rolled back with that transaction.
 
-1. On entry, `find_block_frame` finds the frame with the `with` statement, and a `Block` is created for it.
-2. Before it trusts the variable, `call_sites` asks `Block.is_caller_outside`.
+1. On entry, `find_block_frame` finds the frame with the `with` statement, and a `BlockExtent` is created for it.
+2. Before it trusts the variable, `get_current_site` asks `BlockExtent.is_caller_outside`.
 
 Some generators yield precisely so that other code runs inside their block: context managers, fixtures and injected
 dependencies. Step 1 skips their frames.
@@ -89,7 +89,7 @@ def _skip_wrapper_frames(caller: FrameType, modules: tuple[str, ...]) -> FrameTy
     return caller
 
 
-class Block:
+class BlockExtent:
     """The extent of a `with` statement running in `frame`.
 
     With `covers_consumer`, a generator's consumer counts as inside. That holds for every step, for compatibility, and

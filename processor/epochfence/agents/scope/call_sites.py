@@ -1,57 +1,25 @@
-"""Track the scope in which a fenced function is called.
+"""The types with which a framework adapter describes a model's tool call to the fence.
 
-Code that reruns after a crash must find its earlier calls in the log instead of repeating them. So a call's id comes
-from where it is made, its `CallSite`, which also supplies its conversation and parent call. Sites nest:
-
-    a model calls plan_trip                    create_model_call_site
-      the fenced body of plan_trip runs        create_tool_site
-        with fence.transaction(...):           create_transaction_site
-          with fence.step(...):                enter_step
-            book_flight(); book_hotel()        get_current_site
-
-Each site copies its parent and overrides a few fields, and CURRENT_SITE holds the innermost. Its `StepState` gives the
-two bookings numbered *slots*, whose call ids are the same in every process.
+For each tool call in a model's response, the adapter builds a `ModelCall` and passes it to `Fence.around`. If the tool
+is `@fenced`, the call is logged under an id derived from its `CallIdentity`, so that a retry gets the stored result.
 """
 
-import inspect
-import sys
-from asyncio import CancelledError
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
-from functools import wraps
-from hashlib import sha256
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
 
-from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.turns import Turn
-from epochfence.agents.scope.block_coverage import Block, find_block_frame, walk_stack
-from epochfence.agents.tool_options import FencedTool, FenceInterface
-from epochfence.calls.call_states import parse_call_kind
-from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
-from epochfence.calls.identity import StepSlots
-from epochfence.calls.run_state import ExecutionContext, ToolExecution
-from epochfence.calls.transactions import Transaction
+from epochfence.agents.tool_options import FencedTool
+from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.clients import call_ids
-from epochfence.errors import UsageError, require_callable
-from epochfence.protocol.conventions.relations import TRANSACTION
-from epochfence.protocol.conventions.request_metadata import (
-    ModelCallRef,
-    build_model_call_metadata,
-    build_step_metadata,
-)
-from epochfence.system.attribute_alias import Alias, resolve_aliases
-from epochfence.system.usage_hints import explain_arguments
-
-Function = TypeVar("Function", bound=Callable[..., Any])
+from epochfence.system.attribute_alias import Alias
 
 
 @dataclass(frozen=True)
 class CallIdentity:
     """Identifies a model's tool call.
 
-    `scope` is the conversation or run, and `step` the model message. `ordinal` distinguishes calls that share a
+    `scope` is the conversation or agent run, and `step` the model message. `ordinal` distinguishes calls that share a
     `tool_call_id` within that message.
     """
 
@@ -70,48 +38,75 @@ class CallIdentity:
 class ModelCall:
     """A model's tool call, fenced or not. Adapters pass it to `Fence.around`.
 
-    - `identity`: must return the same value on every attempt. Its scope is the conversation. Called only for fenced
-      functions, and may raise UsageError.
-    - `name`, `tool_call_id`, `arguments`: as the model sent them. Different arguments make a new call.
-    - `tool`: the fenced tool being called, if known. Invoking it again is deduplicated. Any other fenced function
-      invoked inside is a separate call.
-    - `asks`: types that a tool raises or returns to request user input, before it has any effect.
-    - `undo_if_cancelled`: abort the call on cancellation, for requests that will not be retried.
-    - `refuse_changes`: raise CallConflictError if the identity is reused with different arguments.
-    - `rebuild`: converts a replayed JSON result to the framework's type, if the function has no annotation.
-    - `earlier`: returns the identities that older releases gave this call.
-    - `conversation`: returns the conversation if it differs from the scope, or None if there is none.
-    - `turn`: returns the turn in which the model made the call, as in `History.turn`.
-    - `was_unconverted`: an older release passed `arguments` to the tool unconverted, and derived the key from them.
-    - `exclusive_run`: the current agent run, if only a conversation's newest run may start calls.
+    `name`, `tool_call_id` and `arguments` are as the model sent them. Different arguments make a new call.
     """
 
     identity: Callable[[], CallIdentity]
+    """Must return the same value on every attempt. Called only for fenced functions, and may raise UsageError."""
     name: str
     tool_call_id: str = ""
     arguments: Mapping[str, Any] | None = None
     tool: FencedTool | None = None
+    """The requested tool, if known. Invoking it again is deduplicated. Any other fenced function is a separate call."""
     asks: tuple[type, ...] = ()
+    """Types that a tool raises or returns to request user input, before it has any effect."""
     interrupt_types = Alias[tuple[type, ...]]("asks")
     undo_if_cancelled: bool = False
+    """Abort the call on cancellation, for requests that will not be retried."""
     refuse_changes: bool = False
+    """Raise CallConflictError if the identity is reused with different arguments."""
     rejects_changed_arguments = Alias[bool]("refuse_changes")
     rebuild: Callable[[Any], Any] | None = None
+    """Converts a stored JSON result to the framework's type, if the function has no return annotation."""
     rebuild_result = Alias[Callable[[Any], Any] | None]("rebuild")
     earlier: Callable[[], Iterable[CallIdentity]] | None = None
+    """Returns the identities that older releases gave this call."""
     legacy_identities = Alias[Callable[[], Iterable[CallIdentity]] | None]("earlier")
     conversation: Callable[[], str | None] | None = None
+    """Returns the conversation's id, or None if there is none. Defaults to the identity's `scope`."""
     turn: Callable[[], Turn | None] | None = None
+    """Identifies the user message that the model is answering."""
     was_unconverted: bool = False
+    """Whether an older release passed the raw `arguments` to the tool and its `key=` callback."""
     exclusive_run: ExclusiveRun | None = None
+    """The current agent run, if only a conversation's newest run may start calls."""
 
 
 ModelToolCall = ModelCall
 
 
-def create_model_tool_call(*args: Any, **fields: Any) -> ModelToolCall:
-    """Like `ModelToolCall(...)`, but also accepts the aliases of its fields as keywords."""
-    return ModelToolCall(*args, **resolve_aliases(ModelToolCall, fields))
+def create_model_tool_call(
+    identity: Callable[[], CallIdentity],
+    name: str,
+    tool_call_id: str = "",
+    arguments: Mapping[str, Any] | None = None,
+    *,
+    tool: FencedTool | None = None,
+    interrupt_types: tuple[type, ...] = (),
+    undo_if_cancelled: bool = False,
+    rejects_changed_arguments: bool = False,
+    rebuild_result: Callable[[Any], Any] | None = None,
+    legacy_identities: Callable[[], Iterable[CallIdentity]] | None = None,
+    conversation: Callable[[], str | None] | None = None,
+    turn: Callable[[], Turn | None] | None = None,
+    exclusive_run: ExclusiveRun | None = None,
+) -> ModelToolCall:
+    """Construct it with the descriptive aliases as keywords. The field names are public API and cannot change."""
+    return ModelToolCall(
+        identity,
+        name,
+        tool_call_id,
+        arguments,
+        tool=tool,
+        asks=interrupt_types,
+        undo_if_cancelled=undo_if_cancelled,
+        refuse_changes=rejects_changed_arguments,
+        rebuild=rebuild_result,
+        earlier=legacy_identities,
+        conversation=conversation,
+        turn=turn,
+        exclusive_run=exclusive_run,
+    )
 
 
 @dataclass(frozen=True)
@@ -119,435 +114,3 @@ class ErrorAnswer:
     """Wraps the response of a framework that reports a tool's failure by returning rather than raising."""
 
     answer: Any
-
-
-def short_hash(text: str) -> str:
-    return sha256(text.encode()).hexdigest()[:16]
-
-
-class StepState:
-    """Numbers the calls made at one site, within one attempt. `identity` returns the identity of the first call.
-
-    With `deduplicate`, a second identical call gets the first one's result instead of running.
-    """
-
-    def __init__(self, identity: Callable[[], CallIdentity], *, deduplicate: bool) -> None:
-        self._identity = identity
-        self.deduplicate = deduplicate
-        self._slots: dict[FenceInterface, StepSlots] = {}
-        self._transaction_counts: dict[str, int] = {}
-        self.returned: set[str] = set()
-        """Fingerprints (of tool and arguments) of the calls that have returned, to warn of a repeat."""
-        self.owners: dict[str, object] = {}
-        """The `self` of each method call, by fingerprint, so that calls on different objects are not merged."""
-
-    def reset_for_retry(self) -> None:
-        """Restart the numbering, so that the next attempt's calls match those of earlier attempts."""
-        self._slots.clear()
-        self._transaction_counts.clear()
-
-    def next_transaction_position(self, fence: FenceInterface, name: str) -> tuple[str, int]:
-        """Return (step name, index among the step's transactions with this name). With `deduplicate` the index is 0."""
-        occurrence = self._transaction_counts.get(name, 0)
-        self._transaction_counts[name] = occurrence if self.deduplicate else occurrence + 1
-        return self.get_slots(fence).name, occurrence
-
-    def get_slots(self, fence: FenceInterface) -> StepSlots:
-        """Raises UsageError if the step has no identity."""
-        if fence not in self._slots:
-            first = self._identity()
-            base_id = replace(first, ordinal=0).call_id if first.ordinal else first.call_id
-
-            def slot_id(slot: int) -> str:
-                return replace(first, ordinal=slot).call_id if slot else base_id
-
-            self._slots.setdefault(fence, StepSlots(slot_id, short_hash(base_id), merges_duplicates=self.deduplicate))
-        return self._slots[fence]
-
-
-class EnclosedCall(Protocol):
-    """A fenced call whose innermost site is a model's tool call."""
-
-    is_direct: bool  # the model requested this very tool
-    has_ended: bool
-
-    @property
-    def is_abandoned(self) -> bool:
-        """Whether the caller has stopped waiting for the result."""
-
-    @property
-    def not_done(self) -> NotDone | None:
-        """The error with which the call ended, if any."""
-
-    async def roll_back(self) -> NotDone | None:
-        """Roll back a call whose result will not reach the model. Return the error to show instead."""
-
-    def roll_back_blocking(self) -> NotDone | None:
-        """Blocking version of `roll_back`."""
-
-
-@dataclass(eq=False)
-class RunningModelCall:
-    """A model's tool call while its framework runs it."""
-
-    call: ModelToolCall
-    fenced_calls: list[EnclosedCall] = field(default_factory=list)
-    fatal_error: FenceAwayError | SupersededError | None = None
-    """An error that must stop the agent, even if a tool or a sub-agent has caught it."""
-    has_failed: bool = False
-    """The framework has failed the call, so its tool must no longer start."""
-    sub_agent_sites: set[str] = field(default_factory=set)
-    """Hashed call_ids of its sub-agents' calls in this attempt, which cannot have been lost in a crash."""
-    request_count: int = 0
-    """The number of fenced calls that were requested within it, at any depth."""
-
-
-class CallSite(NamedTuple):
-    """What a call inherits from the code around it."""
-
-    fence: FenceInterface
-    step: StepState
-    conversation: Callable[[], str | None]
-
-    # Set by a model's tool call.
-    model_calls: tuple[RunningModelCall, ...] = ()  # outermost first. Each sub-agent adds one
-    is_model_call: bool = False  # not inherited
-
-    # Set by a fenced tool or a transaction, which is the parent of the calls inside it.
-    parent_run: ToolExecution | None = None  # the parent's execution. Not to be confused with an agent run
-    parent_fence: FenceInterface | None = None
-    running_tool: ExecutionContext | None = None
-    tool_depth: int = 0  # how many of `model_calls` enclose `running_tool`
-    salt: str = ""  # mixed into nested calls' ids if the parent was undone and runs again
-    transaction: Transaction | None = None  # None if the parent is a tool
-
-    blocks: "tuple[OpenBlock, ...]" = ()
-    """The `with` blocks that `get_current_site` must check: those opened in the current tool, outermost first."""
-
-    # Set by a step.
-    abort_callbacks: set[Callable[[], None]] | None = None  # one per open call, with `on_cancel="undo"`
-    tool_call_id: str | None = None
-
-    @property
-    def exclusive_run(self) -> ExclusiveRun | None:
-        """The agent run that must still be its conversation's newest for a call to start here, if any."""
-        is_inside_started_tool = self.tool_depth > 0  # such a tool may finish, with all its nested calls
-        if not self.model_calls or is_inside_started_tool:
-            return None
-        return self.model_calls[0].call.exclusive_run
-
-    def register_request(self, tool: str, *, is_direct: bool) -> dict[str, Any]:
-        """Count a new request, and return the metadata to log with it, by which it is found in a chat history."""
-        for model_call in self.model_calls:
-            model_call.request_count += 1
-        if self.model_calls:
-            metadata = build_model_call_metadata(self.path, self.tool_depth, is_direct=is_direct)
-            find_turn = self.model_calls[0].call.turn
-            turn = None if find_turn is None else find_turn()
-            return metadata if turn is None else metadata | turn.to_fields(self.conversation() or "")
-        if self.tool_call_id is not None and self.running_tool is None:
-            return build_step_metadata(self.tool_call_id, tool)
-        return {}
-
-    def apply_salt(self, identity: CallIdentity) -> CallIdentity:
-        """Give a call in a rerun parent a new id. It would otherwise be taken for a retry of the undone call."""
-        return replace(identity, step=f"{identity.step} {self.salt}") if self.salt else identity
-
-    @property
-    def path(self) -> list[ModelCallRef]:
-        """The enclosing model calls as they are logged, outermost first."""
-        path = []
-        for model_call in self.model_calls:
-            hashed_call_id = ""
-            with suppress(UsageError):
-                hashed_call_id = short_hash(model_call.call.identity().call_id)
-            path.append(ModelCallRef(hashed_call_id, model_call.call.tool_call_id, model_call.call.name))
-        return path
-
-
-# ---- finding the current site ----------------------------------------------------------------------------------------
-
-CURRENT_SITE: ContextVar[CallSite | None] = ContextVar("epochfence_place", default=None)
-
-IS_IN_UNDO: ContextVar[bool] = ContextVar("epochfence_undo", default=False)
-
-SITE_FINDERS: list[Callable[[FenceInterface], CallSite | None]] = []
-"""Fallbacks that adapters register to find the site when a tool runs outside their hooks, as in a worker."""
-
-
-class _EnteredSite:
-    def __init__(self, site: CallSite) -> None:
-        self._site = site
-
-    def __enter__(self) -> None:
-        self._token = CURRENT_SITE.set(self._site)
-
-    def __exit__(self, *_: object) -> None:
-        CURRENT_SITE.reset(self._token)
-
-
-def enter_site(site: CallSite) -> AbstractContextManager[None]:
-    return _EnteredSite(site)
-
-
-class OpenBlock:
-    """Makes a step or transaction the current site from construction until `close`."""
-
-    def __init__(self, site: CallSite, parent_site: CallSite | None, block: Block) -> None:
-        self.block = block
-        self.parent_site = parent_site
-        self.site: CallSite | None = site._replace(blocks=(*site.blocks, self))
-        self._token = CURRENT_SITE.set(self.site)
-        if self.block.generator is not None:
-            _GENERATOR_BLOCKS.append(self)
-
-    def close(self) -> None:
-        """Close the block, possibly from a different context than the one that opened it."""
-        innermost = CURRENT_SITE.get()
-        # A generator may close its block while its consumer is in another block, whose site must not be reset.
-        is_same_context = self.block.generator is None or (innermost is not None and self in innermost.blocks)
-        if is_same_context:
-            try:
-                CURRENT_SITE.reset(self._token)
-            except ValueError:
-                is_same_context = False
-        if self.block.generator is not None:
-            _GENERATOR_BLOCKS.remove(self)
-        self.block.end(is_same_context=is_same_context)
-        self.site = None  # breaks the reference cycle
-
-
-_GENERATOR_BLOCKS: list[OpenBlock] = []
-
-
-def get_current_site() -> CallSite | None:
-    """Return the innermost site that really encloses the running code.
-
-    CURRENT_SITE can be stale: a generator that yields inside a `with` block leaves it set for the code that iterates
-    the generator. So return the site just outside the outermost block that the caller is not in.
-    """
-    site = CURRENT_SITE.get()
-    if _GENERATOR_BLOCKS:
-        site = _find_generator_site(site)
-    if site is None:
-        return None
-    for open_block in site.blocks:
-        if open_block.block.is_caller_outside():
-            return open_block.parent_site
-    return site
-
-
-def _find_generator_site(site: CallSite | None) -> CallSite | None:
-    """Find a generator's block via the call stack, since a streaming response may resume it in another context."""
-    newest_first = _GENERATOR_BLOCKS[::-1]
-    for frame in walk_stack(sys._getframe()):
-        for open_block in newest_first:
-            if open_block.block.generator is frame:
-                if site is not None and open_block in site.blocks:
-                    return site
-                return open_block.site
-    return site
-
-
-def get_parent_site() -> CallSite | None:
-    """Return the parent site for a new block, skipping a committed transaction that this task has outlived."""
-    site = get_current_site()
-    if site is None:
-        return None
-    for open_block in site.blocks:
-        if open_block.block.is_committed:
-            return open_block.parent_site
-    return site
-
-
-@explain_arguments("carry(function), and pass the arguments to its result: pool.submit(carry(book), 12)")
-def carry(function: Function) -> Function:
-    """Bind a function to the current step, transaction or fenced tool, so that another thread can run it there.
-
-    A thread does not inherit the context of the code that starts it. Without this, its calls escape that scope.
-
-    Example:
-
-        from concurrent.futures import ThreadPoolExecutor
-        from epochfence.agents import Fence, carry, fenced, this_call
-
-        shipped = {}
-
-        @fenced(undo=lambda undo: shipped.pop(undo.uuid, None))
-        def ship(parcel: str) -> None:
-            shipped[this_call().uuid] = parcel
-
-        with Fence.start([ship]) as fence, fence.transaction("order-5"), ThreadPoolExecutor() as pool:
-            list(pool.map(carry(ship), ["box 1", "box 2"]))
-        assert len(shipped) == 2
-    """
-    require_callable(function, "the argument of carry")
-    current_site = get_current_site()
-    if current_site is None:
-        raise UsageError(
-            "carry() was called outside of any step, transaction or fenced tool, and has nothing to carry. Call it "
-            "inside the block, before starting the thread"
-        )
-    site = current_site._replace(blocks=())
-
-    @wraps(function)
-    async def async_wrapper(*args: Any, **kwargs: Any) -> Any:
-        with enter_site(site):
-            return await function(*args, **kwargs)
-
-    @wraps(function)
-    def sync_wrapper(*args: Any, **kwargs: Any) -> Any:
-        with enter_site(site):
-            return function(*args, **kwargs)
-
-    return cast(Function, async_wrapper if inspect.iscoroutinefunction(function) else sync_wrapper)
-
-
-def enter_fallback_site(fence: FenceInterface) -> AbstractContextManager[None]:
-    """If there is no current site, enter the first one that SITE_FINDERS supply."""
-    site = None
-    if not get_current_site():
-        site = next(filter(None, (find(fence) for find in SITE_FINDERS)), None)
-    return nullcontext() if site is None else enter_site(site)
-
-
-# ---- creating and using sites ----------------------------------------------------------------------------------------
-
-
-def _derive_site(
-    parent_site: CallSite | None,
-    fence: FenceInterface,
-    step: StepState,
-    conversation: Callable[[], str | None],
-    **overrides: Any,
-) -> CallSite:
-    if parent_site is None:
-        return CallSite(fence, step, conversation, **overrides)
-    overrides.setdefault("is_model_call", False)
-    return parent_site._replace(fence=fence, step=step, conversation=conversation, **overrides)
-
-
-@contextmanager
-def enter_step(
-    fence: FenceInterface, identity: CallIdentity, *, deduplicate: bool, undo_if_cancelled: bool = False
-) -> Iterator[None]:
-    """Implement `fence.step`."""
-    parent_site = get_parent_site()
-    first = identity if parent_site is None else parent_site.apply_salt(identity)
-    step = StepState(lambda: first, deduplicate=deduplicate)
-    site = _derive_site(parent_site, fence, step, lambda: identity.scope, tool_call_id=str(identity.tool_call_id))
-    abort_callbacks: set[Callable[[], None]] = set()
-    if undo_if_cancelled:
-        site = site._replace(abort_callbacks=abort_callbacks)
-    # If the step is in a generator, the code that iterates it also counts as inside.
-    block = Block(find_block_frame(sys._getframe(), "the step"), covers_consumer=True)
-    open_block = OpenBlock(site, parent_site, block)
-    try:
-        yield
-    except (CancelledError, KeyboardInterrupt):
-        # The cancellation does not reach calls in other tasks and threads, so abort them here.
-        for abort in list(abort_callbacks):
-            abort()
-        raise
-    finally:
-        open_block.close()
-
-
-def create_model_call_site(fence: FenceInterface, call: ModelToolCall) -> CallSite:
-    """Create the site for a model's tool call. Sub-agents inherit the outermost call's conversation."""
-    parent_site = get_parent_site()
-    parent_calls = () if parent_site is None else parent_site.model_calls
-
-    def conversation() -> str | None:
-        with suppress(UsageError):
-            return call.identity().scope if call.conversation is None else call.conversation()
-        return None
-
-    def nested_identity() -> CallIdentity:
-        # The requested tool uses `call.identity` itself. Other fenced functions called here need different ids.
-        identity = call.identity() if parent_site is None else parent_site.apply_salt(call.identity())
-        return CallIdentity(identity.call_id, "beside", "inside")  # arbitrary words, but hashed into logged call_ids
-
-    get_conversation = parent_site.conversation if parent_site is not None and parent_calls else conversation
-    step = StepState(nested_identity, deduplicate=False)
-    calls = (*parent_calls, RunningModelCall(call))
-    site = _derive_site(parent_site, fence, step, get_conversation, model_calls=calls, is_model_call=True, blocks=())
-    if parent_calls:
-        parent_calls[-1].sub_agent_sites.add(site.path[-1].site_id)
-    return site
-
-
-def create_tool_site(
-    fence: FenceInterface, call: ExecutionContext, name: str, parent_site: CallSite | None, *, is_rerun: bool
-) -> CallSite:
-    """Create the site for a fenced tool's body. `is_rerun`: an earlier run made the same nested calls."""
-    conversation = None if parent_site is None else parent_site.conversation()
-    site = _create_nested_site(fence, call.execution, name, conversation, parent_site, is_rerun=is_rerun)
-    return site._replace(running_tool=call, tool_depth=len(site.model_calls), transaction=None, blocks=())
-
-
-def create_transaction_site(fence: FenceInterface, transaction: Transaction, parent_site: CallSite | None) -> CallSite:
-    run = transaction.outer  # a transaction is logged as a call too
-    assert run is not None
-    conversation = (None if parent_site is None else parent_site.conversation()) or transaction.name
-    site = _create_nested_site(fence, run, "transaction", conversation, parent_site, is_rerun=transaction.number > 0)
-    return site._replace(transaction=transaction)
-
-
-def _create_nested_site(
-    fence: FenceInterface,
-    run: ToolExecution,
-    name: str,
-    conversation: str | None,
-    parent: CallSite | None,
-    *,
-    is_rerun: bool,
-) -> CallSite:
-    # A tool that asks for user input resumes as a new call. Both share a `lineage`, so its nested calls keep their ids.
-    step = StepState(lambda: CallIdentity(run.lineage.call_id, name, "inside"), deduplicate=False)
-    site = _derive_site(parent, fence, step, lambda: conversation, parent_run=run, parent_fence=fence)
-    return site._replace(salt=short_hash(str(run.lineage))) if is_rerun else site
-
-
-def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
-    """Make every enclosing model call fail with this error, even if a sub-agent swallows it."""
-    site = get_current_site()
-    for model_call in () if site is None else site.model_calls:
-        model_call.fatal_error = model_call.fatal_error or error
-
-
-def list_enclosing_call_ids(fence: FenceInterface) -> list[str]:
-    """Return the call_ids of this fence's enclosing tool calls, excluding transactions."""
-    site = get_current_site()
-    if site is None or site.parent_run is None or site.parent_fence is not fence:
-        return []
-    return [run.call_id for run in site.parent_run.chain if parse_call_kind(run.call_id) != TRANSACTION]
-
-
-def current_conversation() -> str | None:
-    """Return the conversation of the enclosing step, model tool call or transaction, or None."""
-    site = get_current_site()
-    return None if site is None else site.conversation()
-
-
-def current_model_call() -> ModelToolCall | None:
-    """Return the innermost enclosing model tool call, or None."""
-    site = get_current_site()
-    if site is not None and site.model_calls:
-        return site.model_calls[-1].call
-    return None
-
-
-def this_call() -> ExecutionContext:
-    """Return the running call from inside a fenced tool. Send its `idempotency_key` and `token` with each request.
-
-    `this_call().heartbeat()` restarts the timeout, if the tool has a `max_timeout`.
-    """
-    site = get_current_site()
-    if site is None or site.running_tool is None:
-        raise UsageError(
-            "this_call() was called outside a running @fenced tool. In an undo or lookup, use its argument "
-            "(undo.uuid). In a thread that the tool starts, wrap the target in epochfence.agents.carry(function). "
-            "Elsewhere, move it into the tool and return the value, or get call ids from fence.calls_of(conversation)"
-        )
-    return site.running_tool

@@ -17,7 +17,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallSite
+from epochfence.agents.scope.current_site import IS_IN_UNDO
+from epochfence.agents.scope.site import CallSite
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.protocol.conventions.relations import TRANSACTION
@@ -58,8 +59,8 @@ def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, site: CallS
         return
     # The opposite case: the call has joined a paused generator's block, but may be the consumer's. That happens in a
     # step, and in a transaction if the call comes from a task that cannot be traced to the consumer.
-    block = site.blocks[-1].block if site.blocks else None
-    if block is not None and not block.is_declared and block.is_suspended_at_yield():
+    extent, _ = site.blocks[-1] if site.blocks else (None, None)
+    if extent is not None and not extent.is_declared and extent.is_suspended_at_yield():
         tool.warn_once(
             "this tool is called while a generator waits within a step or a transaction. The call joins that block",
             what_to_do="if the generator's consumer makes the call, open a fence.step there before starting a task",
@@ -85,7 +86,7 @@ def _warn_if_context_was_lost(bridge: RuntimeBridge, tool: FencedTool) -> None:
 def _warn_if_consumer_is_left_out(tool: FencedTool, site: CallSite | None) -> None:
     """The generator's own calls have its transaction as an ancestor. Others in this context are the consumer's."""
     for scope in _UNDECLARED_SCOPES.get():
-        parent_runs = () if site is None or site.parent_run is None else site.parent_run.chain
+        parent_runs = () if site is None or site.parent_execution is None else site.parent_execution.chain
         if scope.is_open and all(run.call_id != scope.call_id for run in parent_runs):
             scope.consumer_calls[tool.name] += 1
             tool.warn_once(

@@ -10,7 +10,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.call_numbering import CallNumbering
+from epochfence.agents.scope.current_site import get_current_site
 from epochfence.errors import extra
 
 with extra("langchain"):
@@ -20,20 +21,20 @@ with extra("langchain"):
 
 
 class _ToolRetryHandler(BaseCallbackHandler):
-    """`step` counts the fenced calls made so far. Resetting it gives a retry's calls the ids of the first attempt."""
+    """Resets `numbering`, which gives a retry's calls the ids of the first attempt."""
 
     run_inline = True
 
-    def __init__(self, tool_call_id: str | None, step: call_sites.StepState) -> None:
+    def __init__(self, tool_call_id: str | None, numbering: CallNumbering) -> None:
         self._tool_call_id = tool_call_id
-        self._step = step
+        self._numbering = numbering
         self._has_started = False
 
     def on_tool_start(self, *args: Any, tool_call_id: str | None = None, **kwargs: Any) -> None:
         if tool_call_id is None or tool_call_id != self._tool_call_id:
             return
         if self._has_started:
-            self._step.reset_for_retry()
+            self._numbering.reset_for_retry()
         self._has_started = True
 
     def on_chat_model_start(self, *args: Any, **kwargs: Any) -> None:
@@ -46,9 +47,9 @@ register_configure_hook(_RETRY_HANDLER, inheritable=False)
 
 @contextmanager
 def track_retries(request: ToolCallRequest) -> Iterator[None]:
-    site = call_sites.get_current_site()
+    site = get_current_site()
     assert site is not None, "the fence is around this block"
-    token = _RETRY_HANDLER.set(_ToolRetryHandler(request.tool_call["id"], site.step))
+    token = _RETRY_HANDLER.set(_ToolRetryHandler(request.tool_call["id"], site.numbering))
     try:
         yield
     finally:

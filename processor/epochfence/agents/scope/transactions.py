@@ -18,10 +18,12 @@ from types import FrameType, TracebackType
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fence_hints import has_timed_out
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone, build_aborted_error, build_no_effect_error
-from epochfence.agents.scope import call_sites
 from epochfence.agents.scope.awaiters import get_running_future
-from epochfence.agents.scope.block_coverage import Block, find_block_frame
+from epochfence.agents.scope.block_coverage import BlockExtent, find_block_frame
+from epochfence.agents.scope.current_site import OpenBlock, get_parent_site
 from epochfence.agents.scope.host_warnings import COVERS_READER_HINT, UndeclaredScope
+from epochfence.agents.scope.site import CallSite
+from epochfence.agents.scope.site_builders import create_transaction_site
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls import BusyError, NotUndone, OuterCallEndedError
 from epochfence.calls.advice.rules import AdviceInputs
@@ -53,7 +55,7 @@ class TransactionBlock:
         self._name = name
         self._label = f"the transaction {name}"
         self._transaction = core.runtime.transaction(name, timeout_ms)
-        self._open_block: call_sites.OpenBlock | None = None
+        self._open_block: OpenBlock | None = None
         self._covers_reader = covers_reader
         self._is_used = False
         self._checks = _UsageChecks(name, covers_reader)
@@ -61,13 +63,13 @@ class TransactionBlock:
 
     async def __aenter__(self) -> "TransactionBlock":
         frame = self._claim_frame(sys._getframe(1))
-        parent_site = call_sites.get_parent_site()
+        parent_site = get_parent_site()
         await self._bridge.run(partial(self._begin, parent_site), self._label)
         return self._enter(parent_site, frame)
 
     def __enter__(self) -> "TransactionBlock":
         frame = self._claim_frame(sys._getframe(1))
-        parent_site = call_sites.get_parent_site()
+        parent_site = get_parent_site()
         self._bridge.run_blocking(partial(self._begin, parent_site), "fence.transaction")
         return self._enter(parent_site, frame)
 
@@ -78,32 +80,34 @@ class TransactionBlock:
         self._is_used = True
         return find_block_frame(caller, self._label, covers_reader=self._covers_reader)
 
-    async def _begin(self, parent_site: call_sites.CallSite | None) -> None:
+    async def _begin(self, parent_site: CallSite | None) -> None:
         try:
             if parent_site is None:
                 failed_start = await self._transaction.begin(conversation=None, outer=None)
             else:
-                parent_run = None
+                parent_execution = None
                 if parent_site.parent_fence is self._fence:
-                    parent_run = parent_site.parent_run
+                    parent_execution = parent_site.parent_execution
                     self._transaction.enclosing = parent_site.transaction
                 # The model message being handled, and a counter within it, give a retry the same call_id.
-                step, occurrence = parent_site.step.next_transaction_position(self._fence, self._name)
-                failed_start = await self._transaction.begin(parent_site.conversation(), parent_run, step, occurrence)
+                step, occurrence = parent_site.numbering.next_transaction_position(self._fence, self._name)
+                failed_start = await self._transaction.begin(
+                    parent_site.conversation(), parent_execution, step, occurrence
+                )
         except (BusyError, OuterCallEndedError) as error:
             raise build_no_effect_error(self._label, outcome=None, message=str(error)) from None
         if failed_start is not None:
             self._raise_unless_committed(failed_start)
 
-    def _enter(self, parent_site: call_sites.CallSite | None, frame: FrameType) -> "TransactionBlock":
+    def _enter(self, parent_site: CallSite | None, frame: FrameType) -> "TransactionBlock":
         own_call = self._transaction.outer
         assert own_call is not None
         self.call_id = own_call.call_id
         self._transaction.block_future = get_running_future()
-        site = call_sites.create_transaction_site(self._fence, self._transaction, parent_site)
+        site = create_transaction_site(self._fence, self._transaction, parent_site)
         covers_consumer = self._covers_reader is True
-        block = Block(frame, covers_consumer=covers_consumer, is_declared=covers_consumer)
-        self._open_block = call_sites.OpenBlock(site, parent_site, block)
+        block = BlockExtent(frame, covers_consumer=covers_consumer, is_declared=covers_consumer)
+        self._open_block = OpenBlock(site, parent_site, block)
         self._checks.on_enter(block, self.call_id)
         self._bridge.unscoped_calls[self] = self._checks.unscoped_calls
         return self
@@ -145,7 +149,7 @@ class TransactionBlock:
     def _exit_scope(self, error: BaseException | None) -> None:
         assert self._open_block is not None
         self._open_block.close()
-        self._checks.on_exit(self._open_block.block, self._transaction, error)
+        self._checks.on_exit(self._open_block.extent, self._transaction, error)
         # Break the reference cycle through the task's exception.
         self._transaction.block_future = None
         del self._bridge.unscoped_calls[self]
@@ -153,7 +157,7 @@ class TransactionBlock:
     def _finish_replay(self, error: BaseException | None) -> None:
         """An earlier run committed this transaction, so its calls returned stored results and nothing is undone."""
         assert self._open_block is not None
-        self._open_block.block.is_committed = True
+        self._open_block.extent.is_committed = True
         if error is not None:
             error.add_note(
                 f"An earlier run of {self._label} was committed. Its calls remain in effect, and were not undone."
@@ -165,7 +169,7 @@ class TransactionBlock:
         if error is None:
             self._raise_unless_committed(call_result)
             assert self._open_block is not None
-            self._open_block.block.is_committed = True
+            self._open_block.extent.is_committed = True
             return
         error.add_note(_describe_rollback(self._label, self._transaction, call_result, not_undone))
         self._checks.report_outside_calls(error)
@@ -203,18 +207,18 @@ class _UsageChecks:
         self._reader_tracker: UndeclaredScope | None = None  # those of the generator's reader
         self.unscoped_calls: Counter[str] = Counter()  # those of threads that inherit no call site
 
-    def on_enter(self, block: Block, call_id: str) -> None:
+    def on_enter(self, block: BlockExtent, call_id: str) -> None:
         if block.generator is not None and self._covers_reader is None:
             self._reader_tracker = UndeclaredScope(call_id)
 
-    def on_exit(self, block: Block, transaction: Transaction, error: BaseException | None) -> None:
+    def on_exit(self, block: BlockExtent, transaction: Transaction, error: BaseException | None) -> None:
         if self._reader_tracker is not None:
             self._reader_tracker.is_open = False
         self._warn_if_context_was_dropped(block, transaction)
         if error is None:
             self._warn_if_error_was_not_raised()
 
-    def _warn_if_context_was_dropped(self, block: Block, transaction: Transaction) -> None:
+    def _warn_if_context_was_dropped(self, block: BlockExtent, transaction: Transaction) -> None:
         """Detect a block opened in a short-lived setup task, whose context the request handler never saw."""
         if self._covers_reader is False or not block.is_opener_done() or transaction.calls_with_effect:
             return

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from epochfence.agents.scope import call_sites
+from epochfence.agents.scope.current_site import CURRENT_SITE
 from epochfence.errors import PortableError
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
 from epochfence.system.backoff import backoff_delays
@@ -165,7 +165,7 @@ class ProbeSession:
         """Run user code outside any enclosing `fence.step`. An exception fails the check; a hang stops the probe."""
 
         async def run_isolated() -> Value:
-            call_sites.CURRENT_SITE.set(None)
+            CURRENT_SITE.set(None)
             try:
                 return await function()
             except (Exception, SystemExit, asyncio.CancelledError) as error:

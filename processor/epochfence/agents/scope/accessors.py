@@ -1,0 +1,113 @@
+"""Give the running code access to the tool call and conversation that enclose it.
+
+Each function reads the current `CallSite`, a context variable that describes the enclosing `fence.step` block,
+`fence.transaction` block, `@fenced` tool or model's tool call.
+"""
+
+import inspect
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, TypeVar, cast
+
+from epochfence.agents.history.model_messages import FenceAwayError
+from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.current_site import (
+    enter_site,
+    get_current_site,
+)
+from epochfence.agents.tool_options import FenceInterface
+from epochfence.calls.call_states import parse_call_kind
+from epochfence.calls.exclusive_runs import SupersededError
+from epochfence.calls.run_state import ExecutionContext
+from epochfence.errors import UsageError, require_callable
+from epochfence.protocol.conventions.relations import TRANSACTION
+from epochfence.system.usage_hints import explain_arguments
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+def this_call() -> ExecutionContext:
+    """Return the running call from inside a fenced tool. Send its `idempotency_key` and `token` with each request.
+
+    `this_call().heartbeat()` restarts the timeout, if the tool has a `max_timeout`.
+    """
+    site = get_current_site()
+    if site is None or site.running_tool is None:
+        raise UsageError(
+            "this_call() was called outside a running @fenced tool. In an undo or lookup, use its argument "
+            "(undo.uuid). In a thread that the tool starts, wrap the target in epochfence.agents.carry(function). "
+            "Elsewhere, move it into the tool and return the value, or get call ids from fence.calls_of(conversation)"
+        )
+    return site.running_tool
+
+
+def current_conversation() -> str | None:
+    """Return the conversation of the enclosing step, model tool call or transaction, or None."""
+    site = get_current_site()
+    return None if site is None else site.conversation()
+
+
+def current_model_call() -> ModelToolCall | None:
+    """Return the innermost enclosing model tool call, or None."""
+    site = get_current_site()
+    if site is not None and site.model_calls:
+        return site.model_calls[-1].call
+    return None
+
+
+def list_enclosing_call_ids(fence: FenceInterface) -> list[str]:
+    """Return the call_ids of this fence's enclosing tool calls, excluding transactions."""
+    site = get_current_site()
+    if site is None or site.parent_execution is None or site.parent_fence is not fence:
+        return []
+    return [call.call_id for call in site.parent_execution.chain if parse_call_kind(call.call_id) != TRANSACTION]
+
+
+def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
+    """Make every enclosing model call fail with this error, even if a sub-agent swallows it."""
+    site = get_current_site()
+    for model_call in () if site is None else site.model_calls:
+        model_call.fatal_error = model_call.fatal_error or error
+
+
+@explain_arguments("carry(function), and pass the arguments to its result: pool.submit(carry(book), 12)")
+def carry(function: Function) -> Function:
+    """Bind a function to the current step, transaction or fenced tool, so that another thread can run it there.
+
+    A thread does not inherit the context of the code that starts it. Without this, its calls escape that scope.
+
+    Example:
+
+        from concurrent.futures import ThreadPoolExecutor
+        from epochfence.agents import Fence, carry, fenced, this_call
+
+        shipped = {}
+
+        @fenced(undo=lambda undo: shipped.pop(undo.uuid, None))
+        def ship(parcel: str) -> None:
+            shipped[this_call().uuid] = parcel
+
+        with Fence.start([ship]) as fence, fence.transaction("order-5"), ThreadPoolExecutor() as pool:
+            list(pool.map(carry(ship), ["box 1", "box 2"]))
+        assert len(shipped) == 2
+    """
+    require_callable(function, "the argument of carry")
+    current_site = get_current_site()
+    if current_site is None:
+        raise UsageError(
+            "carry() was called outside of any step, transaction or fenced tool, and has nothing to carry. Call it "
+            "inside the block, before starting the thread"
+        )
+    site = current_site._replace(blocks=())  # disables the check that the caller is still inside the `with` blocks
+
+    @wraps(function)
+    async def async_wrapper(*args: Any, **kwargs: Any) -> Any:
+        with enter_site(site):
+            return await function(*args, **kwargs)
+
+    @wraps(function)
+    def sync_wrapper(*args: Any, **kwargs: Any) -> Any:
+        with enter_site(site):
+            return function(*args, **kwargs)
+
+    return cast(Function, async_wrapper if inspect.iscoroutinefunction(function) else sync_wrapper)
