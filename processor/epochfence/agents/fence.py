@@ -498,11 +498,13 @@ class Fence(LegacyRunMixin):
             return
         conversation = site.conversation()
         turn = None if root_call.turn is None else root_call.turn()
-        if conversation is None or turn is None or turn.run is not root_call.exclusive_run:
+        if conversation is None or turn is None or turn.exclusive_run is not root_call.exclusive_run:
             raise UsageError(
                 "an exclusive run needs a conversation id, and a turn whose `run` is the ModelCall's `exclusive_run`"
             )
-        await TurnLog(self._bridge.runtime.log, self._agent_prefix, conversation, turn, bookmark=None).begin_run()
+        await TurnLog(
+            self._bridge.runtime.log, self._agent_prefix, conversation, turn, bookmark=None
+        ).claim_conversation()
 
     @explain_arguments('await fence.missed("CONVERSATION")')
     async def missed(

@@ -52,9 +52,10 @@ from epochfence.agents.history.adk_restoring import (
     prepare_agent_contents,
     restore_result,
 )
+from epochfence.agents.history.history_factory import create_history
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind, RequestedCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, is_exclusive
-from epochfence.agents.restoring import BOOKMARK, History, Restore, create_history
+from epochfence.agents.restoring import BOOKMARK, History, Restore
 from epochfence.agents.scope.call_sites import create_model_tool_call
 from epochfence.agents.tool_copies import route_adk_tool
 from epochfence.agents.tool_options import find_fenced_tool
@@ -358,7 +359,7 @@ def _find_turn(events: Sequence[Event], context: Any) -> Turn | None:
     ids = None
     if context is not None:
         options = context.run_config and context.run_config.custom_metadata
-        ids = TurnIds.of_run(options, context.invocation_id, _find_exclusive_run(context))
+        ids = TurnIds.from_options(options, context.invocation_id, _find_exclusive_run(context))
     messages = [Message(classify_event(event), event.content.parts or []) for event in events if event.content]
     return find_current_turn(messages, _CONTENT_READER, ids)
 

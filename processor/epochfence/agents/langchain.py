@@ -317,7 +317,9 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             return None
         if self._restore != "nothing":
             return ModelNodeRun(self._fence, state, config, tools)
-        if TurnIds.of_run(config.get("configurable"), own_id=None):  # the application supplied `turn` and `after`
+        if TurnIds.from_options(
+            config.get("configurable"), message_id=None
+        ):  # the application supplied `turn` and `after`
             return _TurnOnlyRun(self._fence, state, config, tools)
         return None
 
@@ -422,7 +424,7 @@ def _should_end_turn(request: ToolCallRequest) -> bool:
     if not getattr(request.tool, "return_direct", False):
         return False
     turn = langchain_turns.find_turn(request.state, request.runtime.config)
-    return turn is not None and turn.texts() is not None  # None if the history has no user message
+    return turn is not None and turn.get_digests() is not None  # None if the history has no user message
 
 
 def _build_tool_request(tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolCallRequest:

@@ -23,6 +23,7 @@ from epochfence.agents.adapter import CallIdentity
 from epochfence.agents.adapter_hints import warn_if_not_fence, warn_if_not_functions, warn_if_wrong_messages
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import ordering, provider_messages, rules
+from epochfence.agents.history.history_factory import create_history
 from epochfence.agents.history.loop_messages import LoopMessageWriter, list_results
 from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.history.provider_messages import (
@@ -33,7 +34,7 @@ from epochfence.agents.history.provider_messages import (
 )
 from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.history.turns import Turn, TurnIds, create_exclusive_run, find_current_turn
-from epochfence.agents.restoring import History, HistoryAdditions, Restore, create_history
+from epochfence.agents.restoring import History, HistoryAdditions, Restore
 from epochfence.agents.scope.call_sites import ModelToolCall
 from epochfence.agents.tool_collection import list_tools
 from epochfence.agents.values.answers import NOT_STORED, serialize_result
@@ -327,9 +328,9 @@ class ToolLoop:
             last_user_index = max((index for index, kind in enumerate(kinds) if kind is MessageKind.USER), default=0)
             turn_hash = hash_turn_id(self._conversation, self._turn_ids.turn)
             return f"{turn_hash} {kinds[last_user_index:].count(MessageKind.MODEL)}"
-        texts = None if turn is None else turn.texts()
+        texts = None if turn is None else turn.get_digests()
         # Without turn ids, a digest of the user's messages identifies the turn.
-        key = None if texts is None else texts.trim_to_base().with_salt(self._conversation).current.key
+        key = None if texts is None else texts.without_older_turns().with_salt(self._conversation).current.key
         return f"{key} {kinds.count(MessageKind.MODEL)}"
 
     # ---- after the final reply --------------------------------------------------------------------------------------

@@ -215,7 +215,7 @@ def _find_turn_ids(context: ToolContext[Any]) -> TurnIds | None:
 
 def _find_exclusive_run(context: ToolContext[Any]) -> ExclusiveRun | None:
     turn_ids = _find_turn_ids(context)
-    return None if turn_ids is None else turn_ids.run
+    return None if turn_ids is None else turn_ids.exclusive_run
 
 
 def _find_turn(context: ToolContext[Any]) -> Turn | None:
@@ -336,7 +336,9 @@ class _RestoringFilter:
     async def __call__(self, data: CallModelData[Any]) -> ModelInputData:
         for tool in data.agent.tools:
             if isinstance(tool, FunctionTool) and not hasattr(tool, _WRAPPED_MARKER):
-                _wrap_tool_if_needed(tool, is_exclusive=self.turn_ids is not None and self.turn_ids.run is not None)
+                _wrap_tool_if_needed(
+                    tool, is_exclusive=self.turn_ids is not None and self.turn_ids.exclusive_run is not None
+                )
         model_data = replace(data.model_data, input=await self._restore_input(data))
         if self.user_filter is None:
             return model_data

@@ -143,7 +143,7 @@ class FenceCapability(AbstractCapability[Any]):
         return clone
 
     def _get_turn_ids(self, ctx: RunContext[Any]) -> TurnIds | None:
-        return TurnIds.of_run(ctx.metadata, ctx.run_id, self._exclusive_run)
+        return TurnIds.from_options(ctx.metadata, ctx.run_id, self._exclusive_run)
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
         """Allow a new prompt after a crash in a fenced tool.

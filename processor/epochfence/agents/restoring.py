@@ -43,7 +43,7 @@ from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.relations import TRANSACTION
-from epochfence.system.attribute_alias import Alias, replace_fields, resolve_aliases
+from epochfence.system.attribute_alias import Alias, replace_fields
 
 log = Logger()
 
@@ -122,11 +122,6 @@ class History:
     bypassed: Collection[str] = ()
     unverified_result_ids = Alias[Collection[str]]("bypassed")
     list_calls: Callable[[], Sequence[tuple[str, str]]] = tuple
-
-
-def create_history(*args: Any, **fields: Any) -> History:
-    """Like `History(...)`, but also accepts the aliases of its fields as keywords."""
-    return History(*args, **resolve_aliases(History, fields))
 
 
 @dataclass(frozen=True)
@@ -241,7 +236,7 @@ def _prepare_turn_start(fence: Fence, history: History) -> Callable[[], Any] | N
     turn_log = _create_turn_log(fence, history, history.bookmark)
     if turn_log is None or turn is None or not turn.is_declared:
         return None
-    exclusive_run = turn.run  # set if the application lets a newer run supersede this one
+    exclusive_run = turn.exclusive_run  # set if the application lets a newer run supersede this one
     if exclusive_run is not None:
         exclusive_run.raise_if_superseded()
     is_new_run = exclusive_run is not None and exclusive_run.conversation is None  # set when it begins
@@ -315,7 +310,7 @@ async def check_rewind(fence: Fence, history: History) -> None:
 
 async def _fetch_end_bookmark(reader: MissedCallsReader, history: History) -> str | None:
     conversation = _require_conversation(history)
-    texts = None if history.turn is None else history.turn.texts()
+    texts = None if history.turn is None else history.turn.get_digests()
     salted_texts = None if texts is None else texts.with_salt(conversation)
     retained = RetainedHistory(salted_texts, _count_results(history), history.messages, history.has_all_calls)
     return await fetch_end_bookmark(reader, conversation, history.bookmark, retained)

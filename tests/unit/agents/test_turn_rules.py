@@ -59,7 +59,7 @@ class Chat:
         if fate == "before the call":
             return chat
         if not present:
-            chat = replace(chat, calls=(*chat.calls, turn.to_fields()))
+            chat = replace(chat, calls=(*chat.calls, turn.to_call_metadata()))
         if fate == "before the receipt":
             return chat
         reply = "done" if self.has_equal_replies else f"done {len(self.trace)}"
@@ -114,7 +114,7 @@ def test_older_replies_and_attachments_are_read_only_for_a_rule_that_needs_them(
     content = ContentReader(lambda text: read.append(text) or text, lambda text: opened.append(text) or [text])
     messages = [Message(kind, f"{kind.name} {number}") for number in range(50) for kind in (USER, MODEL)]
     turn = hash_history(messages, content)
-    turn.trim_to_base().with_salt("chat").to_receipt(None)
+    turn.without_older_turns().with_salt("chat").to_receipt(None)
     assert sorted(text for text in read if "MODEL" in text) == ["MODEL 48", "MODEL 49"]
     assert sorted(opened) == ["USER 48", "USER 49"]
     assert list(turn.answered) == [hash_history(messages[:end], content).current for end in range(2, 100, 2)]

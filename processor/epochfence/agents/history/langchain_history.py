@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from epochfence.agents.history import ordering, rules
+from epochfence.agents.history.history_factory import create_history
 from epochfence.agents.history.langchain_messages import (
     FENCED_RESULT,
     NO_FENCED_CALL,
@@ -26,7 +27,7 @@ from epochfence.agents.history.langchain_messages import (
 )
 from epochfence.agents.history.langchain_turns import find_turn_in_messages, get_text
 from epochfence.agents.history.langgraph_runs import get_namespace, get_step_calls, get_thread_id
-from epochfence.agents.restoring import BOOKMARK, History, create_history
+from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
 from epochfence.system.lazy_list import LazyList
 

@@ -255,7 +255,7 @@ class ModelNodeRun:
 
 
 def _has_turn_ids(config: RunnableConfig) -> bool:
-    return bool(TurnIds.of_run(config.get("configurable"), own_id=None))
+    return bool(TurnIds.from_options(config.get("configurable"), message_id=None))
 
 
 def _get_graph_run_key() -> object:

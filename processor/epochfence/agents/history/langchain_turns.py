@@ -47,7 +47,7 @@ def find_turn_in_messages(messages: list[BaseMessage], config: RunnableConfig) -
     # "lc_source" marks a middleware's summary. It has the user role, but its id does not identify a turn.
     message_id = None if user_message is None or "lc_source" in user_message.additional_kwargs else user_message.id
     exclusive_run = find_exclusive_run(config)  # set if the application lets a newer run supersede this one
-    ids = TurnIds.of_run(config.get("configurable"), message_id, exclusive_run)
+    ids = TurnIds.from_options(config.get("configurable"), message_id, exclusive_run)
     turn = find_current_turn(newest[::-1], _CONTENT_READER, ids)
     if turn is None:
         return None

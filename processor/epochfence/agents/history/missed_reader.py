@@ -126,7 +126,9 @@ class MissedCallsReader:
         head, read_from = await turn_log.begin_reading(has_open_calls=has_open_calls)
         if head is None:  # the log does not support ledgers yet, as during an upgrade from an old release
             return Missed(read_from)
-        entries = await read_pending_records(self.runtime.log, self.agent, conversation, head, read_from, turn.run)
+        entries = await read_pending_records(
+            self.runtime.log, self.agent, conversation, head, read_from, turn.exclusive_run
+        )
 
         # 2. Find overridden results.
         stopped_ids: set[str] = set()
@@ -143,7 +145,7 @@ class MissedCallsReader:
         is_bookmark_recovered = read_from != bookmark
         if is_bookmark_recovered and any(_get_root_tool_call_id(record.entry) in answered_ids for record in entries):
             await self._consume_older_results(read_from, conversation, head, matcher)
-        unseen = await self._fetch_unseen(conversation, read_from, matcher.check_missing, head, turn.run)
+        unseen = await self._fetch_unseen(conversation, read_from, matcher.check_missing, head, turn.exclusive_run)
         reveal_undos(unseen, lambda lost: lost.call.call_id in overridden_ids or turn_log.is_undone_since_stored(lost))
 
         # 4. Assign the calls to turns.

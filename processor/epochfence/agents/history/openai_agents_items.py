@@ -23,12 +23,13 @@ from weakref import WeakKeyDictionary
 from epochfence.agents import restoring
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import ordering, rules
+from epochfence.agents.history.history_factory import create_history
 from epochfence.agents.history.openai_agents_missing import FILLER, Item, build_missing_items
 from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
 from epochfence.agents.history.rules import MessageKind
 from epochfence.agents.history.turn_digests import HistoryDigests
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
-from epochfence.agents.restoring import History, HistoryAdditions, Restore, create_history
+from epochfence.agents.restoring import History, HistoryAdditions, Restore
 from epochfence.agents.scope.accessors import current_model_call
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.errors import extra
@@ -354,7 +355,7 @@ def _find_turn(items: Sequence[Item], ids: TurnIds | None = None) -> Turn | None
 
 def _merge_last_call(turn: Turn, latest_turn: Turn) -> HistoryDigests | None:
     """Return the text digests of `turn`, updated with the last tool call of `latest_turn`."""
-    history_digests, latest = turn.texts(), latest_turn.texts()
+    history_digests, latest = turn.get_digests(), latest_turn.get_digests()
     if history_digests is None or latest is None:
         return history_digests
     return replace(history_digests, current=history_digests.current._replace(tool_call=latest.current.tool_call))

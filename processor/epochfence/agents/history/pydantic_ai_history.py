@@ -8,9 +8,10 @@ from collections.abc import Collection, Sequence
 from typing import Any, TypeGuard
 
 from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history.history_factory import create_history
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind, RequestedCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
-from epochfence.agents.restoring import BOOKMARK, History, create_history
+from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
 
 with extra("pydantic-ai"):

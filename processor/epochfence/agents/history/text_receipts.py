@@ -49,7 +49,7 @@ class TextReceipts:
 
     def _salt_last_two_turns(self, history_digests: HistoryDigests) -> HistoryDigests:
         """Like `_salted_turn`, without the cost of hashing the whole history."""
-        return history_digests.trim_to_base().with_salt(self._conversation)
+        return history_digests.without_older_turns().with_salt(self._conversation)
 
     async def _read_newest_first(self, limit: int = _READ_LIMIT) -> list[TurnReceipt]:
         self._receipts_head = self._receipts_head or await self._receipts.fetch_head()

@@ -65,11 +65,11 @@ class HistoryDigests:
         previous = self.previous and TurnDigests(*map(salt, self.previous))
         return HistoryDigests(current, answered, self.is_unanswered, previous)
 
-    def trim_to_base(self) -> "HistoryDigests":
+    def without_older_turns(self) -> "HistoryDigests":
         """Keep only the last answered turn, which is all that a receipt needs."""
         return replace(self, answered=self.answered[-1:])
 
-    def to_fields(self) -> dict[str, str]:
+    def to_call_metadata(self) -> dict[str, str]:
         """Return the digests to log with each call of this turn."""
         return build_digest_metadata(self.current.key, self.current.message_id, self.current.attachments)
 

@@ -50,10 +50,10 @@ class TurnLog:
         self._turn = turn
         self._bookmark = bookmark
         self._ledger = call_log.ledger(ledgers.conversation(conversation))
-        self._start_mark = None if turn.ids is None else turn.ids.mark(conversation, agent)
+        self._start_mark = None if turn.ids is None else turn.ids.to_start_mark(conversation, agent)
         """An undeclared turn goes by the framework's message id. None if that is missing too: no marks are written."""
         self._rolled_back_after_turn: dict[str, set[str]] = {}  # see `_StoredTurnSearch`
-        self.receipts = TextReceipts(call_log, agent, conversation, turn.texts)
+        self.receipts = TextReceipts(call_log, agent, conversation, turn.get_digests)
 
     async def begin_reading(self, *, has_open_calls: bool) -> tuple[LedgerHead | None, str | None]:
         """Call `begin`, and return (head, bookmark to read from). Without a bookmark, the entire ledger is to be read.
@@ -76,8 +76,8 @@ class TurnLog:
 
     async def begin(self) -> LedgerHead | None:
         """Return the ledger's head. On a turn's first request, record the turn's start in the same round trip."""
-        if exclusive_run := self._turn.run:
-            head_if_first_request = await self.begin_run()
+        if exclusive_run := self._turn.exclusive_run:
+            head_if_first_request = await self.claim_conversation()
             return head_if_first_request or await exclusive_run.check()
         awaits_first_reply = self._turn.is_unanswered
         # If the model's provider stores the history, there may be no user message to show that a turn has started.
@@ -86,15 +86,15 @@ class TurnLog:
             return await self._ledger.append(self._start_mark)
         return await self._ledger.fetch_head()
 
-    async def begin_run(self) -> LedgerHead | None:
+    async def claim_conversation(self) -> LedgerHead | None:
         """Record the start of a turn that is run with `exclusive=True`. Return None if this run has already done so.
 
         The run thereby takes over the conversation. In older exclusive runs, `ExclusiveRun.check` and all further
         writes of marks raise SupersededError.
         """
-        assert self._turn.run is not None
+        assert self._turn.exclusive_run is not None
         assert self._start_mark is not None
-        return await self._turn.run.begin(self._call_log, self._conversation, self._start_mark)
+        return await self._turn.exclusive_run.begin(self._call_log, self._conversation, self._start_mark)
 
     async def _search_stored_turns(self, head: LedgerHead) -> str | None:
         """Return the bookmark of the last stored turn that finished, if any."""
@@ -161,7 +161,7 @@ class TurnLog:
             await self.receipts.record_end(head, self._bookmark, reply)
 
     async def _append_mark(self, mark: TurnMark) -> LedgerHead | None:
-        exclusive_run = self._turn.run
+        exclusive_run = self._turn.exclusive_run
         if exclusive_run is not None and exclusive_run.has_begun_in(self._call_log):
             return await exclusive_run.append_if_current(mark)
         return await self._ledger.append(mark)

@@ -1,7 +1,7 @@
 """Identify the current chat *turn*: a user message and everything up to the model's final reply.
 
 "Book seat 12" makes a booking, and a crash loses it from the chat history. If the next request is a retry, that booking
-answers it, but it must not pass for the answer to a new request. So adapters call `TurnIds.of_run` and
+answers it, but it must not pass for the answer to a new request. So adapters call `TurnIds.from_options` and
 `find_current_turn`, and each call is logged with its turn (`Turn.to_fields`). A retry is recognized by:
 
 - Two ids, if the application *declares* them: `turn`, and `after`, the last turn it has stored.
@@ -22,6 +22,7 @@ from epochfence.errors import UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.ledgers import TurnMark
 from epochfence.protocol.conventions.request_metadata import build_turn_metadata
+from epochfence.system.attribute_alias import Alias
 
 log = Logger()
 
@@ -61,15 +62,12 @@ def is_exclusive(options: Mapping[str, Any] | None) -> bool:
 
 @dataclass(frozen=True)
 class TurnIds:
-    """The ids of a turn. `after` is meaningful only if `is_declared`.
-
-    `run` is set by the `exclusive` option, with which an agent run stops the chat's older runs from starting calls.
-    """
-
     turn: str
     after: str | None = None
+    """The id of the last turn that the application has stored. Meaningful only if `is_declared`."""
     is_declared: bool = False
     run: ExclusiveRun | None = None
+    exclusive_run = Alias[ExclusiveRun | None]("run")
 
     @classmethod
     def declared(cls, turn: object, after: object, run: ExclusiveRun | None = None) -> Self | None:
@@ -85,23 +83,32 @@ class TurnIds:
         return cls(turn_id, after_id, is_declared=True, run=run)
 
     @classmethod
-    def of_run(
-        cls, options: Mapping[str, Any] | None, own_id: str | None, run: ExclusiveRun | None = None
+    def from_options(
+        cls, options: Mapping[str, Any] | None, message_id: str | None, exclusive_run: ExclusiveRun | None = None
     ) -> Self | None:
-        """Read the ids from a run's options, falling back to the framework's message id, `own_id`.
+        """Read `turn` and `after` from an agent run's options, falling back to the framework's `message_id`.
 
         Both keys are required, because an application may use either name for an unrelated option.
         """
         if options and options.get("turn") is not None:
             if "after" in options:
-                return cls.declared(options["turn"], options["after"], run)
+                return cls.declared(options["turn"], options["after"], exclusive_run)
             _warn_missing_after()
-        return cls(own_id) if own_id else None
+        return cls(message_id) if message_id else None
 
-    def mark(self, conversation: str, agent: str) -> TurnMark:
-        """Build the entry that marks the start of this turn in the conversation's list of calls."""
-        after = self.after and hash_turn_id(conversation, self.after)
-        return TurnMark(hash_turn_id(conversation, self.turn), agent, after, self.is_declared)
+    def to_start_mark(self, conversation: str, agent: str) -> TurnMark:
+        """Build the log entry that marks the start of this turn."""
+        previous_turn = self.after and hash_turn_id(conversation, self.after)
+        return TurnMark(hash_turn_id(conversation, self.turn), agent, previous_turn, self.is_declared)
+
+    # Released names.
+    mark = to_start_mark
+
+    @classmethod
+    def of_run(
+        cls, options: Mapping[str, Any] | None, own_id: str | None, run: ExclusiveRun | None = None
+    ) -> Self | None:
+        return cls.from_options(options, own_id, run)
 
 
 @dataclass(frozen=True)
@@ -110,29 +117,32 @@ class Turn:
 
     ids: TurnIds | None
     is_unanswered: bool = False
-    """Whether the model has yet to reply to the user message. Only then may lost calls be put before it."""
+    """Whether the model has yet to reply to the user message."""
     texts: Callable[[], HistoryDigests | None] = lambda: None
     """Computes the text digests. Lazy, because it reads the entire history."""
+    get_digests = Alias[Callable[[], HistoryDigests | None]]("texts")
     has_restored_calls: bool = False
     """Whether lost calls have already been put back into the history after the user message."""
 
     @property
     def is_declared(self) -> bool:
-        """Whether the application supplied the ids."""
         return self.ids is not None and self.ids.is_declared
 
     @property
-    def run(self) -> ExclusiveRun | None:
-        """The run that serves the turn, if it is exclusive."""
-        return None if self.ids is None else self.ids.run
+    def exclusive_run(self) -> ExclusiveRun | None:
+        return None if self.ids is None else self.ids.exclusive_run
 
-    def to_fields(self, conversation: str) -> dict[str, Any]:
+    def to_call_metadata(self, conversation: str) -> dict[str, Any]:
         """Return what to log with each call: the turn's id and, unless declared, digests of the user message."""
         turn_id = None if self.ids is None else hash_turn_id(conversation, self.ids.turn)
-        fields = build_turn_metadata(turn_id, is_declared=self.is_declared)
-        if not self.is_declared and (history_digests := self.texts()):
-            fields |= history_digests.trim_to_base().with_salt(conversation).to_fields()
-        return fields
+        metadata = build_turn_metadata(turn_id, is_declared=self.is_declared)
+        if not self.is_declared and (digests := self.get_digests()):
+            metadata |= digests.without_older_turns().with_salt(conversation).to_call_metadata()
+        return metadata
+
+    # Released names.
+    run = exclusive_run
+    to_fields = to_call_metadata
 
 
 def identify_turn(
@@ -157,9 +167,9 @@ def find_current_turn(
     later_kinds = set[MessageKind]()
     for message in reversed(messages):
         if message.kind is MessageKind.USER:
-            get_text_turn = cache(partial(hash_history, messages, content))
+            get_digests = cache(partial(hash_history, messages, content))
             is_unanswered = MessageKind.MODEL not in later_kinds
-            return Turn(ids, is_unanswered, get_text_turn, has_restored_calls=MessageKind.RESTORED in later_kinds)
+            return Turn(ids, is_unanswered, get_digests, has_restored_calls=MessageKind.RESTORED in later_kinds)
         later_kinds.add(message.kind)
     # There may be no user message if the provider stores the history. Only declared ids work without its text.
     return Turn(ids) if ids is not None and ids.is_declared else None
