@@ -245,7 +245,7 @@ def _has_key_changed(tool: FencedTool, values: dict[str, Any], call_id: str, sto
         return call_id.startswith("step/")  # the id of a call that certainly had no key
     try:
         arguments = CallArguments(tool, values, stored_name)
-        return call_id not in list_key_call_ids(arguments, tool.key, former_names=[], call=None)
+        return call_id not in list_key_call_ids(arguments, tool.key, former_names=[], model_call=None)
     except UsageError:  # the key needs a value that the log does not have
         return False
 

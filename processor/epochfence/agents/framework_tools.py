@@ -14,7 +14,7 @@ callback recognizes. Some frameworks raise a server's errors, and others return 
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -23,12 +23,7 @@ from typing import Any
 from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.undo_signature import check_callback
 from epochfence.clients.function_runner import call_function
-from epochfence.errors import UsageError
 from epochfence.system.annotations import wraps
-from epochfence.system.usage_hints import suggest_name
-
-FENCED_NAME_KEY = "epochfence_tool"
-"""The metadata key under which a tool in a Pydantic AI toolset carries its name in the log."""
 
 Send = Callable[[dict[str, Any]], Awaitable[Any]]
 
@@ -55,56 +50,53 @@ class ToolReportedError(Exception):
 
 
 @dataclass(frozen=True)
-class AdkInterrupt:
-    """Marks an ADK result that requests user input or reports the user's denial. The tool had no effect."""
-
-    result: Any
-
-
-@dataclass(frozen=True)
 class WrapOptions:
-    """The options passed to `fenced` (`declaration`), and the callback that builds a fenced wrapper (`wrap`)."""
+    """The options of `fenced(framework_tool, undo=…)`, ready to be applied to the function behind that tool."""
 
-    declaration: FencedTool
+    template: FencedTool
+    """Holds the options. Its `function` is still the framework's tool object."""
     wrap: Callable[[FencedTool], Any]
+    """Builds the wrapper that logs each call, as the `@fenced` decorator does."""
     original_lookup: Callable[..., object] | None = None
     """The user's `lookup`, if `with_lookup_converter` has wrapped it. Kept to validate its signature."""
 
-    def fence(self, function: Callable[..., Any]) -> Any:
-        no_effect = (*self.declaration.no_effect, ToolRefusedError)
-        # The copy must not share the mutable `fences` and `warned`.
-        tool = replace(self.declaration, function=function, no_effect=no_effect, fences=[], warned=set())
+    def apply(self, function: Callable[..., Any]) -> Any:
+        """Return `function` as if decorated with `@fenced` and these options."""
+        no_effect = (*self.template.no_effect, ToolRefusedError)  # the errors that need no undo
+        # Do not share the template's mutable state: where it is registered, and which warnings it has logged.
+        tool = replace(self.template, function=function, no_effect=no_effect, fences=[], warned=set())
         check_callback(tool, "lookup", self.original_lookup)
         return self.wrap(tool)
 
     def with_lookup_converter(self, convert: Callable[[Any], Any]) -> "WrapOptions":
         """Return a copy whose `lookup`, which recovers a lost result from the backend, returns the tool's type."""
-        original_lookup = self.declaration.lookup
+        original_lookup = self.template.lookup
         if original_lookup is None:
             return self
 
-        async def lookup(call: Undo) -> Any:
+        async def lookup(call: Undo) -> Any:  # lookups get the same description of the call as undo callbacks
             value = await call_function(original_lookup, call)
             if value is None:
                 return None
-            self.declaration.validate_lookup_result(value)  # `convert` would hide an ambiguous value such as []
+            # Reject [], which could mean "not found" or an empty result, before `convert` hides it.
+            self.template.validate_lookup_result(value)
             return convert(value)
 
-        return replace(self, declaration=replace(self.declaration, lookup=lookup), original_lookup=original_lookup)
+        return replace(self, template=replace(self.template, lookup=lookup), original_lookup=original_lookup)
 
 
 def list_class_names(obj: object) -> list[tuple[str, str]]:
     return [(cls.__module__.partition(".")[0], cls.__name__) for cls in type(obj).__mro__]
 
 
-def _is_refusal(result: Any, declaration: FencedTool) -> bool:
-    return declaration.refused is not None and bool(declaration.refused(result))
+def _is_refusal(result: Any, tool: FencedTool) -> bool:
+    return tool.refused is not None and bool(tool.refused(result))
 
 
-def raise_unless_refused(error_result: Any, declaration: FencedTool) -> None:
+def raise_unless_refused(error_result: Any, tool: FencedTool) -> None:
     """Raise for a server error that the framework returned as a normal value, so it is not logged as a success."""
     # A refusal is returned as it is. `ToolInvocation` applies `refused` again, and logs it as a definite failure.
-    if not _is_refusal(error_result, declaration):
+    if not _is_refusal(error_result, tool):
         raise ToolReportedError(_read_error_text(error_result))
 
 
@@ -123,7 +115,7 @@ def _detect_refusals(options: WrapOptions) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if _is_error_response(error) and _is_refusal(str(error), options.declaration):
+        if _is_error_response(error) and _is_refusal(str(error), options.template):
             raise ToolRefusedError(str(error)) from error
         raise
 
@@ -149,7 +141,7 @@ def fence_function(function: Callable[..., Any], name: str, options: WrapOptions
     is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
     renamed = wraps(function)(async_wrapper if is_async else sync_wrapper)
     renamed.__name__ = name
-    return options.fence(renamed)
+    return options.apply(renamed)
 
 
 def make_fenced_stub(name: str, options: WrapOptions, returns: type | None = None) -> Callable[..., Awaitable[Any]]:
@@ -163,7 +155,7 @@ def make_fenced_stub(name: str, options: WrapOptions, returns: type | None = Non
     stub.__qualname__ = "_fenced_request.<locals>.request"
     if returns is not None:
         stub.__annotations__["return"] = returns
-    return options.fence(stub)
+    return options.apply(stub)
 
 
 async def call_fenced_stub(stub: Callable[..., Awaitable[Any]], arguments: dict[str, Any], send: Send) -> Any:
@@ -173,8 +165,3 @@ async def call_fenced_stub(stub: Callable[..., Awaitable[Any]], arguments: dict[
         return await stub(**arguments)
     finally:
         _SEND.reset(token)
-
-
-def build_unknown_tool_error(name: str, available: Iterable[str]) -> UsageError:
-    """Build the error for a name missing from a toolset. Ignoring a typo would leave the real tool unfenced."""
-    return UsageError(f"fenced(name={name!r}) names no tool of its toolset. {suggest_name(name, available)}")

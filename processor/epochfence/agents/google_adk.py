@@ -32,7 +32,6 @@ from typing import Any
 from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import CallIdentity, current_model_call
 from epochfence.agents.adapter_hints import warn_if_not_fence
-from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.adk_events import (
     FOR_OTHER_AGENTS_KEY,
@@ -59,9 +58,9 @@ from epochfence.agents.restoring import BOOKMARK, History, Restore
 from epochfence.agents.scope.call_sites import create_model_tool_call
 from epochfence.agents.tool_copies import route_adk_tool
 from epochfence.agents.tool_options import find_fenced_tool
+from epochfence.agents.toolset_support import AdkInterrupt, build_unknown_tool_error
 from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.errors import extra
-from epochfence.system.attribute_alias import replace_fields
 from epochfence.system.usage_hints import explain_arguments
 
 with extra("google-adk"):
@@ -132,7 +131,7 @@ class FencePlugin(BasePlugin):
         if not unanswered:
             return
         tools = {tool.name: tool for tool in await agent.canonical_tools(context)}
-        history = replace_fields(_build_history(context.session, events, context, tools), unanswered_calls=unanswered)
+        history = replace(_build_history(context.session, events, context, tools), unanswered=unanswered)
         additions = await restoring.fetch_additions(self._fence, history)
         logged_calls = additions.recovered_results
         if not logged_calls:

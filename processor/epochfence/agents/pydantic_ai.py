@@ -41,7 +41,7 @@ from epochfence.agents import restoring
 from epochfence.agents.adapter import MissedCall
 from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
-from epochfence.agents.framework_tools import FENCED_NAME_KEY, build_unknown_tool_error, call_fenced_stub
+from epochfence.agents.framework_tools import call_fenced_stub
 from epochfence.agents.history import matching, recorded_result
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.model_messages import NotDone
@@ -75,11 +75,11 @@ from epochfence.agents.identity.pydantic_ai_identity import build_identity, lega
 from epochfence.agents.restoring import BOOKMARK, History, HistoryAdditions, Restore
 from epochfence.agents.scope.call_sites import create_model_tool_call
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
+from epochfence.agents.toolset_support import FENCED_NAME_KEY, build_unknown_tool_error
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.clients.misuse import require_attribute
 from epochfence.errors import extra
-from epochfence.system.attribute_alias import replace_fields
 from epochfence.system.usage_hints import explain_arguments
 
 with extra("pydantic-ai"):
@@ -228,9 +228,7 @@ class FenceCapability(AbstractCapability[Any]):
         history = build_history(ctx.conversation_id, ctx.messages, tools, self._get_turn_ids(ctx))
         is_first_request_of_run = ctx.messages[find_last_response_index(ctx.messages)].run_id != ctx.run_id
         if is_first_request_of_run:
-            return replace_fields(
-                history, get_unverified_results=partial(list_results, ctx.messages), is_first_request=True
-            )
+            return replace(history, answers_to=partial(list_results, ctx.messages), begins_run=True)
         return history
 
     async def _add_calls_and_notice(

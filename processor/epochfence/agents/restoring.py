@@ -43,7 +43,7 @@ from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.relations import TRANSACTION
-from epochfence.system.attribute_alias import Alias, replace_fields
+from epochfence.system.attribute_alias import Alias
 
 log = Logger()
 
@@ -448,7 +448,7 @@ class _AdditionsBuilder:
         if call.is_from_earlier_turn:
             new_id = restored_ids.to_earlier_turn_id(new_id)
         self._used_ids.add(new_id)
-        self._additions.calls.append(replace_fields(call, tool_call_id=new_id, notice=notice))
+        self._additions.calls.append(replace(call, tool_call_id=new_id, note=notice))
         if call.has_other_result:  # the history now has this call twice, so a notice links the two
             self._lines.append(_NoticeLine(notice, existing_id))
         elif call.is_from_earlier_turn:  # it goes before the user's message, where trimming may drop it
@@ -478,7 +478,7 @@ def _repeat_for_resent_message(
         if restore == "calls" and _is_callable_by_model(history, call):
             ids = (restored_ids.make_restored_id(f"copy {number} of {call.call_id}") for number in count())
             new_id = next(candidate for candidate in ids if candidate not in history.tool_call_ids)
-            copies.append(replace_fields(call, tool_call_id=new_id, notice=lines[-1], has_other_result=True))
+            copies.append(replace(call, tool_call_id=new_id, note=lines[-1], is_closed=True))
     return replace(additions, calls=[*copies, *additions.calls]).with_notice_lines(lines)
 
 

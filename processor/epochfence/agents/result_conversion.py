@@ -28,8 +28,8 @@ from epochfence.agents.history.model_messages import (
     build_no_effect_error,
     build_result_lost_error,
 )
-from epochfence.agents.identity.call_identity import get_call_fingerprint, warn_key_conflict
 from epochfence.agents.identity.changed_tools import ToolChangedError
+from epochfence.agents.identity.repeat_checks import get_call_fingerprint, warn_key_conflict
 from epochfence.agents.scope.call_sites import ModelToolCall
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
 from epochfence.agents.tool_errors.stored_errors import format_error_for_model, format_refusal
@@ -85,7 +85,7 @@ class ResultConverter:
         self._is_direct = is_direct
         self._declared_error: BaseException | None = None
         """The failure's cause, if the tool's `no_effect` option declares it harmless. Saved for `to_caller_error`."""
-        self.not_done: NotDone | None = None
+        self.error_for_model: NotDone | None = None
         """The error raised here or by `FencedCall`. Saved to be raised again if the agent framework swallows it."""
 
     def get_result(self, call_result: CallResult) -> Any:
@@ -108,8 +108,8 @@ class ResultConverter:
             raise self._invocation.error
 
         cause = self._record_failure_cause(call_result, stored)
-        self.not_done = self.build_failure(call_result, cause)
-        raise self.not_done from cause
+        self.error_for_model = self.build_failure(call_result, cause)
+        raise self.error_for_model from cause
 
     def get_sync_result(self, call_result: CallResult) -> Any:
         """Like `get_result`, but return a coroutine if the sync tool returned one, since its caller will await it."""
@@ -182,8 +182,8 @@ class ResultConverter:
         for a failure, so it gets AnswerNotStoredError instead.
         """
         if self._is_direct or isinstance(call_result.outcome, Failed):
-            self.not_done = self.build_failure(call_result, cause=None)
-            raise self.not_done
+            self.error_for_model = self.build_failure(call_result, cause=None)
+            raise self.error_for_model
         message = f"{self._tool.name} has succeeded ({call_result.outcome.call_id}), and did not run again"
         raise AnswerNotStoredError(f"{message}. Its answer is not in the log, because {reason}")
 

@@ -20,6 +20,7 @@ provider rejects the replayed calls in step 3, `fall_back_to_notice` turns them 
 """
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from itertools import takewhile
 from operator import is_
 from typing import Any
@@ -46,7 +47,6 @@ from epochfence.agents.history.turns import TurnIds
 from epochfence.agents.restoring import History, HistoryAdditions
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.errors import extra
-from epochfence.system.attribute_alias import replace_fields
 from epochfence.system.bounded_dict import BoundedDict
 
 with extra("langchain"):
@@ -107,9 +107,9 @@ class ModelNodeRun:
         if has_model_replied:
             # An unverified result may be a user's refusal to approve a call. Asking for approval ends a graph
             # run and the user's response starts a new one, so no refusal can appear in the middle of a run.
-            return replace_fields(history, unverified_result_ids=(), is_first_request=False)
+            return replace(history, bypassed=(), begins_run=False)
         follows_replay = bool(self._filter_since_last_reply(_REPLAYED_FROM_THIS_TURN))
-        return replace_fields(history, is_first_request=not follows_replay)
+        return replace(history, begins_run=not follows_replay)
 
     def _choose_bookmark(self, state: Any, *, has_model_replied: bool) -> str | None:
         """Return the log position that the history reflects, or None to use the one saved on its last model reply.

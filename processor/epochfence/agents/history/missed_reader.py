@@ -18,7 +18,7 @@ Sub-agents, and applications without an adapter (`read_for_application`), need o
 
 from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
 
@@ -49,7 +49,6 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Kept
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.request_metadata import RequestView
-from epochfence.system.attribute_alias import replace_fields
 
 _Entries = Sequence[LedgerRecord[ledgers.ConversationEntry]]
 
@@ -159,9 +158,7 @@ class MissedCallsReader:
         missed = _mark_earlier_and_overridden(missed, {logged.call.call_id for logged in earlier}, overridden_ids)
         if is_first_request and _may_be_fresh_retry(turn):
             attempted_ids = await turn_log.fetch_earlier_attempt_ids(head)
-            return replace_fields(
-                missed, earlier_attempt_calls=await self._fetch_successes(conversation, attempted_ids)
-            )
+            return replace(missed, of_earlier_tries=await self._fetch_successes(conversation, attempted_ids))
         return missed
 
     async def _fetch_stopped_ids(
@@ -298,13 +295,10 @@ def _get_root_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
 
 def _mark_earlier_and_overridden(missed: Missed, earlier: Container[str], overridden: Container[str]) -> Missed:
     def flag(call: MissedCall) -> MissedCall:
-        return replace_fields(
-            call, is_from_earlier_turn=call.call_id in earlier, has_other_result=call.call_id in overridden
-        )
+        return replace(call, is_earlier=call.call_id in earlier, is_closed=call.call_id in overridden)
 
     # `news` are one-line updates on calls. `answered` is set if a call that the model saw pending has succeeded.
     updates = [
-        replace_fields(update, succeeded_call=update.succeeded_call and flag(update.succeeded_call))
-        for update in missed.updates
+        replace(update, answered=update.succeeded_call and flag(update.succeeded_call)) for update in missed.updates
     ]
-    return replace_fields(missed, calls=list(map(flag, missed.calls)), updates=updates)
+    return replace(missed, calls=list(map(flag, missed.calls)), news=updates)

@@ -35,7 +35,6 @@ from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.errors import extra
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import HistoryAddition
-from epochfence.system.attribute_alias import replace_fields
 from epochfence.system.bounded_dict import BoundedDict
 
 with extra("openai-agents"):
@@ -142,7 +141,7 @@ class RequestRestorer:
         tools = {tool.name for tool in self._data.agent.tools}
         history = build_history(self._conversation, unchecked.bookmark, unchecked.stored_items, full_input, tools)
         history = self._mark_possible_denials(history, unchecked, invoked)
-        history = replace_fields(history, turn=self.turn, inserts_earlier_calls=True, is_first_request=not is_same_turn)
+        history = replace(history, turn=self.turn, inserts_earlier_calls=True, begins_run=not is_same_turn)
         # Calls that a handoff removed on purpose come back only as a notice.
         missing = await restoring.fetch_additions(
             self._fence, history, "notes" if kind is _InputKind.HANDED_OFF else restore
@@ -193,7 +192,7 @@ class RequestRestorer:
             items = self._items if tool_call_id in maybe_denied_ids else unchecked.stored_items
             return _get_results(items, tool_call_id)
 
-        return replace_fields(history, get_unverified_results=get_results, unverified_result_ids=maybe_denied_ids)
+        return replace(history, answers_to=get_results, bypassed=maybe_denied_ids)
 
     def _arrange_for_provider(self, items: list[Item]) -> list[Item]:
         # Without a session, the matching calls may be stored by the provider.

@@ -18,11 +18,10 @@ Before each model request, the framework's adapter calls `arrange_messages`:
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Generic
 
 from epochfence.agents.history.rules import CLOSING, OPENING, Item, Message, MessageKind, RequestedCall
-from epochfence.system.attribute_alias import replace_fields
 
 
 @dataclass
@@ -220,5 +219,5 @@ def _attach_notices(body: list[Message[Item]], notices: list[Message[Item]]) -> 
     if not notices or not candidates:
         return [*body, *notices]
     index = candidates[-1]
-    target = replace_fields(body[index], notice="\n".join(notice.notice for notice in notices))
+    target = replace(body[index], note="\n".join(notice.notice for notice in notices))
     return [*body[:index], target, *body[index + 1 :]]

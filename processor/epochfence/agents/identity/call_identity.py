@@ -11,39 +11,28 @@ A deploy between the crash and the retry may rename the tool, change its paramet
 So an identity also lists the ids that the call may have had before, and a `CallMatcher` recognizes its old arguments.
 """
 
-import sys
-import warnings
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 from epochfence.agents.adapter_hints import suggest_adapter
-from epochfence.agents.history.model_messages import KeyConflictWarning, RepeatedCallWarning
 from epochfence.agents.identity.changed_tools import CallMatcher
-from epochfence.agents.identity.instance_tags import get_identifying_attributes, is_digest_tag
-from epochfence.agents.identity.key_text import format_key, list_former_key_texts
-from epochfence.agents.legacy.identities import is_older_than_0_4_0, list_legacy_key_texts
+from epochfence.agents.identity.key_ids import derive_key_ids
+from epochfence.agents.identity.repeat_checks import check_repeat_in_step, get_call_fingerprint
+from epochfence.agents.legacy.identities import is_older_than_0_4_0
 from epochfence.agents.scope.call_numbering import CallNumbering
 from epochfence.agents.scope.call_sites import ModelToolCall
 from epochfence.agents.scope.current_site import IS_IN_UNDO
 from epochfence.agents.scope.site import CallSite
-from epochfence.agents.tool_options import UNSET, ArgumentsCallback, FenceInterface
+from epochfence.agents.tool_options import ArgumentsCallback, FenceInterface
 from epochfence.agents.values.arguments import CallArguments, CallbackArguments
-from epochfence.agents.values.stored_arguments import INSTANCE_KEY
 from epochfence.calls import Identity, Key
 from epochfence.calls.identity import StepIdentity
-from epochfence.calls.key_conflicts import KeyConflict
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError
 
 
 class NoKeyError(UsageError):
     """The tool's `key` function could not derive a key from the arguments."""
-
-
-class _KeyIds(NamedTuple):
-    current: str
-    former: list[str]
-    before_0_4_0: list[str]  # kept apart, because a newer call with such an id has a different key
 
 
 def resolve_identity(
@@ -61,6 +50,7 @@ def resolve_identity(
             f"{tool.name} is fenced, and an undo must not call it, because each run of an undo must reach the "
             "backend. Move its work into a function without @fenced, and call that from both"
         )
+    # `lacks_tool` recognizes logged calls of tools that no longer exist, which may be this tool before a rename.
     matcher = CallMatcher(arguments, [fence.qualify_name(name) for name in tool.former_names], fence.lacks_tool)
     try:
         if site is None:
@@ -78,18 +68,14 @@ def resolve_identity(
         ) from None
 
 
-def get_call_fingerprint(arguments: CallArguments) -> str:
-    return f"{arguments.tool.name} {arguments.fingerprint}"
-
-
 def _identify_by_model_call(
     arguments: CallArguments, site: CallSite, model_call: ModelToolCall, matcher: CallMatcher
 ) -> Identity:
     # If an enclosing tool was undone and runs again, its calls must run again too. A salt then gives them new ids.
     call_id = site.apply_salt(model_call.identity()).call_id
-    former_ids = []
+    earlier_ids = []
     if model_call.legacy_identities is not None and not site.salt:
-        former_ids = [identity.call_id for identity in model_call.legacy_identities()]
+        earlier_ids = [identity.call_id for identity in model_call.legacy_identities()]
     changed_id = None  # the fallback if `call_id` exists with other arguments; without one, that is an error
     if not model_call.rejects_changed_arguments:
         changed_id = call_ids.for_business_key("changed", call_id, arguments.name_in_log, arguments.digest)
@@ -97,46 +83,18 @@ def _identify_by_model_call(
         call_id,
         is_same=matcher.is_same,
         changed_id=changed_id,
-        earlier=former_ids,
-        doubt_about=matcher.get_ambiguity_error,
+        earlier=earlier_ids,
+        doubt_about=matcher.get_ambiguity_error,  # fail if a logged call may or may not be this one
     )
 
 
 def _identify_by_step(
-    fence: FenceInterface, arguments: CallArguments, step: CallNumbering, matcher: CallMatcher
+    fence: FenceInterface, arguments: CallArguments, numbering: CallNumbering, matcher: CallMatcher
 ) -> Identity:
-    numbered_ids = step.get_slots(fence)
+    slots = numbering.get_slots(fence)  # the step's sequence of call_ids
     fingerprint = get_call_fingerprint(arguments)
-    if step.deduplicate and arguments.instance is not UNSET:  # a method call; `instance` is its `self`
-        first_instance = step.instance_by_fingerprint.setdefault(fingerprint, arguments.instance)
-        _require_same_instance(arguments, first_instance)
-    if fingerprint in step.returned_fingerprints:
-        warnings.warn(
-            f"{arguments.tool.name} was called a second time with equal arguments in one step. It gets the first "
-            'result, and does not run. Write fence.step(…, repeats="new") if each call is meant to run',
-            RepeatedCallWarning,
-            stacklevel=_find_user_stacklevel(),
-        )
-    return StepIdentity(numbered_ids, fingerprint, matcher.is_same, matcher.get_ambiguity_error)
-
-
-def _require_same_instance(arguments: CallArguments, first: object) -> None:
-    """Raise UsageError if `bob.charge(5)` may be mistaken for a repeat of `alice.charge(5)`, and so never run."""
-    if first is arguments.instance:
-        return
-    has_no_id = is_digest_tag(arguments.stored.digests.get(INSTANCE_KEY))
-    may_differ = has_no_id or get_identifying_attributes(first) != get_identifying_attributes(arguments.instance)
-    if may_differ and (first == arguments.instance) is not True:
-        raise UsageError("another object made an identical call in this step. Give each object a unique attribute `id`")
-
-
-def _find_user_stacklevel() -> int:
-    frame = sys._getframe(1)
-    level = 1
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("epochfence."):
-        frame = frame.f_back
-        level += 1
-    return level
+    check_repeat_in_step(arguments, fingerprint, numbering)
+    return StepIdentity(slots, fingerprint, matcher.is_same, matcher.get_ambiguity_error)
 
 
 def _identify_by_key(
@@ -147,58 +105,32 @@ def _identify_by_key(
     model_call: ModelToolCall | None,
 ) -> Key:
     former_names = [fence.qualify_name(name) for name in arguments.tool.former_names]
-    ids = _derive_key_ids(arguments, key_function, former_names, model_call)
-    step = ""
+    keys = _compute_keys(arguments, key_function, model_call)
+    ids = derive_key_ids(keys, arguments, key_function, former_names, model_call)
+    step_name = ""  # logged with the call, but not part of its id
     if site is not None and model_call is None:
-        with suppress(UsageError):
-            numbered_ids = site.numbering.get_slots(fence)
-            numbered_ids.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
-            step = numbered_ids.name
+        with suppress(UsageError):  # a keyed call does not need its step to have an identity
+            slots = site.numbering.get_slots(fence)
+            slots.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
+            step_name = slots.name
     return Key(
         ids.current,
-        earlier=ids.former,
-        step=step,
-        legacy=ids.before_0_4_0,
+        earlier=ids.earlier,
+        step=step_name,
+        legacy=ids.legacy,
         is_legacy=is_older_than_0_4_0,
         differences=CallMatcher(arguments, former_names, fence.lacks_tool).find_differing_parameters,
         refuses_conflicts=model_call is not None,  # a model never gets the outcome of a call with other arguments
     )
 
 
-def warn_key_conflict(tool: str, conflict: KeyConflict) -> None:
-    """Warn that the caller gets the outcome of an earlier call with the same key but different arguments."""
-    conflict.log_warning(tool)
-    text = f"{tool}: {conflict} The earlier call is {conflict.call_id}"
-    warnings.warn(text, KeyConflictWarning, stacklevel=_find_user_stacklevel())
-
-
 def list_key_call_ids(
-    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], call: ModelToolCall | None
+    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], model_call: ModelToolCall | None
 ) -> list[str]:
     """Return a keyed call's call_id, followed by the ids it may have had before a deploy. Raises NoKeyError."""
-    ids = _derive_key_ids(arguments, key_function, former_names, call)
-    return [ids.current, *ids.former, *ids.before_0_4_0]
-
-
-def _derive_key_ids(
-    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], model_call: ModelToolCall | None
-) -> _KeyIds:
-    """An id is derived from the tool's name and the key's text, so combine every name with every past spelling."""
-    secrets = arguments.hidden_texts
     keys = _compute_keys(arguments, key_function, model_call)
-    key = keys[0]
-    ids = []
-    legacy_ids = []
-    for name in (arguments.name_in_log, *former_names):
-        text = format_key(key, name, secrets)
-        # A field that has its default value may be new, so also try the key without it.
-        texts = [text, *list_former_key_texts(key, name, secrets, _list_defaulted_parameters(arguments, key))]
-        texts += _legacy_raw_key_texts(arguments, key_function, model_call, name)
-        ids += [call_ids.for_business_key(name, variant) for variant in texts]
-        legacy_texts = list_legacy_key_texts(arguments, keys, name, text)
-        legacy_ids += [call_ids.for_business_key(name, variant) for variant in legacy_texts if variant not in texts]
-    current, *former = dict.fromkeys(ids)
-    return _KeyIds(current, former, before_0_4_0=list(dict.fromkeys(legacy_ids)))
+    ids = derive_key_ids(keys, arguments, key_function, former_names, model_call)
+    return [ids.current, *ids.earlier, *ids.legacy]
 
 
 def _compute_keys(
@@ -207,7 +139,7 @@ def _compute_keys(
     """Return the current key, then those for the arguments as older releases passed them. Raises NoKeyError."""
     keys = []
     cause = None
-    for values in (arguments.values, *_legacy_argument_layouts(arguments, model_call)):
+    for values in (arguments.values, *_list_legacy_arguments(arguments, model_call)):
         try:
             key = key_function(values)
         except Exception as error:  # noqa: BLE001 - a model's arguments may break the user's function
@@ -224,25 +156,8 @@ def _compute_keys(
     return keys
 
 
-def _list_defaulted_parameters(arguments: CallArguments, key: Any) -> list[str]:
-    is_keyed_by_all_arguments = key is arguments.values
-    if not is_keyed_by_all_arguments:
-        return []
-    return [name for name, default in arguments.tool.defaults.items() if (arguments.values[name] == default) is True]
-
-
-def _legacy_raw_key_texts(
-    arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelToolCall | None, name: str
-) -> list[str]:
-    """An older release derived the key from the model's raw arguments."""
-    if model_call is not None and model_call.was_unconverted:
-        with suppress(Exception):  # the key function may need the converted values
-            raw_values = CallbackArguments({**arguments.values, **(model_call.arguments or {})}, arguments.instance)
-            return [format_key(key_function(raw_values), name, arguments.hidden_texts)]
-    return []
-
-
-def _legacy_argument_layouts(arguments: CallArguments, model_call: ModelToolCall | None) -> list[dict[str, Any]]:
+def _list_legacy_arguments(arguments: CallArguments, model_call: ModelToolCall | None) -> list[dict[str, Any]]:
+    """Return the arguments as older releases passed them to `key=`."""
     layouts: list[dict[str, Any]] = []
     if arguments.tool.parameters.kwargs_name is not None:
         layouts.append(CallbackArguments(arguments.tool.with_defaults(arguments.passed), arguments.instance))

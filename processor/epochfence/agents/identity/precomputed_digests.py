@@ -81,5 +81,5 @@ def _dry_run(tool: FencedTool, name_in_log: str, arguments: dict[str, Any], site
         model_arguments = None if call is None else call.arguments
         call_arguments = CallArguments(tool, values, name_in_log, instance=instance, model_arguments=model_arguments)
         if tool.key is not None:
-            list_key_call_ids(call_arguments, tool.key, former_names=[], call=call)
+            list_key_call_ids(call_arguments, tool.key, former_names=[], model_call=call)
     return needed

@@ -93,13 +93,13 @@ class BlockExtent:
     """The extent of a `with` statement running in `frame`.
 
     With `covers_consumer`, a generator's consumer counts as inside. That holds for every step, for compatibility, and
-    for a transaction if the application passed `covers_reader=True` (`is_declared`).
+    for a transaction if the application passed `covers_reader=True` (`is_opt_in`).
     """
 
-    def __init__(self, frame: FrameType, *, covers_consumer: bool, is_declared: bool = False) -> None:
+    def __init__(self, frame: FrameType, *, covers_consumer: bool, is_opt_in: bool = False) -> None:
         self.generator = frame if frame.f_code.co_flags & _GENERATOR_FLAGS else None
         self._covers_consumer = covers_consumer
-        self.is_declared = is_declared
+        self.is_opt_in = is_opt_in
         self.is_committed = False  # set by a transaction when it commits
         self._opener: object = _get_task_or_thread()
         self._has_ended = False

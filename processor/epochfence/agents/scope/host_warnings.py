@@ -33,8 +33,8 @@ COVERS_READER_HINT = (
 )
 
 
-class UndeclaredScope:
-    """A transaction in a generator that did not say whether the consumer's calls belong to it, so they do not.
+class ConsumerCallCounter:
+    """Counts the calls that a generator's transaction leaves out because `covers_reader` was not specified.
 
     The transaction creates it on entry, in the context that the consumer shares, and clears `is_open` on exit.
     """
@@ -43,11 +43,11 @@ class UndeclaredScope:
         self.call_id = call_id
         self.is_open = True
         self.consumer_calls: Counter[str] = Counter()
-        still_open = [scope for scope in _UNDECLARED_SCOPES.get() if scope.is_open]
-        _UNDECLARED_SCOPES.set((*still_open, self))
+        still_open = [counter for counter in _CONSUMER_COUNTERS.get() if counter.is_open]
+        _CONSUMER_COUNTERS.set((*still_open, self))
 
 
-_UNDECLARED_SCOPES: ContextVar[tuple[UndeclaredScope, ...]] = ContextVar("epochfence_undeclared_scopes", default=())
+_CONSUMER_COUNTERS: ContextVar[tuple[ConsumerCallCounter, ...]] = ContextVar("epochfence_undeclared_scopes", default=())
 
 
 def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, site: CallSite | None) -> None:
@@ -60,7 +60,7 @@ def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, site: CallS
     # The opposite case: the call has joined a paused generator's block, but may be the consumer's. That happens in a
     # step, and in a transaction if the call comes from a task that cannot be traced to the consumer.
     extent, _ = site.blocks[-1] if site.blocks else (None, None)
-    if extent is not None and not extent.is_declared and extent.is_suspended_at_yield():
+    if extent is not None and not extent.is_opt_in and extent.is_suspended_at_yield():
         tool.warn_once(
             "this tool is called while a generator waits within a step or a transaction. The call joins that block",
             what_to_do="if the generator's consumer makes the call, open a fence.step there before starting a task",
@@ -85,10 +85,10 @@ def _warn_if_context_was_lost(bridge: RuntimeBridge, tool: FencedTool) -> None:
 
 def _warn_if_consumer_is_left_out(tool: FencedTool, site: CallSite | None) -> None:
     """The generator's own calls have its transaction as an ancestor. Others in this context are the consumer's."""
-    for scope in _UNDECLARED_SCOPES.get():
+    for counter in _CONSUMER_COUNTERS.get():
         parent_runs = () if site is None or site.parent_execution is None else site.parent_execution.chain
-        if scope.is_open and all(run.call_id != scope.call_id for run in parent_runs):
-            scope.consumer_calls[tool.name] += 1
+        if counter.is_open and all(run.call_id != counter.call_id for run in parent_runs):
+            counter.consumer_calls[tool.name] += 1
             tool.warn_once(
                 "the reader of a generator calls this tool. The call is not undone with the generator's transaction",
                 what_to_do=COVERS_READER_HINT,

@@ -23,7 +23,7 @@ class EnclosedCall(Protocol):
         """Whether the caller has stopped waiting for the result."""
 
     @property
-    def not_done(self) -> NotDone | None:
+    def error_for_model(self) -> NotDone | None:
         """The error with which the call ended, if any."""
 
     async def roll_back(self) -> NotDone | None:
@@ -63,7 +63,9 @@ def find_undelivered_calls(model_call: RunningModelCall, result: Any, error: Exc
     if not model_call.has_failed:
         return [call for call in last_direct if call.is_abandoned]  # the framework stopped waiting for it
     unfinished = [call for call in model_call.fenced_calls if not call.is_direct and not call.has_ended]
-    return [call for call in (*last_direct, *unfinished) if call.not_done is None]  # the others have no result to lose
+    return [
+        call for call in (*last_direct, *unfinished) if call.error_for_model is None
+    ]  # the others have no result to lose
 
 
 def get_result_or_raise(
@@ -77,12 +79,12 @@ def get_result_or_raise(
     direct_calls = (call for call in model_call.fenced_calls if call.is_direct)
     last_call = next(reversed(list(direct_calls) or model_call.fenced_calls), None)
     model_call.fenced_calls = []  # breaks a reference cycle
-    if last_call is not None and last_call.not_done is not None:
+    if last_call is not None and last_call.error_for_model is not None:
         # The model must learn of a possible effect, even if the framework swallowed the error.
-        must_report = last_call.is_direct and not last_call.not_done.is_without_effect
-        caused_failure = last_call.is_direct or _is_caused_by(error, last_call.not_done) or error is None
+        must_report = last_call.is_direct and not last_call.error_for_model.is_without_effect
+        caused_failure = last_call.is_direct or _is_caused_by(error, last_call.error_for_model) or error is None
         if must_report or (model_call.has_failed and caused_failure):
-            raise last_call.not_done from last_call.not_done.__cause__
+            raise last_call.error_for_model from last_call.error_for_model.__cause__
     if error is not None:
         raise error
     return unwrap_result(result)

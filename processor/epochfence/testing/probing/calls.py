@@ -19,7 +19,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from epochfence.agents.fenced_call import serialize_before
+from epochfence.agents.attempt_runner import serialize_before
 from epochfence.agents.identity.call_identity import list_key_call_ids
 from epochfence.agents.runtime_tools import to_runtime_tool
 from epochfence.agents.tool_options import UNSET, FencedTool
@@ -54,7 +54,7 @@ class ProbedCall(PassThroughFence):
         self._keyed_calls = keyed_calls
         self._keyed_call_id = ""
         if self.tool.key is not None:
-            self._keyed_call_id = list_key_call_ids(arguments, self.tool.key, former_names=[], call=None)[0]
+            self._keyed_call_id = list_key_call_ids(arguments, self.tool.key, former_names=[], model_call=None)[0]
         self._running_call = replace(DirectCall.new(self.tool), arguments=arguments.body, attempt=0)
         self._runtime_tool = to_runtime_tool(_with_detached_callbacks(self.tool), agent_prefix="")
         self._loop = asyncio.get_running_loop()

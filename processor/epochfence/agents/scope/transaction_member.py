@@ -1,0 +1,89 @@
+"""Add a tool call to its enclosing transaction, and tell the transaction if the caller stops waiting for it.
+
+A `with fence.transaction(…)` block may catch the timeout of a booking and go on. That booking must not commit with the
+block's other calls, since nobody got its result. The caller can leave in three ways:
+
+    wait_for(book(), 1)               the wait is cancelled                  the call is rolled back
+    wait_for(to_thread(book), 1)      the thread is not told, so we poll     the call is rolled back
+    asyncio.wait([task], timeout=1)   the task still gets the result         the transaction only warns
+"""
+
+from collections.abc import Callable
+from functools import partial
+
+from epochfence.agents.scope.awaiters import WaiterTracker, get_running_future, get_thread_future, is_waiter_cancelled
+from epochfence.calls.request import CallResult
+from epochfence.calls.runtime import CallRuntime, Started
+from epochfence.calls.transactions import NestedCall, Transaction
+from epochfence.clients.outcomes import Compensating
+
+
+class TransactionMember:
+    """One call in a transaction. Create it in the caller's task or thread, and call its methods on the fence's loop.
+
+    - `has_other_callers`: whether a duplicate request still awaits this call, which prevents the rollback.
+    - `may_be_repeated`: the model may request the call again, so defer the rollback until the block ends.
+    - `is_awaited_by_framework`: an agent framework receives the result, so do not track who awaits the calling task.
+    """
+
+    def __init__(
+        self,
+        transaction: Transaction,
+        has_other_callers: Callable[[], bool],
+        *,
+        may_be_repeated: bool,
+        is_awaited_by_framework: bool,
+    ) -> None:
+        self.transaction = transaction
+        self._has_other_callers = has_other_callers
+        self._may_be_repeated = may_be_repeated
+        self._call: NestedCall | None = None  # set by `join`, and cleared when the caller leaves
+        self._thread_future = get_thread_future()  # None unless the caller is in a thread pool
+        self.tracker = None if is_awaited_by_framework else _create_tracker(transaction)
+
+    def join(self, tool_name: str, runtime: CallRuntime, started: Started) -> None:
+        self._call = NestedCall(tool_name, started.task, partial(_roll_back, runtime, started))
+        self.transaction.add(self._call)
+        if self._thread_future is not None:
+            self.transaction.checks_of_callers.add(self._poll_calling_thread)
+
+    def on_wait_ended(self, *, was_interrupted: bool) -> None:
+        if was_interrupted:
+            self._request_rollback()
+        if self._call is not None and self.tracker is not None and self.tracker.has_lost_waiter():
+            self._call.is_left_running = True  # the `asyncio.wait` case
+        self.transaction.checks_of_callers.discard(self._poll_calling_thread)
+        self._poll_calling_thread()
+
+    def on_caller_cancelled(self) -> None:
+        """Cover the race in which the wait ended normally, but the result had not yet reached the caller's loop."""
+        if self._call is not None and self._call.task.done():
+            self._request_rollback()
+
+    def _poll_calling_thread(self) -> None:
+        if self._thread_future is not None and is_waiter_cancelled(self._thread_future):
+            self._request_rollback()
+
+    def _request_rollback(self) -> None:
+        call = self._call
+        self._call = None
+        if call is not None and not self._has_other_callers():
+            self.transaction.abandon(call, may_be_repeated=self._may_be_repeated)
+
+
+def _create_tracker(transaction: Transaction) -> WaiterTracker | None:
+    """Track whether a transaction block is still waiting for a call that it made in another task or thread."""
+    caller_future = get_running_future()
+    if caller_future is None or caller_future is transaction.block_future:
+        return None
+    tracker = WaiterTracker(caller_future, transaction.block_future)
+    tracker.snapshot()
+    return tracker
+
+
+async def _roll_back(runtime: CallRuntime, started: Started) -> CallResult | None:
+    """Abort the call. Request its undo explicitly, or a tool that prefers forward recovery could still complete it."""
+    call_result = await runtime.abort_or_undo(started)
+    if call_result is not None and isinstance(call_result.outcome, Compensating):
+        await runtime.undo(call_result.outcome.call_id, wait=False)
+    return call_result
