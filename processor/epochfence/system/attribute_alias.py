@@ -9,8 +9,7 @@ every pickle. An alias lets the code that uses such a field call it what it is:
         parent = Alias[Run | None]("outer")
 """
 
-from dataclasses import replace
-from typing import Any, Generic, TypeVar, cast
+from typing import Generic, TypeVar, cast
 
 T = TypeVar("T")
 
@@ -27,16 +26,3 @@ class Alias(Generic[T]):
 
     def __set__(self, instance: object, value: T) -> None:
         setattr(instance, self._name, value)
-
-
-def resolve_aliases(cls: type, values: dict[str, Any]) -> dict[str, Any]:
-    """Return `values` with each key that is an `Alias` of `cls` replaced by the name of its field."""
-    return {
-        alias._name if isinstance(alias := getattr(cls, name, None), Alias) else name: value
-        for name, value in values.items()
-    }
-
-
-def replace_fields(instance: T, /, **changes: Any) -> T:
-    """Like `dataclasses.replace`, but also accepts aliases as keywords."""
-    return cast(T, replace(cast(Any, instance), **resolve_aliases(type(instance), changes)))
