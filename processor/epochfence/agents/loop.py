@@ -330,7 +330,7 @@ class ToolLoop:
             return f"{turn_hash} {kinds[last_user_index:].count(MessageKind.MODEL)}"
         texts = None if turn is None else turn.get_digests()
         # Without turn ids, a digest of the user's messages identifies the turn.
-        key = None if texts is None else texts.without_older_turns().with_salt(self._conversation).current.key
+        key = None if texts is None else texts.without_older_turns().with_salt(self._conversation).current.turn_digest
         return f"{key} {kinds.count(MessageKind.MODEL)}"
 
     # ---- after the final reply --------------------------------------------------------------------------------------

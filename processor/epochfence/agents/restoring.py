@@ -4,45 +4,47 @@ An agent books a seat and crashes before its messages are saved. Unless the call
 may book again. Likewise, it must learn that a booking which it sees has been undone. So a framework adapter:
 
 1. Calls `fetch_additions` before each model request. That reads the log from the history's *bookmark*, the position
-   up to which it is known to be current. `_build_additions` turns what was missed into tool calls and a text notice.
+   up to which it is known to be current. It returns the missed calls, and a *notice*: a text for the model.
 2. Adds those to the history, with the new bookmark.
 3. Calls `end_turn` after the model's final reply to a user message, which ends that *turn*.
 
 `rollback_to` does the reverse: when the user returns to an earlier message, it undoes the calls made since.
 
-A `call_id` names a call in the log, and a `tool_call_id` names it in the history.
+A `call_id` names a call in the log, and a `tool_call_id` names it in the history. The constructors keep their released
+keywords. An `Alias` below a field gives it the more descriptive name by which the code reads it.
 """
 
-import re
-from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import count
-from typing import Any, Literal, NamedTuple, get_args
+from typing import Any, Literal, get_args
 
 from epochfence.agents.fence import Fence
-from epochfence.agents.history import matching, notice_lines, restored_ids
 from epochfence.agents.history import rules as history_rules
-from epochfence.agents.history.missed_calls import Audience, ListedCall, Missed, MissedCall, PendingUpdate
+from epochfence.agents.history.additions_builder import AdditionsBuilder, is_same_call
+from epochfence.agents.history.later_calls import (
+    build_unknown_conversation_report,
+    fetch_calls_after,
+    find_last_retained_call,
+)
+from epochfence.agents.history.missed_calls import Missed, MissedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.overridden_results import ResultGetter
-from epochfence.agents.history.rewind_position import RetainedHistory
+from epochfence.agents.history.result_counts import ResultMatcher, count_results
+from epochfence.agents.history.retained_history import RetainedHistory
 from epochfence.agents.history.rewinding import fetch_end_bookmark
 from epochfence.agents.history.rules import Message, RequestedCall
 from epochfence.agents.history.turn_log import TurnLog
+from epochfence.agents.history.turn_reader import HistoryResults, TurnReader
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.recall import RECALL_TOOL_NAME
 from epochfence.agents.scope.accessors import current_model_call
-from epochfence.calls.call_states import parse_call_kind
-from epochfence.calls.conversation_calls import fetch_call_ids_before
-from epochfence.calls.rollback import NotUndone, UnknownConversationError
+from epochfence.calls.rollback import UnknownConversationError
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.system.attribute_alias import Alias
 
 log = Logger()
@@ -53,15 +55,15 @@ Restore = Literal["calls", "notes", "nothing"]
 BOOKMARK = "epochfence_bookmark"
 """The name under which an adapter stores the bookmark in a history."""
 
-_OPERATION_NAME = "the conversation"
+_OPERATION_NAME = "the conversation"  # for error messages
 _RECALL_HINT = f"The tool {RECALL_TOOL_NAME} gives the arguments and the answer of a call."
-_LEGACY_ID_SUFFIX = re.compile(r"_restored\d+$")
-"""Version 0.3.0 gave this suffix to the id of a restored call."""
 
 
 @dataclass(frozen=True)
 class History:
-    """A framework-independent description of a message history.
+    """A framework-independent description of a message history. Only `conversation` is required.
+
+    What the model has seen:
 
     - `conversation`: the conversation id. If None, nothing is restored.
     - `bookmark`: the latest bookmark stored with the history.
@@ -72,12 +74,12 @@ class History:
     - `unanswered`: calls without a result. If the log has the result, it is filled in at the original call.
     - `list_calls`: returns (tool_call_id, tool name) of each call the model sees, oldest first. Used only for notices.
     - `turn`: the current turn (see `adapter.turn_of`). It lets notices say that a call belongs to an earlier turn.
-    - `begins_run`: whether this is the run's first model request. Only then can the user's message be a resend.
+    - `begins_run`: whether this is the agent run's first model request. Only then can the user's message be a resend.
 
     How calls may be restored:
 
     - `tools`: the names of the model's tools, or None for any. Calls to other tools are restored as notices.
-    - `keeps_ids`: if False, every restored call gets a new id that `restored_ids.is_restored_id` recognizes.
+    - `keeps_ids`: if False, every restored call gets a new id instead of the model's.
     - `inserts_earlier_calls`: also return earlier turns' calls in the additions, to go before the user's message.
 
     To avoid restoring a success twice:
@@ -85,9 +87,9 @@ class History:
     - `successes`: call_ids of successful calls restored after the bookmark under their original tool_call_ids.
     - `has_answer`: checks whether a success was already filled in, for histories that cannot store `successes`.
 
-    To detect a result such as "Stopped" or "Denied" for a call that did run:
+    To detect a substitute result, such as "Stopped" or "Denied", for a call that was in fact executed:
 
-    - `answers_to`: returns the result contents for a tool_call_id, except those known to come from the fence.
+    - `answers_to`: returns the result contents for a tool_call_id, except those known to come from the tool.
     - `bypassed`: tool_call_ids of new results that may not come from the tool.
 
     For `rollback_to`:
@@ -142,7 +144,7 @@ class Restored:
     in_place: list[MissedCall] = field(default_factory=list)
     recovered_results = Alias[list[MissedCall]]("in_place")
     can_recall: bool = False
-    """Whether the model has the tool returned by `recall_tool`."""
+    """Whether the model has `recall_tool`, with which it can look up the arguments and result of a call."""
 
     def with_calls_as_notice(self) -> "HistoryAdditions":
         """Return a copy with the calls moved into the notice, for providers that reject injected tool calls."""
@@ -162,7 +164,7 @@ class Restored:
         calls: list[MissedCall | None] = [None] * len(unanswered)
         for call in self.recovered_results:
             free_indexes = (index for index, assigned in enumerate(calls) if assigned is None)
-            calls[next(index for index in free_indexes if _is_same_call(unanswered[index], call))] = call
+            calls[next(index for index in free_indexes if is_same_call(unanswered[index], call))] = call
         return list(zip(unanswered, calls, strict=True))
 
     def describe_without_result(self, call: MissedCall) -> str:
@@ -196,7 +198,10 @@ def validate_mode(restore: Restore) -> Restore:
 
 
 async def fetch_additions(fence: Fence, history: History, restore: Restore = "calls") -> HistoryAdditions:
-    """Fetch what the history needs before the next model request. Raises FenceAwayError and SupersededError."""
+    """Fetch what the history needs before the next model request.
+
+    Raises FenceAwayError if the log is unavailable, and SupersededError if a newer agent run has taken over.
+    """
     if query := _prepare_missed_query(fence, history, restore):
         return _build_additions(await fence._bridge.run(query, _OPERATION_NAME), history, restore)
     return HistoryAdditions(history.bookmark)
@@ -215,37 +220,40 @@ def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> C
         return None
     if restore == "nothing":
         return _prepare_turn_start(fence, history)
-    return partial(
-        fence._create_missed_reader().read_for_history,
-        history.conversation,
-        history.bookmark,
-        _ResultMatcher(history).consume,
-        history.turn,
-        has_open_calls=bool(history.unanswered_calls),
-        answered_ids={tool_call_id for tool_call_id, _ in _count_results(history)},
-        get_results=history.get_unverified_results,
-        stopped=fence._bridge.step_outcomes.cancelled_model_calls,
-        is_first_request=history.is_first_request,
-        unverified_result_ids=history.unverified_result_ids,
+    reader = fence._create_missed_reader()
+    results = HistoryResults(
+        consume=ResultMatcher(history.seen_results, history.turn).consume,
+        has_unanswered_calls=bool(history.unanswered_calls),
+        tool_call_ids={tool_call_id for tool_call_id, _ in count_results(history.seen_results)},
+        get_unverified=history.get_unverified_results,
+        maybe_denied_ids=history.unverified_result_ids,
+        cancelled_model_calls=fence._bridge.step_outcomes.cancelled_model_calls,
     )
+    if history.turn is None or reader.is_sub_agent:
+        return partial(reader.read, history.conversation, history.bookmark, results.consume)
+    turn_reader = TurnReader(reader, history.conversation, history.bookmark, history.turn, results)
+    return partial(turn_reader.read, is_first_request=history.is_first_request)
 
 
 def _prepare_turn_start(fence: Fence, history: History) -> Callable[[], Any] | None:
-    """With `restore="nothing"`, still record the start of turns that have explicit ids, since rollbacks need them."""
+    """Restore nothing, but still log the start of a turn whose id the application supplied: rollbacks need it.
+
+    With `exclusive=True`, that entry also claims the conversation, which supersedes its older agent runs.
+    """
     turn = history.turn
     turn_log = _create_turn_log(fence, history, history.bookmark)
     if turn_log is None or turn is None or not turn.is_declared:
         return None
-    exclusive_run = turn.exclusive_run  # set if the application lets a newer run supersede this one
+    exclusive_run = turn.exclusive_run
     if exclusive_run is not None:
         exclusive_run.raise_if_superseded()
-    is_new_run = exclusive_run is not None and exclusive_run.conversation is None  # set when it begins
+    must_claim_conversation = exclusive_run is not None and exclusive_run.conversation is None
 
-    async def begin() -> Missed:
-        await turn_log.begin()
+    async def record_start() -> Missed:
+        await turn_log.record_start()
         return Missed(history.bookmark)
 
-    return begin if turn.is_unanswered or is_new_run else None
+    return record_start if turn.is_unanswered or must_claim_conversation else None
 
 
 async def end_turn(fence: Fence, history: History, bookmark: str | None, *, reply: str | None = None) -> None:
@@ -253,18 +261,18 @@ async def end_turn(fence: Fence, history: History, bookmark: str | None, *, repl
 
     Pass the text as `reply` if `history` does not contain it yet. It is used later to detect whether the application
     stored the turn. An unavailable log is ignored so that the reply is not lost; the turn's calls are then restored
-    again later. Raises SupersededError, without recording anything, if the run was superseded.
+    again later. Raises SupersededError, without recording anything, if a newer agent run has taken over.
     """
     if turn_log := _create_turn_log(fence, history, bookmark):
         with suppress(FenceAwayError):
-            await fence._bridge.run(partial(turn_log.end, reply), _OPERATION_NAME)
+            await fence._bridge.run(partial(turn_log.record_end, reply), _OPERATION_NAME)
 
 
 def end_turn_blocking(fence: Fence, history: History, bookmark: str | None, *, reply: str | None = None) -> None:
     """Blocking version of `end_turn`."""
     if turn_log := _create_turn_log(fence, history, bookmark):
         with suppress(FenceAwayError):
-            fence._bridge.run_blocking(partial(turn_log.end, reply), _OPERATION_NAME)
+            fence._bridge.run_blocking(partial(turn_log.record_end, reply), _OPERATION_NAME)
 
 
 def _create_turn_log(fence: Fence, history: History, bookmark: str | None) -> TurnLog | None:
@@ -283,24 +291,24 @@ async def rollback_to(fence: Fence, history: History) -> RollbackReport:
     """
     conversation = _require_conversation(history)
     query = partial(_fetch_later_calls, fence._create_missed_reader(), history)
-    missed = await fence._bridge.run(query, _OPERATION_NAME)
+    later_calls = await fence._bridge.run(query, _OPERATION_NAME)
     try:
         calls = await fence.calls_of(conversation)
-        return await fence.rollback(conversation, after=_find_last_retained_call(calls, missed))
+        return await fence.rollback(conversation, after=find_last_retained_call(calls, later_calls))
     except UnknownConversationError:
-        return _build_unknown_conversation_report(conversation)
+        return build_unknown_conversation_report(conversation)
 
 
 def rollback_to_blocking(fence: Fence, history: History) -> RollbackReport:
     """Blocking version of `rollback_to`."""
     conversation = _require_conversation(history)
     query = partial(_fetch_later_calls, fence._create_missed_reader(), history)
-    missed = fence._bridge.run_blocking(query, _OPERATION_NAME)
+    later_calls = fence._bridge.run_blocking(query, _OPERATION_NAME)
     try:
         calls = fence.calls_of_blocking(conversation)
-        return fence.rollback_blocking(conversation, after=_find_last_retained_call(calls, missed))
+        return fence.rollback_blocking(conversation, after=find_last_retained_call(calls, later_calls))
     except UnknownConversationError:
-        return _build_unknown_conversation_report(conversation)
+        return build_unknown_conversation_report(conversation)
 
 
 async def check_rewind(fence: Fence, history: History) -> None:
@@ -310,29 +318,19 @@ async def check_rewind(fence: Fence, history: History) -> None:
 
 async def _fetch_end_bookmark(reader: MissedCallsReader, history: History) -> str | None:
     conversation = _require_conversation(history)
-    texts = None if history.turn is None else history.turn.get_digests()
-    salted_texts = None if texts is None else texts.with_salt(conversation)
-    retained = RetainedHistory(salted_texts, _count_results(history), history.messages, history.has_all_calls)
+    digests = None if history.turn is None else history.turn.get_digests()
+    salted = None if digests is None else digests.with_salt(conversation)
+    retained = RetainedHistory(salted, count_results(history.seen_results), history.messages, history.has_all_calls)
     return await fetch_end_bookmark(reader, conversation, history.bookmark, retained)
 
 
-async def _fetch_later_calls(reader: MissedCallsReader, history: History) -> Missed:
+async def _fetch_later_calls(reader: MissedCallsReader, history: History) -> list[MissedCall]:
     conversation = _require_conversation(history)
-    is_sub_agent = reader.site is not None and reader.site.model_calls
-    if is_sub_agent:  # it runs within a single turn, so matching its results is enough
-        return await reader.read_for_history(conversation, history.bookmark, _ResultMatcher(history).consume, turn=None)
+    if reader.is_sub_agent:  # it works within a single turn, so any call without a result is a later one
+        matcher = ResultMatcher(history.seen_results, history.turn)
+        return (await reader.read(conversation, history.bookmark, matcher.consume)).calls
     end_bookmark = await _fetch_end_bookmark(reader, history)
-    if end_bookmark is None:
-        return Missed()
-    missed = await reader.read_for_history(conversation, end_bookmark, is_known=lambda _id, _name: False, turn=None)
-    # A later turn that reuses a deduplication key lists the earlier call again. That call must not be rolled back.
-    retained_ids = await fetch_call_ids_before(reader.runtime.log, reader.agent, conversation, end_bookmark)
-    return replace(missed, calls=[call for call in missed.calls if call.call_id not in retained_ids])
-
-
-def _build_unknown_conversation_report(conversation: str) -> RollbackReport:
-    reason = "the log knows no call of it. Either it has made none, or the log has forgotten them"
-    return RollbackReport(not_undone=[NotUndone(f"conversation {conversation}", "", reason)])
+    return [] if end_bookmark is None else await fetch_calls_after(reader, conversation, end_bookmark)
 
 
 def _require_conversation(history: History) -> str:
@@ -344,193 +342,28 @@ def _require_conversation(history: History) -> str:
     return history.conversation
 
 
-def _find_last_retained_call(calls: Sequence[ListedCall], missed: Missed) -> str | None:
-    """Return the last call still in effect before the history's end. Skip transactions, which may span that point."""
-    missed_ids = {call.call_id for call in missed.calls}
-    later_ids = set[str]()
-    last_retained_id = None
-    for call in calls:
-        has_later_parent = call.parent_id in later_ids
-        # The application's own calls have no `name` and appear in no history, so only their order can decide.
-        if call.call_id in missed_ids or has_later_parent or (later_ids and not call.name):
-            later_ids.add(call.call_id)
-        elif call.may_have_effect and parse_call_kind(call.call_id) != TRANSACTION:
-            last_retained_id = call.call_id
-    return last_retained_id
-
-
-def _count_results(history: History) -> Counter[tuple[str, str]]:
-    return Counter((_LEGACY_ID_SUFFIX.sub("", tool_call_id), name) for tool_call_id, name in history.seen_results)
-
-
-class _ResultMatcher:
-    """Matches logged calls to a history's results. Models reuse tool_call_ids, so each result matches only once."""
-
-    def __init__(self, history: History) -> None:
-        self._unmatched = _count_results(history)
-        self._may_lack_names = history.turn is not None and history.turn.is_declared
-        """If the provider stores the calls server-side, the history's results have no tool names."""
-
-    def consume(self, tool_call_id: str, name: str) -> bool:
-        if self._may_lack_names and self._unmatched[tool_call_id, ""] > 0:
-            name = ""
-        self._unmatched[tool_call_id, name] -= 1
-        return self._unmatched[tool_call_id, name] >= 0
-
-
 def _build_additions(missed: Missed, history: History, restore: Restore) -> HistoryAdditions:
-    builder = _AdditionsBuilder(missed, history, restore)
-    for call in missed.calls:
-        builder.add_missing_call(call)
-    for update in missed.updates:
-        builder.add_state_change(update)
-    return _repeat_for_resent_message(builder.build(), missed.earlier_attempt_calls, history, restore)
-
-
-class _NoticeLine(NamedTuple):
-    text: str
-    tool_call_id: str | None = None
-    """The call in the history that the text is about."""
-
-
-class _AdditionsBuilder:
-    """Restores each call in the best form possible: a result filled in, else a whole call, else a notice line."""
-
-    def __init__(self, missed: Missed, history: History, restore: Restore) -> None:
-        self._history = history
-        self._restores_calls = restore == "calls"
-        # Avoid scanning the whole history when there is nothing to report.
-        has_updates = bool(missed.calls or missed.updates)
-        self._history_text = "\n".join(history.visible_texts) if has_updates else ""
-        self._used_ids: set[str] = set(history.tool_call_ids) if has_updates else set()
-        self._unanswered = list(history.unanswered_calls)
-        self._additions = HistoryAdditions(missed.bookmark, can_recall=RECALL_TOOL_NAME in (history.tools or ()))
-        self._lines: list[_NoticeLine] = []
-
-    def add_missing_call(self, call: MissedCall) -> None:
-        history = self._history
-        if _is_already_reported(call.notice, self._history_text):
-            return
-        if call.has_other_result and _has_success(history, call):
-            return
-        model_call = next((candidate for candidate in self._unanswered if _is_same_call(candidate, call)), None)
-        existing_id = call.tool_call_id if call.has_other_result else None
-        if model_call is not None and self._restores_calls and _is_callable_by_model(history, call):
-            self._unanswered.remove(model_call)
-            self._additions.recovered_results.append(call)
-        elif _was_restored_before(call, self._used_ids):
-            self._lines.append(_NoticeLine(_format_notice(call), existing_id))
-        else:
-            new_id = _choose_tool_call_id(
-                call, self._used_ids, keeps_id=history.keeps_ids and not call.is_from_earlier_turn
-            )
-            self._add_call_or_notice(call, new_id, existing_id)
-
-    def add_state_change(self, update: PendingUpdate) -> None:
-        """Add a pending call that has now succeeded. Any other change, such as an undo, goes into the notice."""
-        existing_id = _find_id_in_history(update, self._history)
-        success_id = restored_ids.make_success_id(update.call_id)
-        is_restored = not self._used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
-        is_relevant = _needs_update(update, self._history_text, has_call=existing_id is not None)
-        if not is_relevant or _is_already_reported(update.notice, self._history_text):
-            return
-        success = update.succeeded_call
-        if success is None:
-            self._lines.append(_NoticeLine(update.notice, existing_id))
-        elif not is_restored and not _has_success(self._history, success):
-            self._add_call_or_notice(success, success_id, existing_id)
-
-    def _add_call_or_notice(self, call: MissedCall, new_id: str, existing_id: str | None) -> None:
-        notice = _format_notice(call)
-        if not self._restores_calls or not _can_insert_call(self._history, call):
-            self._lines.append(_NoticeLine(notice, existing_id))
-            return
-        if call.is_from_earlier_turn:
-            new_id = restored_ids.to_earlier_turn_id(new_id)
-        self._used_ids.add(new_id)
-        self._additions.calls.append(replace(call, tool_call_id=new_id, note=notice))
-        if call.has_other_result:  # the history now has this call twice, so a notice links the two
-            self._lines.append(_NoticeLine(notice, existing_id))
-        elif call.is_from_earlier_turn:  # it goes before the user's message, where trimming may drop it
-            self._lines.append(_NoticeLine(notice))
-
-    def build(self) -> HistoryAdditions:
-        # Notices cite positions ("your last call of book"). Omit those that newly inserted calls would shift.
-        shifted_tools = {call.name for call in self._additions.calls if call.is_from_earlier_turn}
-        visible_calls = self._history.list_calls() if self._lines else ()
-        calls = [(tool_call_id, tool) for tool_call_id, tool in visible_calls if tool not in shifted_tools]
-        lines = [notice_lines.prefix_call_reference(line.tool_call_id, line.text, calls) for line in self._lines]
-        return self._additions.with_notice_lines(lines)
-
-
-def _repeat_for_resent_message(
-    additions: HistoryAdditions, calls: Sequence[MissedCall], history: History, restore: Restore
-) -> HistoryAdditions:
-    """If the user resends "book it", an append-only history has the booking only before that message. Add it after."""
-    restored_call_ids = {call.call_id for call in additions.calls}
-    copies = []
-    lines = []
-    for call in calls:
-        if call.call_id in restored_call_ids or call.notice in additions.notice:
-            continue
-        existing_id = call.tool_call_id if call.tool_call_id in history.tool_call_ids else None
-        lines.append(notice_lines.format_earlier_attempt_line(existing_id, call.notice))
-        if restore == "calls" and _is_callable_by_model(history, call):
-            ids = (restored_ids.make_restored_id(f"copy {number} of {call.call_id}") for number in count())
-            new_id = next(candidate for candidate in ids if candidate not in history.tool_call_ids)
-            copies.append(replace(call, tool_call_id=new_id, note=lines[-1], is_closed=True))
-    return replace(additions, calls=[*copies, *additions.calls]).with_notice_lines(lines)
-
-
-def _format_notice(call: MissedCall) -> str:
-    return notice_lines.format_earlier_turn_line(call.notice) if call.is_from_earlier_turn else call.notice
+    has_changes = bool(missed.calls or missed.updates)  # if not, avoid scanning the whole history
+    builder = AdditionsBuilder(
+        history_text="\n".join(history.visible_texts) if has_changes else "",
+        history_ids=history.tool_call_ids,
+        unanswered_calls=list(history.unanswered_calls),
+        has_success=partial(_has_success, history),
+        restorable_tools=history.tools if restore == "calls" else (),
+        keeps_ids=history.keeps_ids,
+        can_insert_earlier_calls=history.inserts_earlier_calls and bool(history.turn and history.turn.is_unanswered),
+    )
+    if has_changes:
+        builder.add(missed)
+    can_recall = RECALL_TOOL_NAME in (history.tools or ())
+    additions = HistoryAdditions(missed.bookmark, in_place=builder.recovered_results, can_recall=can_recall)
+    additions = additions.with_notice_lines(builder.format_lines(history.list_calls))
+    copies, lines = builder.copy_for_resent_message(missed.earlier_attempt_calls, additions.notice)
+    return replace(additions, calls=[*copies, *builder.calls]).with_notice_lines(lines)
 
 
 def _has_success(history: History, call: MissedCall) -> bool:
     return call.call_id in history.restored_success_ids or (history.has_result is not None and history.has_result(call))
-
-
-def _is_already_reported(sentence: str, history_text: str) -> bool:
-    return sentence in history_text or notice_lines.format_earlier_turn_line(sentence) in history_text
-
-
-def _can_insert_call(history: History, call: MissedCall) -> bool:
-    can_precede_user_message = history.inserts_earlier_calls and history.turn is not None and history.turn.is_unanswered
-    is_from_current_turn = not call.is_from_earlier_turn
-    return _is_callable_by_model(history, call) and (is_from_current_turn or can_precede_user_message)
-
-
-def _is_callable_by_model(history: History, call: MissedCall) -> bool:
-    is_requested_by_model = call.is_direct  # not made inside another tool or a sub-agent
-    return is_requested_by_model and (history.tools is None or call.name in history.tools)
-
-
-def _is_same_call(model_call: RequestedCall, call: MissedCall) -> bool:
-    return matching.is_same_call(model_call, RequestedCall(call.tool_call_id, call.name, call.arguments))
-
-
-def _was_restored_before(call: MissedCall, used_ids: Collection[str]) -> bool:
-    return any(restored_id in used_ids for restored_id in restored_ids.list_restored_ids(call.call_id))
-
-
-def _choose_tool_call_id(call: MissedCall, used_ids: Collection[str], *, keeps_id: bool) -> str:
-    if keeps_id and call.tool_call_id and call.tool_call_id not in used_ids:
-        return call.tool_call_id
-    if call.error is None:
-        return restored_ids.make_success_id(call.call_id)
-    return restored_ids.make_restored_id(call.call_id)
-
-
-def _find_id_in_history(update: PendingUpdate, history: History) -> str | None:
-    ids = (*restored_ids.list_restored_ids(update.call_id), update.tool_call_id)
-    return next((tool_call_id for tool_call_id in ids if tool_call_id in history.tool_call_ids), None)
-
-
-def _needs_update(update: PendingUpdate, history_text: str, *, has_call: bool) -> bool:
-    call_tag = update.call_tag  # such as "(call 1a2b3c4d)", which an earlier notice would contain
-    if update.audience is Audience.EVERY or call_tag in history_text:
-        return True
-    return update.audience is Audience.HAS_CALL and has_call
 
 
 # Released names.

@@ -54,7 +54,7 @@ class Chat:
         self._judge(text, start, present)
 
         chat = replace(self, trace=(*self.trace, (text, fate)))
-        if self.calls[start:] and (revoked := turns.build_revocation(turn, self.receipts, start)):
+        if self.calls[start:] and (revoked := turns.rewind_bookmark(turn, self.receipts, start)):
             chat = replace(chat, receipts=(revoked, *chat.receipts))
         if fate == "before the call":
             return chat
@@ -104,7 +104,7 @@ def test_no_call_is_hidden_no_request_is_dropped_and_an_evident_retry_repeats_no
 
 @pytest.mark.parametrize(("answer", "fault"), [(True, "is dropped"), (False, "repeats its call")])
 def test_the_exploration_notices_a_wrong_rule(monkeypatch, answer, fault):
-    monkeypatch.setattr(turns, "_matches_only_earlier", lambda *_: answer)
+    monkeypatch.setattr(turns, "_is_better_match", lambda *_, than: answer)
     with pytest.raises(AssertionError, match=fault):
         explore(Chat("window of 1", has_equal_replies=True), tries=5, crashes=2)
 
@@ -117,4 +117,4 @@ def test_older_replies_and_attachments_are_read_only_for_a_rule_that_needs_them(
     turn.without_older_turns().with_salt("chat").to_receipt(None)
     assert sorted(text for text in read if "MODEL" in text) == ["MODEL 48", "MODEL 49"]
     assert sorted(opened) == ["USER 48", "USER 49"]
-    assert list(turn.answered) == [hash_history(messages[:end], content).current for end in range(2, 100, 2)]
+    assert list(turn.answered_turns) == [hash_history(messages[:end], content).current for end in range(2, 100, 2)]

@@ -5,6 +5,10 @@ An agent books a seat, and crashes before its messages are saved. So that the mo
 1. `to_missed_call` rebuilds the tool result, and a *notice*: `book(seat=12, name=…) was done. … (call 1a2b3c4d)`.
    A notice may be appended to a user message, so it omits untrusted strings.
 2. To see those, the model passes the tag in parentheses to a tool that runs `find_by_tag` and `format_recalled_call`.
+
+A `LoggedCall` has the tool and arguments (`call`), the current `state`, the state of its `undo` if it was rolled back,
+and where it came from (`request`). `request.path` lists the model tool calls that led to it: [plan_trip, book] if the
+sub-agent behind `plan_trip` called `book`. `tool` is None where the agent no longer has a tool of that name.
 """
 
 import json
@@ -18,7 +22,7 @@ from epochfence.agents.history.notice_lines import DO_NOT_REPEAT, format_redacte
 from epochfence.agents.result_conversion import deserialize_result_for_model
 from epochfence.agents.scope.call_numbering import short_hash
 from epochfence.agents.tool_options import FencedTool
-from epochfence.calls import TAKEN_BACK
+from epochfence.calls import TAKEN_BACK as ROLLED_BACK_REASON
 from epochfence.calls.advice.texts import describe_rollback
 from epochfence.calls.call_states import has_no_effect
 from epochfence.calls.conversations import LoggedCall
@@ -28,7 +32,7 @@ from epochfence.text.formatting import ellipsize
 
 _MAX_ARGUMENT_CHARS = 2_000
 _STEP_ADVICE = " That was earlier in this conversation. Do not repeat it for the same request."
-"""Calls made in `fence.step` have no turn, so the advice must suit both a retry and a new request."""
+"""For a call that application code made in `fence.step`. It is not known whether the user is now retrying it."""
 
 
 def to_listed_call(logged: LoggedCall, tools: Mapping[str, FencedTool], *, stands: bool) -> ListedCall:
@@ -77,11 +81,13 @@ def to_missed_call(logged: LoggedCall, depth: int, tool: FencedTool | None) -> M
     else:
         error = _build_error(logged, tool)
         outcome = f"was called. {error}"
-    model_calls = logged.request.path  # the tool calls that led to this one, one per depth
+    model_calls = logged.request.path
     if len(model_calls) > depth:
         _, tool_call_id, name = model_calls[depth]
     else:  # application code made the call
         tool_call_id, name = logged.request.step_tool_call
+    # False if it was made by a deeper sub-agent, or by the code of another tool.
+    is_requested_by_this_model = len(model_calls) == depth + 1 and logged.request.is_direct
     return MissedCall(
         call_id=logged.state.call_id,
         tool=_get_tool_name(logged, tool),
@@ -90,31 +96,31 @@ def to_missed_call(logged: LoggedCall, depth: int, tool: FencedTool | None) -> M
         arguments=_decode_arguments(logged, tool),
         answer=result,
         error=error,
-        is_direct=len(model_calls) == depth + 1 and logged.request.is_direct,
+        is_direct=is_requested_by_this_model,
         note=f"{format_redacted(logged, tool)} {outcome} {format_tag(logged)}",
     )
 
 
 def _decode_result(state: Committed, tool: FencedTool | None) -> Any:
     payload = parse_json_object(state.payload)
-    if tool is None:  # the agent has no tool of that name now
+    if tool is None:
         return payload.get("returned")
     return deserialize_result_for_model(tool, payload, for_framework=True)
 
 
 def _build_error(logged: LoggedCall, tool: FencedTool | None) -> NotDone:
     outcome = _to_aborted_outcome(logged)
-    # No `show_errors`: the exception's message would bypass the framework's output hooks here.
+    # This leaves out the tool's exception text, which is untrusted and would bypass the framework's output filters.
     return build_aborted_error(_get_tool_name(logged, tool), outcome, replace(logged.advice_inputs, is_restored=True))
 
 
 def _to_aborted_outcome(logged: LoggedCall) -> Escalated | Compensated | Compensating:
     """Classify an aborted or rolled-back call: left to an operator, undone, or being undone."""
     state, undo = logged.state, logged.undo
-    if isinstance(undo, Escalated):  # its subclass tells whether the operator has kept the effect
-        return type(undo)(state.call_id, state.incarnation, state.epoch, reason=TAKEN_BACK)
+    if isinstance(undo, Escalated):  # preserve the subclass `Kept`: the operator chose to leave the effect in place
+        return type(undo)(state.call_id, state.incarnation, state.epoch, reason=ROLLED_BACK_REASON)
     if undo is not None:
-        return Compensating(state.call_id, state.incarnation, state.epoch, reason=TAKEN_BACK)
+        return Compensating(state.call_id, state.incarnation, state.epoch, reason=ROLLED_BACK_REASON)
     if isinstance(state, Escalated | Compensated | Compensating):
         return state
     return Compensating(state.call_id, state.incarnation, state.epoch, reason="unknown")

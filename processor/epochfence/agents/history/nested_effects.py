@@ -57,6 +57,6 @@ async def _fetch_nested_effects(
 
 def _may_keep_effect(logged: LoggedCall, tool: FencedTool) -> bool:
     """Return whether the effect of a call without a result may never be undone."""
-    # A finishing call is retried to completion instead of undone, unless its parent call is undone.
+    # With forward recovery, a call is retried to completion instead of undone, unless its parent call is undone.
     may_be_kept = uses_forward_recovery(logged.call.labels) and logged.request.parent_id is None
     return tool.undo is None or may_be_kept or isinstance(logged.state, Escalated)

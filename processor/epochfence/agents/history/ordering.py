@@ -13,43 +13,16 @@ Before each model request, the framework's adapter calls `arrange_messages`:
 1. `_split_into_segments` cuts the history before each model reply, and files each result with the reply that called it.
 2. Each segment is laid out as: reply, tool results, bridge, user messages and other inputs.
 3. `_attach_notices` adds epochfence's texts for the model, such as "book(seat=12) was undone".
-4. `_insert_restored_calls` places the calls that the history had lost entirely and that were restored from the log.
+4. `RestoredCalls` places the calls that the history had lost entirely and that were restored from the log.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Generic
 
-from epochfence.agents.history.rules import CLOSING, OPENING, Item, Message, MessageKind, RequestedCall
-
-
-@dataclass
-class _RestoredCalls(Generic[Item]):
-    """The calls and results that were restored from the log, grouped by the prompt for which that happened.
-
-    Calls are restored just before the model is asked to reply to a prompt: a user message or tool results. If that
-    request fails and the user writes again, they belong to an earlier turn. A following user message alone does not
-    prove this, because a streaming run may store the calls ahead of their own prompt:
-
-        user A, restored            for the latest prompt, A
-        restored, user A            for the latest prompt, A
-        user A, restored, user B    for an earlier prompt
-        restored, user A, user B    for an earlier prompt
-    """
-
-    awaiting_prompt: list[Message[Item]] = field(default_factory=list)
-    for_latest_prompt: list[Message[Item]] = field(default_factory=list)
-    for_earlier_prompts: list[Message[Item]] = field(default_factory=list)
-
-    def assign_to_latest_prompt(self) -> None:
-        self.for_latest_prompt += self.awaiting_prompt
-        self.awaiting_prompt = []
-
-    def start_new_prompt(self) -> None:
-        self.for_earlier_prompts += self.for_latest_prompt
-        self.for_latest_prompt = self.awaiting_prompt
-        self.awaiting_prompt = []
+from epochfence.agents.history.restored_placement import RestoredCalls, TextItemFactory
+from epochfence.agents.history.rules import Item, Message, MessageKind, RequestedCall
 
 
 @dataclass
@@ -61,9 +34,8 @@ class _Segment(Generic[Item]):
     bridge: Message[Item] | None = None
     inputs: list[Message[Item]] = field(default_factory=list)
     notices: list[Message[Item]] = field(default_factory=list)
-    delimiters: dict[MessageKind, Message[Item]] = field(default_factory=dict)
     unanswered: list[RequestedCall] = field(default_factory=list)
-    restored: _RestoredCalls[Item] = field(default_factory=_RestoredCalls)
+    restored: RestoredCalls[Item] = field(default_factory=RestoredCalls)
     has_moved_result: bool = False
     """A result was stored out of order. No provider accepts that, so the model has not read this segment as stored."""
 
@@ -79,27 +51,19 @@ class _Segment(Generic[Item]):
 
     def add(self, message: Message[Item]) -> None:
         match message.kind:
-            case MessageKind.RESTORED | MessageKind.EARLIER:
-                self.restored.awaiting_prompt.append(message)
-                if self.has_prompt:
-                    self.restored.assign_to_latest_prompt()
-            case MessageKind.OPENING | MessageKind.CLOSING:
-                # These enclose calls of an earlier turn, so the next user message is not their prompt.
-                self.delimiters[message.kind] = message
-                self.restored.assign_to_latest_prompt()
+            case MessageKind.RESTORED | MessageKind.EARLIER:  # restored for this turn or an earlier one
+                self.restored.add(message, is_for_next_user_message=not self.has_prompt)
+            case MessageKind.OPENING | MessageKind.CLOSING:  # fixed texts around restored calls
+                self.restored.add_delimiter(message)
             case MessageKind.BRIDGE:
                 self.bridge = message
             case MessageKind.NOTICE:
                 self.notices.append(message)
             case MessageKind.USER:
                 self.inputs.append(message)
-                self.restored.start_new_prompt()
+                self.restored.count_user_message()
             case _:
                 self.inputs.append(message)
-
-
-TextItemFactory = Callable[[str, str], Item]
-"""Builds a framework message from a role ("user" or "assistant") and a text."""
 
 
 def arrange_messages(
@@ -121,34 +85,8 @@ def arrange_messages(
             body.append(segment.bridge or bridge)
         body += segment.inputs
         request += segment.reply
-        request += _insert_restored_calls(_attach_notices(body, segment.notices), segment, make_text_item)
+        request += segment.restored.insert_into(_attach_notices(body, segment.notices), make_text_item)
     return request
-
-
-def _insert_restored_calls(
-    body: list[Message[Item]], segment: _Segment[Item], make_text_item: TextItemFactory[Item] | None
-) -> list[Message[Item]]:
-    """Place restored calls around the last user message:
-
-        ..., OPENING, calls of earlier turns, CLOSING, last user message, ..., calls of this turn
-
-    After that message, an earlier turn's call would look like the response to it. So it goes in front, between two
-    fixed texts that explain it, or is dropped if the user message was trimmed away.
-    """
-    restored = segment.restored
-    latest = restored.for_latest_prompt + restored.awaiting_prompt
-    if make_text_item is None:
-        return [*body, *restored.for_earlier_prompts, *latest]
-    # A call has the kind EARLIER if its turn was already over when it was restored.
-    earlier = restored.for_earlier_prompts + [message for message in latest if message.kind is MessageKind.EARLIER]
-    current = [message for message in latest if message.kind is MessageKind.RESTORED]
-    user_indexes = [index for index, message in enumerate(body) if message.kind is MessageKind.USER]
-    if not earlier or not user_indexes:
-        return [*body, *current]
-    stored = segment.delimiters
-    opening = stored.get(MessageKind.OPENING) or Message(MessageKind.OPENING, make_text_item("user", OPENING))
-    closing = stored.get(MessageKind.CLOSING) or Message(MessageKind.CLOSING, make_text_item("assistant", CLOSING))
-    return [*body[: user_indexes[-1]], opening, *earlier, closing, *body[user_indexes[-1] :], *current]
 
 
 def find_unanswered_calls(messages: Iterable[Message[Item]]) -> list[RequestedCall]:

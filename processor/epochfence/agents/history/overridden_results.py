@@ -50,7 +50,7 @@ def select_requests_to_check(
     return [request for request in unfinished[-_MAX_CHECKED:] if get_results(_get_tool_call_id(request))]
 
 
-def find_bypassed_requests(
+def find_requests_by_tool_call_id(
     entries: Sequence[LedgerRecord[ConversationEntry]], agent: str, tool_call_ids: Container[str]
 ) -> list[LedgerRecord[CallRequested]]:
     """Return the requests for possibly denied calls. Finished turns count: another attempt may have finished them."""

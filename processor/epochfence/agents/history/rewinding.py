@@ -9,7 +9,8 @@ from dataclasses import replace
 
 from epochfence.agents.history.logged_turns import LoggedConversation, LoggedModelCall
 from epochfence.agents.history.missed_reader import MissedCallsReader
-from epochfence.agents.history.rewind_position import RetainedHistory, find_history_end
+from epochfence.agents.history.retained_history import RetainedHistory
+from epochfence.agents.history.rewind_position import find_history_end
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.conversation_calls import count_seen_entries
 from epochfence.calls.typed_ledger import LedgerRecord
@@ -72,7 +73,7 @@ def _collect_model_calls(entries: Iterable[LedgerRecord[ConversationEntry]], age
                 call_id=entry.call_id,
                 model_call_id=site_id or entry.call_id,
                 tool_call_key=(tool_call_id, name),
-                turn_key=request.turn_digest,
+                turn_digest=request.turn_digest,
             )
             calls.setdefault((site_id, entry.call_id), call)
     return list(calls.values())

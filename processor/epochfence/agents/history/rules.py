@@ -3,17 +3,17 @@
 After a crash, a history may lack tool calls that really happened. Each framework's adapter wraps its messages in
 `Message`, adds the lost calls from the log, and lets `ordering` arrange them. A repaired history, by `MessageKind`:
 
-    USER      "Book seat 12 and a meal"
-    MODEL     book(seat=12)
-    ANSWER    "booked"            providers require a result directly after its call
-    BRIDGE    assistant filler    some reject a user message directly after a result
-    OPENING   fixed text
-    EARLIER   order_meal(), "ok"  lost in an earlier turn; further down it would look like the reply to "Add a bag"
-    CLOSING   fixed text
-    USER      "Add a bag"
-    RESTORED  add_bag(), "ok"     lost in this turn
+    USER         "Book seat 12 and a meal"
+    MODEL        book(seat=12)
+    TOOL_RESULT  "booked"            providers require a result directly after its call
+    BRIDGE       assistant filler    some reject a user message directly after a result
+    OPENING      fixed text
+    EARLIER      order_meal(), "ok"  lost in an earlier turn; further down it would look like the reply to "Add a bag"
+    CLOSING      fixed text
+    USER         "Add a bag"
+    RESTORED     add_bag(), "ok"     lost in this turn
 
-A *notice* (NOTE) tells the model something in words, such as "book(seat=12) was undone". It is appended to the last
+A *notice* tells the model something in words, such as "book(seat=12) was undone". It is appended to the last
 user or tool message, because as a separate message it could displace the user's request or be streamed as model output.
 Strings from a tool's arguments or result are untrusted, and may appear only in the tool role, after the framework's
 output hooks. So a notice identifies a call only by its tool, position, id and numeric arguments.
@@ -84,12 +84,12 @@ class Message(Generic[Item]):
     calls: Sequence[RequestedCall] = ()
     """For MODEL: the tool calls that require a result."""
     answers: str | None = None
-    """For ANSWER: the tool_call_id that the result belongs to."""
+    """For TOOL_RESULT: the tool_call_id that the result belongs to."""
     tool_call_id = Alias[str | None]("answers")
     is_part: bool = False
     """Whether a following MODEL message continues this reply. Some frameworks use one item per call."""
     note: str = ""
-    """For NOTE: its text. After `arrange_messages`, also the notice to append to a USER or ANSWER message."""
+    """For NOTICE: its text. After `arrange_messages`, also the notice to append to a user message or tool result."""
     notice = Alias[str]("note")
 
 

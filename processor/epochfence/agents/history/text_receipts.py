@@ -31,24 +31,24 @@ _READ_LIMIT = 32
 
 
 class TextReceipts:
-    """Serves one model request. `get_text_turn` hashes the history, or returns None if it has no user message."""
+    """Serves one model request. `get_digests` hashes the history, or returns None if it has no user message."""
 
     def __init__(
-        self, call_log: CallLog, agent: str, conversation: str, get_text_turn: Callable[[], HistoryDigests | None]
+        self, call_log: CallLog, agent: str, conversation: str, get_digests: Callable[[], HistoryDigests | None]
     ) -> None:
         self._receipts = call_log.ledger(ledgers.receipts(agent, conversation))
         self._conversation = conversation
-        self._get_text_turn = get_text_turn
+        self._get_digests = get_digests
         self._receipts_head: LedgerHead | None = None
 
     @cached_property
-    def _salted_turn(self) -> HistoryDigests | None:
+    def _salted_digests(self) -> HistoryDigests | None:
         """The history's digests, salted with the conversation's id like those in the receipts."""
-        history_digests = self._get_text_turn()
+        history_digests = self._get_digests()
         return None if history_digests is None else history_digests.with_salt(self._conversation)
 
     def _salt_last_two_turns(self, history_digests: HistoryDigests) -> HistoryDigests:
-        """Like `_salted_turn`, without the cost of hashing the whole history."""
+        """Like `_salted_digests`, without the cost of hashing the whole history."""
         return history_digests.without_older_turns().with_salt(self._conversation)
 
     async def _read_newest_first(self, limit: int = _READ_LIMIT) -> list[TurnReceipt]:
@@ -60,7 +60,7 @@ class TextReceipts:
 
     async def record_end(self, calls_head: LedgerHead | None, bookmark: str | None, reply: str | None) -> None:
         """Append a receipt even if there are no calls yet. It tells this turn from a summary of the chat."""
-        history_digests = self._get_text_turn()
+        history_digests = self._get_digests()
         if history_digests is None:
             return
         if reply is not None:
@@ -72,33 +72,33 @@ class TextReceipts:
 
     async def find_bookmark(self) -> str | None:
         """Return the bookmark of the latest turn that has a reply in the history."""
-        history_digests = self._get_text_turn()
-        if history_digests is None or not history_digests.answered:  # no earlier turn has a reply
+        history_digests = self._get_digests()
+        if history_digests is None or not history_digests.answered_turns:  # no earlier turn has a reply
             return None
         # Fast path: that turn usually has the newest receipt.
         for newest in await self._read_newest_first(limit=1):
             if text_turns.directly_follows(self._salt_last_two_turns(history_digests), newest):
                 return newest.bookmark
-        assert self._salted_turn is not None
-        receipt = text_turns.find_matching_receipt(self._salted_turn, await self._read_newest_first())
+        assert self._salted_digests is not None
+        receipt = text_turns.find_matching_receipt(self._salted_digests, await self._read_newest_first())
         return None if receipt is None else receipt.bookmark
 
-    async def revoke_lost_turn(self, history_bookmark: str | None) -> None:
+    async def rewind_lost_receipt(self, history_bookmark: str | None) -> None:
         """If this turn retries one that finished but was never saved, move that receipt's bookmark back.
 
         Both have the same text, so `find_bookmark` could match the old receipt and skip calls that the history lacks.
         """
-        if self._salted_turn is None:
+        if self._salted_digests is None:
             return
-        revoked = text_turns.build_revocation(self._salted_turn, await self._read_newest_first(), history_bookmark)
-        if revoked is not None:
-            await self._receipts.append(revoked)
+        rewound = text_turns.rewind_bookmark(self._salted_digests, await self._read_newest_first(), history_bookmark)
+        if rewound is not None:
+            await self._receipts.append(rewound)
 
     async def count_finished_entries(self, calls_head: LedgerHead) -> int:
         """Return how many entries the list of calls had when the last turn finished."""
-        if self._salted_turn is None:
+        if self._salted_digests is None:
             return 0
-        receipt = text_turns.find_last_finished(self._salted_turn, await self._read_newest_first())
+        receipt = text_turns.find_last_finished(self._salted_digests, await self._read_newest_first())
         return 0 if receipt is None else count_seen_entries(receipt.end_bookmark, calls_head)
 
     def is_from_earlier_turn(self, call: LoggedCall, finished_count: int, *, has_older_bookmark: bool) -> bool:
@@ -106,9 +106,9 @@ class TextReceipts:
 
         `has_older_bookmark` means that the history was saved before the call, so it may be replaying that call's turn.
         """
-        return self._salted_turn is None or text_turns.is_from_earlier_turn(
+        return self._salted_digests is None or text_turns.is_from_earlier_turn(
             call.request,
-            self._salted_turn,
+            self._salted_digests,
             has_turn_ended=call.position <= finished_count,
             has_older_bookmark=has_older_bookmark,
         )

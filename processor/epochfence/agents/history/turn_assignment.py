@@ -1,7 +1,7 @@
 """Decide which of the calls that a model has missed belong to an earlier *turn* (a user message and the work on it).
 
 Suppose the user asks for a hotel, and the log has a seat booking that the chat history lacks. The model must learn of
-it, but not as the response to the new request. So `missed_reader` calls `assign_turns` before it reports such calls.
+it, but not as the response to the new request. So `turn_reader` calls `assign_turns` before it reports such calls.
 
 If the application supplies turn ids, those decide. Otherwise the message texts are compared with *receipts*: each
 finished turn leaves one in the log, with digests of its messages and a *bookmark*, its position in the list of calls.
@@ -18,7 +18,7 @@ from epochfence.clients.ledgers import LedgerHead
 
 
 async def assign_turns(
-    unseen: ConversationUpdates,
+    changes: ConversationUpdates,
     turn_log: TurnLog,
     head: LedgerHead,
     read_from: str | None,
@@ -26,36 +26,36 @@ async def assign_turns(
     *,
     has_bookmark: bool,
 ) -> list[LoggedCall]:
-    """Return the calls of earlier turns. `unseen` was read between the bookmark `read_from` and `head`.
+    """Return the calls of earlier turns. `changes` was read between the bookmark `read_from` and `head`.
 
     `has_bookmark` says that the history itself carried that bookmark. `current_turn_call_ids` skip the text comparison.
     """
-    to_report = [*unseen.lost, *unseen.new_outcomes]
+    to_report = [*changes.lost, *changes.new_outcomes]
     with_turn_id = filter(turn_log.can_compare_ids, to_report)
     earlier = [logged for logged in with_turn_id if not turn_log.is_in_current_turn(logged)]
-    if all(map(turn_log.can_compare_ids, [*to_report, *unseen.lost_and_undone])):
+    if all(map(turn_log.can_compare_ids, [*to_report, *changes.lost_and_undone])):
         return earlier
 
     # This turn may repeat one that finished but was never saved. Its receipt would hide calls that the history lacks.
     receipts = turn_log.receipts
-    await receipts.revoke_lost_turn(read_from)
+    await receipts.rewind_lost_receipt(read_from)
     last_turn_end = await receipts.count_finished_entries(head)
     if not has_bookmark:  # a summary or an edited reply may still mention calls from finished turns
-        reveal_undos(unseen, lambda logged: logged.position <= last_turn_end)
+        report_undos_if(changes, lambda logged: logged.position <= last_turn_end)
 
     def is_earlier_by_text(logged: LoggedCall) -> bool:
         if turn_log.can_compare_ids(logged) or logged.call.call_id in current_turn_call_ids:
             return False
-        has_older_bookmark = has_bookmark and logged in unseen.lost
+        has_older_bookmark = has_bookmark and logged in changes.lost
         return receipts.is_from_earlier_turn(logged, last_turn_end, has_older_bookmark=has_older_bookmark)
 
     earlier += filter(is_earlier_by_text, to_report)
     # Record the remaining lost calls as part of this turn, so that rolling it back includes them.
-    await turn_log.adopt([logged.call.call_id for logged in unseen.lost if logged not in earlier])
+    await turn_log.assign_to_current_turn([logged.call.call_id for logged in changes.lost if logged not in earlier])
     return earlier
 
 
-def reveal_undos(unseen: ConversationUpdates, may_know: Callable[[LoggedCall], bool]) -> None:
+def report_undos_if(changes: ConversationUpdates, may_know: Callable[[LoggedCall], bool]) -> None:
     """Report a lost call's undo only if the model `may_know` of its success, for example from a saved reply."""
-    unseen.rolled_back += filter(may_know, unseen.lost_and_undone)
-    unseen.lost_and_undone = [logged for logged in unseen.lost_and_undone if not may_know(logged)]
+    changes.rolled_back += filter(may_know, changes.lost_and_undone)
+    changes.lost_and_undone = [logged for logged in changes.lost_and_undone if not may_know(logged)]

@@ -3,11 +3,12 @@
 A turn is a user message and everything up to the model's final reply. Before each model request, `hash_history`
 reduces every turn to its `TurnDigests`, so that the log never holds the text:
 
-    user: "Find a flight"   model: "LH 400"     `base`: the last turn with a reply, before the current one
-    user: "Book seat 12"                        `current`: the current turn
+    user: "Find a flight"   model: "LH 400"     `last_answered`
+    user: "Book seat 12"    (no reply)          `previous`
+    user: "Add a meal"                          `current`
 
-When the turn ends, its digests are logged as a *receipt*. `text_turns` compares later histories with the
-receipts, to detect a turn that the application lost in a crash.
+When a turn ends, its digests are logged as a *receipt*. Comparing a later history with the receipts reveals a turn
+that the application lost in a crash.
 """
 
 from collections.abc import Callable, Sequence
@@ -26,7 +27,7 @@ from epochfence.protocol.conventions.request_metadata import build_digest_metada
 class TurnDigests(NamedTuple):
     """Digests of one user message and the model's response. A missing part has an empty digest."""
 
-    key: str
+    turn_digest: str
     """Identifies the turn: a hash chain of all user messages up to this one."""
     text: str
     """This user message alone."""
@@ -39,13 +40,17 @@ class TurnDigests(NamedTuple):
     message_id: str = ""
     """The framework's id of the user's message."""
 
+    def directly_precedes(self, receipt: TurnReceipt) -> bool:
+        """Return whether the receipt's turn started from a history whose last answered turn was this one."""
+        return (receipt.previous_turn_digest, receipt.previous_reply_digest) == (self.turn_digest, self.reply)
+
 
 @dataclass(frozen=True)
 class HistoryDigests:
     """Digests of a history's turns. Apply `with_salt` before storing them or comparing them with the log."""
 
     current: TurnDigests
-    answered: Sequence[TurnDigests]
+    answered_turns: Sequence[TurnDigests]
     """The earlier turns that have a model reply, oldest first."""
     is_unanswered: bool
     """Whether the model has yet to reply to `current`."""
@@ -61,63 +66,63 @@ class HistoryDigests:
         def salt(digest: str) -> str:
             return digest and _digest(f"{conversation}\n{digest}")[:8]
 
-        current, *answered = (TurnDigests(*map(salt, exchange)) for exchange in (self.current, *self.answered))
+        current, *answered = (TurnDigests(*map(salt, turn)) for turn in (self.current, *self.answered_turns))
         previous = self.previous and TurnDigests(*map(salt, self.previous))
         return HistoryDigests(current, answered, self.is_unanswered, previous)
 
     def without_older_turns(self) -> "HistoryDigests":
-        """Keep only the last answered turn, which is all that a receipt needs."""
-        return replace(self, answered=self.answered[-1:])
+        """Drop the turns before `last_answered`, so that `with_salt` need not hash them."""
+        return replace(self, answered_turns=self.answered_turns[-1:])
 
     def to_call_metadata(self) -> dict[str, str]:
         """Return the digests to log with each call of this turn."""
-        return build_digest_metadata(self.current.key, self.current.message_id, self.current.attachments)
+        return build_digest_metadata(self.current.turn_digest, self.current.message_id, self.current.attachments)
 
     def to_receipt(self, bookmark: str | None) -> TurnReceipt:
         """Build the turn's receipt. `bookmark` is the log position that its last model request reflected."""
         return TurnReceipt(
-            turn_digest=self.current.key,
+            turn_digest=self.current.turn_digest,
             text_digest=self.current.text,
-            previous_turn_digest=self.base.key,
+            previous_turn_digest=self.last_answered.turn_digest,
             bookmark=bookmark,
             reply_digest=self.current.reply,
             tool_call_digest=self.current.tool_call,
-            previous_reply_digest=self.base.reply,
+            previous_reply_digest=self.last_answered.reply,
             attachments_digest=self.current.attachments,
             message_id_digest=self.current.message_id,
         )
 
     @property
-    def base(self) -> TurnDigests:
+    def last_answered(self) -> TurnDigests:
         """The last answered turn before the current one: where the history ended when this turn started."""
-        return self.answered[-1] if self.answered else TurnDigests("", "")
+        return self.answered_turns[-1] if self.answered_turns else TurnDigests("", "")
 
     @property
     def last_retained(self) -> TurnDigests:
-        """The last turn to keep when rolling back to this history. An unanswered request will be rerun."""
+        """The last turn to keep when rolling back to this history. An unanswered `current` will be rerun."""
         if self.is_unanswered:
-            return self.previous or self.base
+            return self.previous or self.last_answered
         return self.current
 
 
 class _LazyTurnDigests(Sequence[TurnDigests]):
     """Hashes turns on access. Normally only the most recent ones are read."""
 
-    def __init__(self, starts: Sequence[int], exchange_at: Callable[[int], TurnDigests]) -> None:
+    def __init__(self, starts: Sequence[int], hash_turn_at: Callable[[int], TurnDigests]) -> None:
         self._starts = starts
-        self._exchange_at = exchange_at
+        self._hash_turn_at = hash_turn_at
 
     def __len__(self) -> int:
         return len(self._starts)
 
     def __getitem__(self, index: int | slice) -> Any:
         if isinstance(index, slice):
-            return [self._exchange_at(start) for start in self._starts[index]]
-        return self._exchange_at(self._starts[index])
+            return [self._hash_turn_at(start) for start in self._starts[index]]
+        return self._hash_turn_at(self._starts[index])
 
 
 def hash_history(messages: Sequence[Message[Item]], content: ContentReader[Item]) -> HistoryDigests | None:
-    """Return the digests of the current turn, or None if there is no user message."""
+    """Return None if there is no user message. Below, a turn is addressed by `start`, its user message's index."""
     kinds = [message.kind for message in messages]
     starts = [index for index, kind in enumerate(kinds) if kind is MessageKind.USER]
     if not starts:
@@ -135,20 +140,20 @@ def hash_history(messages: Sequence[Message[Item]], content: ContentReader[Item]
         repeats_unanswered = text_digests[prior_start] == text_digests[start] and not has_reply(prior_start)
         return repeats_unanswered and not digests_conflict(attachments_at(prior_start), attachments_at(start))
 
-    keys = {starts[0]: text_digests[starts[0]]}
+    turn_digests = {starts[0]: text_digests[starts[0]]}
     previous_turn_start = None
     for prior_start, start in pairwise(starts):
         if is_resend(prior_start, start):  # still the same turn
-            keys[start] = keys[prior_start]
+            turn_digests[start] = turn_digests[prior_start]
         else:
-            keys[start] = _digest(keys[prior_start] + text_digests[start])
+            turn_digests[start] = _digest(turn_digests[prior_start] + text_digests[start])
             previous_turn_start = prior_start
 
     @cache
-    def exchange_at(start: int) -> TurnDigests:
+    def hash_turn_at(start: int) -> TurnDigests:
         reply, tool_call_id = _find_response(messages[start + 1 : ends[start]])
         return TurnDigests(
-            key=keys[start],
+            turn_digest=turn_digests[start],
             text=text_digests[start],
             reply="" if reply is None else _digest_or_empty(content.text(reply.item)),
             message_id=content.id(messages[start].item) or "",
@@ -157,10 +162,10 @@ def hash_history(messages: Sequence[Message[Item]], content: ContentReader[Item]
         )
 
     return HistoryDigests(
-        current=exchange_at(starts[-1]),
-        answered=_LazyTurnDigests(list(filter(has_reply, starts[:-1])), exchange_at),
+        current=hash_turn_at(starts[-1]),
+        answered_turns=_LazyTurnDigests(list(filter(has_reply, starts[:-1])), hash_turn_at),
         is_unanswered=not has_reply(starts[-1]),
-        previous=None if previous_turn_start is None else exchange_at(previous_turn_start),
+        previous=None if previous_turn_start is None else hash_turn_at(previous_turn_start),
     )
 
 

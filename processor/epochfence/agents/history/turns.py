@@ -1,12 +1,15 @@
 """Identify the current chat *turn*: a user message and everything up to the model's final reply.
 
-"Book seat 12" makes a booking, and a crash loses it from the chat history. If the next request is a retry, that booking
-answers it, but it must not pass for the answer to a new request. So adapters call `TurnIds.from_options` and
-`find_current_turn`, and each call is logged with its turn (`Turn.to_fields`). A retry is recognized by:
+"Book seat 12" makes a booking, and a crash loses it from the chat history, so it is put back from the log. If the next
+user message is a retry, the booking goes after it as the response. Otherwise it goes before it. To tell which, each
+call is logged with its turn, which is identified in one of two ways:
 
-- Two ids, if the application *declares* them: `turn`, and `after`, the last turn it has stored.
-- Otherwise, digests of the text. The framework's message id, if any, only names the turn for rollbacks,
-  because a resent message gets a new id, and an edited one may keep the old one.
+- The application *declares* it, with the options `turn` (its id) and `after` (the id of the last stored turn).
+- Otherwise, by digests of the text. The framework's message id is logged too, so that a rollback can refer to the turn.
+  But it cannot identify a retry: a resent message gets a new id, and an edited one may keep the old one.
+
+A declared turn may also pass `exclusive=True`. Its agent run then gets an `ExclusiveRun`, which stops the chat's older
+agent runs from starting calls.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
