@@ -40,7 +40,7 @@ from epochfence.calls.finishing.attempt_ledger import MAX_START_DELAY_MS, read_a
 from epochfence.calls.finishing.opened_call import to_recovery_options
 from epochfence.calls.finishing.rerun_rules import can_rerun
 from epochfence.calls.finishing.retry_loop import RetryLoop
-from epochfence.calls.identity import Identity, advance_newest_run, fetch_newest_run
+from epochfence.calls.identity import Identity
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, find_conflict
 from epochfence.calls.nested_calls import pause_deadlines
 from epochfence.calls.opening_event import build_opening_event
@@ -50,6 +50,7 @@ from epochfence.calls.repetition_rules import TAKEN_BACK, CompletedRun, RunActio
 from epochfence.calls.request import CallResult, OuterCallEndedError, Request, Services
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.rollback import TakenBackInPartError
+from epochfence.calls.run_numbers import advance_newest_run, fetch_newest_run
 from epochfence.calls.run_state import ExecutionPhase, Lineage, ToolExecution
 from epochfence.calls.single_attempt import SingleAttempt
 from epochfence.calls.step_progress import has_later_effect

@@ -32,11 +32,12 @@ from epochfence.calls.admission import EarlierCallWait
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, SupersededError
 from epochfence.calls.finishing.duplicate_calls import target_digest
-from epochfence.calls.identity import Identity, fetch_newest_run
+from epochfence.calls.identity import Identity
 from epochfence.calls.legacy.undo_barrier import set_undo_barrier
 from epochfence.calls.open_calls import compute_target
 from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.resources import FreeResource
+from epochfence.calls.run_numbers import fetch_newest_run
 from epochfence.calls.run_state import ExecutionEvent, ExecutionPhase, ToolExecution
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.ledgers import LedgerHead

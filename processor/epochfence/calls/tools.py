@@ -1,11 +1,13 @@
 """`Tool`, the runtime's configuration of a tool, and `Effect`, the input to its undo and lookup.
 
-A `book` call that times out is *in doubt*: it has no result, but its request may still take effect (*land*). So its
-undo is not final until that is ruled out. From the start of the call:
+A `book` call that times out is *in doubt*: it has no result, but its request may still take effect (*land*). It is
+either undone, or completed by a lookup or retry (*forward recovery*). With a 30 s timeout, heartbeats for up to 60 s,
+and a backend that may act 10 s late (`settle_ms`):
 
-    timeout_ms        the first deadline
-    max_duration_ms   the latest deadline, after heartbeats or retries
-    effect_window_ms  `settle_ms` after the last request has timed out; nothing can land any more
+     0 s                    the call starts
+    30 s  timeout_ms        it is aborted, unless heartbeats extend the deadline
+    60 s  max_duration_ms   it is aborted in any case, and the undo runs
+    70 s  effect_window_ms  nothing can land any more, so the undo runs a final time
 
 Arguments and results are bytes at this layer.
 """
@@ -24,12 +26,12 @@ from epochfence.protocol.events import MAX_TIMEOUT_MS
 from epochfence.system.attribute_alias import Alias
 
 InDoubt = Literal["undo", "finish"]
-"""How to resolve a call in doubt: undo it, or complete it by lookup or retry."""
+"""How to resolve a call in doubt: "undo" it, or use forward recovery ("finish")."""
 
 SETTLE_MS = 10_000
 _MAX_EPOCHS = 8
-_SHORT_SETTLE_MS = 25_000
-"""A wait that fits into the 30 s which the processor, by default, adds to `Tool.timeout_in_log_ms`."""
+_WAIT_WITHIN_GRACE_MS = 25_000
+"""The log grants 30 s beyond `Tool.timeout_in_log_ms` by default, so an undo can safely wait this long."""
 
 
 class PersonNeeded(NotCompensated):
@@ -56,25 +58,23 @@ async def _noop_check() -> None:
 
 @dataclass(frozen=True, slots=True)
 class Effect:
-    """The possible effect of a call, as passed to its undo and lookup.
-
-    - `answer`: the tool's result, or None if it has not returned one.
-    - `before`: the prior state, as read by `Request.before`.
-    - `is_last`: False if the tool's request may still land, in which case the undo will run again.
-    - `check_last`: await this after any wait, just before contacting the backend. It raises NoAnswer if the undo or
-      lookup is no longer needed.
-    """
+    """The possible effect of a call, as passed to its undo and lookup."""
 
     call_id: str
     arguments: bytes
     idempotency_key: str
     answer: bytes | None
+    """The tool's result, or None if it has not returned one."""
     result = Alias[bytes | None]("answer")
     before: bytes | None
+    """The backend's state before the call, if `Request.before` has read it."""
     labels: Mapping[str, str]
     is_last: bool
+    """Whether this is the final undo. False while the tool's request may still land: the undo will then run again."""
     run: CompensationRun = field(repr=False)
+    """The undo's own deadline, attempt number and idempotency key."""
     check_last: PreStartCheck = field(default=_noop_check, repr=False, compare=False)
+    """A last-moment check, to await just before contacting the backend. Raises NoAnswer if that is no longer needed."""
     require_still_needed = Alias[PreStartCheck]("check_last")
 
     def with_pre_start_check(self, check: PreStartCheck) -> "Effect":
@@ -84,47 +84,44 @@ class Effect:
 
 @dataclass(frozen=True)
 class Tool:
-    """A tool whose calls are fenced. `name` identifies it in the log.
-
-    - `settle_ms`: how long after the deadline an unanswered request can still land.
-    - `max_timeout_ms`: how far from the start heartbeats can extend the deadline.
-    - `linger_ms`: how long the first undo waits for a tool that is still running.
-    - `settles_after_answer`: the effect may land after a late result, so the final undo still waits for `settle_ms`.
-
-    Undoing:
-
-    - `undo`: removes an effect, and returns once it is gone. If None, an aborted call goes to an operator.
-    - `can_undo`: takes the effect and the call_id of its undo. While it returns False, this process leaves the undo to
-      others and polls every second. That counts as a failure only if it raises NotCompensated.
-    - `target`: maps arguments to a key, or None. A call waits for aborted calls with the same key, whose undo could
-      remove its effect too. Tools with the same `target_scope` (by default, the name) share keys.
-
-    Getting a result:
-
-    - `in_doubt`: with "finish", a late result is kept, and a lost one is looked up or retried within `max_duration_ms`.
-    - `lookup`: returns a call's lost result from the backend, or None. Raises NoEffect if the backend refused the call.
-    - `idempotent`: a repeated request may restart the tool of an open call whose process seems to have died.
-    - `max_attempts`: per call. If None, only time limits them.
-    - `trusts_own_status`: the tool declares `is_refusal`, so a status code on its own exceptions can stop retries.
-    - `answer_if_too_large`: stored in place of a result that exceeds the log's limit. Without it, the call is undone.
-    """
+    """A tool whose calls are logged and run under a deadline. `name` identifies it in the log."""
 
     name: str
     undo: Callable[[Effect], Awaitable[object]] | None
+    """Removes an effect, and returns once it is gone. If None, an aborted call goes to an operator."""
     timeout_ms: int = 30_000
     settle_ms: int = SETTLE_MS
+    """How long after the deadline an unanswered request can still land."""
     max_timeout_ms: int | None = None
+    """Sets `max_duration_ms`: how far from the start heartbeats or retries can extend the deadline."""
     lookup: Callable[[Effect], Awaitable[bytes | None]] | None = None
+    """Returns a call's lost result from the backend, or None. Raises NoEffect if the backend refused the call."""
     idempotent: bool = False
+    """Whether a repeated request may restart the tool of an open call whose process seems to have died."""
     linger_ms: int = 0
+    """How long the first undo waits for a tool that is still running."""
     target: Callable[[bytes], bytes | None] = bytes  # by default, the arguments themselves
+    """Maps arguments to the object that they change, such as a seat, or to None.
+
+    A call waits for aborted calls with the same target, whose undo could remove its effect too.
+    """
     can_undo: Callable[[Effect, str], Awaitable[bool]] | None = None
+    """Returns False while this process cannot run the undo, say for lack of credentials. Polled every second.
+
+    Another process may run the undo meanwhile. To fail the undo instead of waiting, raise NotCompensated. The second
+    argument is the call_id under which the undo is logged.
+    """
     target_scope: str = ""
+    """Targets are compared among the tools with the same scope. The default is the tool's name."""
     in_doubt: InDoubt = "undo"
     answer_if_too_large: bytes | None = None
+    """Stored in place of a result that exceeds the log's limit. Without it, such a call is undone."""
     max_attempts: int | None = None
+    """Per call. If None, only time limits the attempts."""
     settles_after_answer: bool = False
+    """Whether the effect may land even after a late result, so that the final undo must still wait for `settle_ms`."""
     trusts_own_status: bool = False
+    """Whether a status code on the tool's own exception class, such as `ShopError(status=400)`, can stop retries."""
 
     def __post_init__(self) -> None:
         if not self.name:
@@ -150,6 +147,7 @@ class Tool:
         if self.max_timeout_ms is not None:
             return self.max_timeout_ms
         if self.recovers_forward:
+            # Room for two attempts, each followed by the wait for its request to land.
             return min(2 * (self.timeout_ms + self.settle_ms), MAX_TIMEOUT_MS)
         return self.timeout_ms
 
@@ -162,12 +160,13 @@ class Tool:
 
     @cached_property
     def timeout_in_log_ms(self) -> int:
-        """The timeout that the log's processor applies in case this process dies. Clients enforce the real deadline.
+        """The fallback timeout that the log applies in case this process dies. Clients enforce the real deadline.
 
         It applies to the undo too, which stays open until no request can land. Each expiry uses up one of `max_epochs`,
         so too short a value would send a healthy call to an operator.
         """
-        if self.settle_ms + self.linger_ms <= _SHORT_SETTLE_MS and not self.recovers_forward:
+        undo_wait_ms = self.settle_ms + self.linger_ms
+        if undo_wait_ms <= _WAIT_WITHIN_GRACE_MS and not self.recovers_forward:
             return self.max_duration_ms
         return min(self.effect_window_ms + self.linger_ms, MAX_TIMEOUT_MS)
 
@@ -183,7 +182,7 @@ class Tool:
     @cached_property
     def max_epochs(self) -> int:
         """Each timeout starts a new *epoch* of a call. One that runs out of epochs goes to an operator."""
-        # Without an undo there is nothing to wait for, unless a late result can still finish the call.
+        # Without an undo there is nothing to wait for, unless a late result can still complete the call.
         return EPOCHS_WITHOUT_UNDO if self.undo is None and not self.recovers_forward else _MAX_EPOCHS
 
     # Released names.

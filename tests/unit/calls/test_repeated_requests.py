@@ -7,7 +7,6 @@ import pytest
 
 from epochfence.calls import TAKEN_BACK, Key, OuterCallEndedError
 from epochfence.calls.call_states import has_no_effect, is_settled
-from epochfence.calls.identity import StepIdentity, StepSlots, build_run_id
 from epochfence.calls.repetition_rules import (
     CompletedRun,
     RunAction,
@@ -16,6 +15,8 @@ from epochfence.calls.repetition_rules import (
     is_permanent_failure,
     to_caller_outcome,
 )
+from epochfence.calls.run_numbers import build_run_id
+from epochfence.calls.step_identity import StepIdentity, StepSlots
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,

@@ -26,7 +26,7 @@ from epochfence.agents.scope.site import CallSite
 from epochfence.agents.tool_options import ArgumentsCallback, FenceInterface
 from epochfence.agents.values.arguments import CallArguments, CallbackArguments
 from epochfence.calls import Identity, Key
-from epochfence.calls.identity import StepIdentity
+from epochfence.calls.step_identity import StepIdentity
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError
 

@@ -10,7 +10,7 @@ from hashlib import sha256
 
 from epochfence.agents.scope.call_sites import CallIdentity
 from epochfence.agents.tool_options import FenceInterface
-from epochfence.calls.identity import StepSlots
+from epochfence.calls.step_identity import StepSlots
 
 
 def short_hash(text: str) -> str:

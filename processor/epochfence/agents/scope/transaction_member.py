@@ -14,7 +14,8 @@ from functools import partial
 from epochfence.agents.scope.awaiters import WaiterTracker, get_running_future, get_thread_future, is_waiter_cancelled
 from epochfence.calls.request import CallResult
 from epochfence.calls.runtime import CallRuntime, Started
-from epochfence.calls.transactions import NestedCall, Transaction
+from epochfence.calls.transaction_calls import NestedCall
+from epochfence.calls.transactions import Transaction
 from epochfence.clients.outcomes import Compensating
 
 
@@ -45,14 +46,14 @@ class TransactionMember:
         self._call = NestedCall(tool_name, started.task, partial(_roll_back, runtime, started))
         self.transaction.add(self._call)
         if self._thread_future is not None:
-            self.transaction.checks_of_callers.add(self._poll_calling_thread)
+            self.transaction.cancellation_checks.add(self._poll_calling_thread)
 
     def on_wait_ended(self, *, was_interrupted: bool) -> None:
         if was_interrupted:
             self._request_rollback()
         if self._call is not None and self.tracker is not None and self.tracker.has_lost_waiter():
             self._call.is_left_running = True  # the `asyncio.wait` case
-        self.transaction.checks_of_callers.discard(self._poll_calling_thread)
+        self.transaction.cancellation_checks.discard(self._poll_calling_thread)
         self._poll_calling_thread()
 
     def on_caller_cancelled(self) -> None:

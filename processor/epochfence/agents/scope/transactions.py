@@ -94,7 +94,7 @@ class TransactionBlock:
             self._raise_unless_committed(failed_start)
 
     def _enter_scope(self, parent_site: CallSite | None, frame: FrameType) -> "TransactionBlock":
-        own_call = self._transaction.outer
+        own_call = self._transaction.own_call
         assert own_call is not None
         self.call_id = own_call.call_id
         self._transaction.block_future = get_running_future()  # the task or thread that executes the block
@@ -109,7 +109,7 @@ class TransactionBlock:
 
     async def __aexit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:
         self._exit_scope(error)
-        if self._transaction.is_repeated:
+        if self._transaction.is_replay:
             self._exit_replay(error)
             return
         try:
@@ -124,7 +124,7 @@ class TransactionBlock:
 
     def __exit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:
         self._exit_scope(error)
-        if self._transaction.is_repeated:
+        if self._transaction.is_replay:
             self._exit_replay(error)
             return
         if error is not None and find_running_loop() is self._bridge.owner.loop:

@@ -1,36 +1,35 @@
-"""Loads the facts from which rules.py advises a model after its call was aborted.
+"""Load the facts from which rules.py advises a model after its tool call was aborted.
 
-If `book` times out, a retry is safe only if the booking will be undone (`load_call_inputs`), or if the retry will be
-recognized as a duplicate (`load_request_inputs`).
+If `book` times out, a retry is safe only if the booking will be undone, or if the retry will be recognized as a
+duplicate. Duplicate *requests* share one *call* in the log, and only the request that ran the tool has its `execution`
+in memory. For the others, the facts come from the log.
 
-`run` is the in-memory state of the tool's execution. If another request started the tool, it is None, and the facts
-come from the log. A tool that `recovers_forward` is retried or looked up after a failure, instead of being undone.
+A tool that `recovers_forward` is not undone after a failure. It is retried, or its *lookup* searches the backend for
+the lost result.
 """
 
-from collections.abc import Mapping
 from dataclasses import replace
 
 from epochfence.calls.advice.rules import AbortedState, AdviceInputs, ErrorSummary
+from epochfence.calls.advice.undoability import can_undo_automatically, is_standalone, read_nested_calls
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import OpenedState, has_no_effect, parse_call_kind, to_call_ref
+from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.calls.request import Request, Services
-from epochfence.calls.run_state import ExecutionPhase, ToolExecution
+from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Tool
-from epochfence.calls.used_keys import has_earlier_effect
-from epochfence.clients.outcomes import Cancelled, Escalated, UnderWay
 from epochfence.clients.tool_errors.declaration import strip_advice
 from epochfence.errors import LogError
-from epochfence.protocol.conventions import ledgers, reason_codes
+from epochfence.protocol.conventions import reason_codes
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts, attempts_ledger
-from epochfence.protocol.conventions.relations import KEY_LABEL, RESUMED_FROM_LABEL, TRANSACTION
 
 
 async def load_request_inputs(
-    services: Services, request: Request, state: AbortedState, run: ToolExecution | None
+    services: Services, request: Request, state: AbortedState, execution: ToolExecution | None
 ) -> AdviceInputs:
-    inputs = await load_call_inputs(services, request.tool, state, run)
-    if run is None:
+    """Return the facts about the call, plus what would happen if this request were repeated."""
+    inputs = await load_call_inputs(services, request.tool, state, execution)
+    if execution is None:
         inputs = replace(inputs, error=await _read_error(services.call_log, state))
     has_deduplication_key = request.identity.is_key
     if has_deduplication_key:
@@ -38,20 +37,24 @@ async def load_request_inputs(
     # Without a key, a duplicate must have the same conversation and parent call, and a retry may get a new parent.
     has_parent = request.parent is not None
     is_deduplicated = request.tool.recovers_forward and request.conversation is not None and not has_parent
-    return replace(inputs, deduplicates_repeats=is_deduplicated, is_standalone=run is not None and _is_standalone(run))
+    return replace(
+        inputs, deduplicates_repeats=is_deduplicated, is_standalone=execution is not None and is_standalone(execution)
+    )
 
 
 async def load_call_inputs(
-    services: Services, tool: Tool, state: AbortedState, run: ToolExecution | None = None
+    services: Services, tool: Tool, state: AbortedState, execution: ToolExecution | None = None
 ) -> AdviceInputs:
-    if state.reason == TAKEN_BACK:  # it succeeded and was rolled back
-        return AdviceInputs()
+    """Return the facts about the call's effect, which are the same for all requests."""
+    is_undone_success = state.reason == TAKEN_BACK
+    if is_undone_success:
+        return AdviceInputs()  # the rules advise from that reason alone
     call_log = services.call_log
     attempts = Attempts()
     if tool.recovers_forward:
         attempts = await call_log.ledger(attempts_ledger(to_call_ref(state))).fetch_newest_entry() or attempts
     try:
-        can_undo = await _can_undo(services, tool, state, run)
+        can_undo = await can_undo_automatically(services, tool, state, execution)
         lookup_found_nothing = await _has_lookup_ruled_out_effect(call_log, state, attempts)
     except LogError:
         can_undo = lookup_found_nothing = False  # the undo needs the same records, so it will be escalated
@@ -59,7 +62,7 @@ async def load_call_inputs(
         can_undo=can_undo,
         lookup_found_nothing=lookup_found_nothing,
         has_used_all_attempts=tool.recovers_forward and not tool.has_attempt_after(attempts.started_count),
-        is_rolled_back=attempts.outcome is AttemptOutcome.ROLLED_BACK,
+        is_rolled_back=attempts.outcome is AttemptOutcome.ROLLED_BACK,  # a rollback stopped the retries
         lands_within_ms=_compute_max_effect_delay_ms(tool, state),
         wait_timeout_ms=services.wait_timeout_ms,
     )
@@ -67,7 +70,7 @@ async def load_call_inputs(
 
 async def _has_lookup_ruled_out_effect(call_log: CallLog, state: AbortedState, attempts: Attempts) -> bool:
     """A lookup asks the backend only about the tool's own effect, so it proves nothing if the tool called others."""
-    return attempts.outcome is AttemptOutcome.NO_EFFECT and not await _read_nested_calls(call_log, state)
+    return attempts.outcome is AttemptOutcome.NO_EFFECT and not await read_nested_calls(call_log, state)
 
 
 def _compute_max_effect_delay_ms(tool: Tool, state: AbortedState) -> int:
@@ -75,65 +78,6 @@ def _compute_max_effect_delay_ms(tool: Tool, state: AbortedState) -> int:
     if state.reason.startswith("deadline"):
         return tool.linger_ms + tool.settle_ms  # an overdue tool gets `linger_ms` more before the undo starts
     return tool.timeout_ms + tool.settle_ms
-
-
-def _is_standalone(run: ToolExecution) -> bool:
-    """Whether the call has one attempt and no nested calls, so that `run` knows all that it did."""
-    may_retry_elsewhere = run.tool.recovers_forward or run.tool.idempotent
-    inherits_nested_calls = run.lineage.call_id != run.call_id
-    return not (may_retry_elsewhere or inherits_nested_calls or run.has_nested_requests)
-
-
-async def _can_undo(services: Services, tool: Tool, state: AbortedState, run: ToolExecution | None) -> bool:
-    """Whether the call and its nested calls can be undone without an operator.
-
-    Each needs an undo function, and the call's deduplication key must have no earlier effect. If the payment "order-42"
-    expires from the log and is requested again, the backend sees one id, so undoing the second could refund the first.
-    """
-    if run is not None and _is_standalone(run):
-        return run.phase is ExecutionPhase.NOT_STARTED or (tool.undo is not None and not run.key_has_earlier_effect)
-    if tool.undo is None:
-        return False
-    state_determines_advice = has_no_effect(state) or isinstance(state, Escalated | UnderWay)
-    return state_determines_advice or await _log_allows_undo(services, state)
-
-
-async def _log_allows_undo(services: Services, state: AbortedState) -> bool:
-    call_log = services.call_log
-    labels = (await call_log.fetch_tool_call(*to_call_ref(state))).labels
-    key_has_earlier_effect = KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state))
-    if key_has_earlier_effect:
-        return False
-    return await _can_undo_nested_calls(call_log, services.open_calls.tools, state, visited={state.call_id})
-
-
-async def _read_nested_calls(call_log: CallLog, parent: OpenedState) -> list[ledgers.NestedCallEntry]:
-    labels = (await call_log.fetch_tool_call(*to_call_ref(parent))).labels
-    # A tool that stopped to ask for input resumes as a new call, which inherits the first one's list of nested calls.
-    list_owner = labels.get(RESUMED_FROM_LABEL, str(to_call_ref(parent)))
-    ledger = call_log.ledger(ledgers.nested_calls(list_owner))
-    return [record.entry for record in await ledger.read_records(await ledger.fetch_head())]
-
-
-async def _can_undo_nested_calls(
-    call_log: CallLog, tools: Mapping[str, Tool], parent: OpenedState, visited: set[str]
-) -> bool:
-    for nested in await _read_nested_calls(call_log, parent):
-        # A keyed call can have several parents, and can even be nested in itself.
-        if nested.call_id in visited:
-            continue
-        visited.add(nested.call_id)
-        state = await call_log.fetch_state(nested.call_id)
-        if isinstance(state, Cancelled) or has_no_effect(state):
-            continue
-        tool = tools.get(nested.tool)
-        only_groups_calls = parse_call_kind(nested.call_id) == TRANSACTION
-        has_undo = only_groups_calls or (tool is not None and tool.undo is not None)
-        if not has_undo or isinstance(state, Escalated):
-            return False
-        if state is not None and not await _can_undo_nested_calls(call_log, tools, state, visited):
-            return False
-    return True
 
 
 async def _read_error(call_log: CallLog, state: AbortedState) -> ErrorSummary | None:

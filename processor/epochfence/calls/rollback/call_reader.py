@@ -13,9 +13,9 @@ If such a record may be lost, the call is reported as EXPIRED, rather than undon
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, require_known, to_call_ref
-from epochfence.calls.identity import build_run_id
 from epochfence.calls.rollback.plan_types import CallListing, LoadedCall, MissingCall
 from epochfence.calls.rollback.retention import PlanRetention
+from epochfence.calls.run_numbers import build_run_id
 from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import holds

@@ -28,7 +28,6 @@ from typing import NamedTuple
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import NO_RUNNER, CallState, OpenedState, has_no_effect, require_known, to_call_ref
 from epochfence.calls.cancellation import abort_call
-from epochfence.calls.identity import build_run_id
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resource_conflicts import ResourceConflicts
 from epochfence.calls.rollback import holding, plan
@@ -49,6 +48,7 @@ from epochfence.calls.rollback.retention import mark_undo_opened, record_nested_
 from epochfence.calls.rollback.undo_progress import fetch_undo_lease, wait_for_pickup, wait_for_undo
 from epochfence.calls.rollback.undo_targets import SuccessfulCall, build_undo_call, is_id_reused, read_undo_target
 from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_limits_s, find_possibly_older_calls
+from epochfence.calls.run_numbers import build_run_id
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.call_state import CallHistory

@@ -28,13 +28,13 @@ from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_att
 from epochfence.calls.finishing.attempt_state import settled_at_ms
 from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.finishing.reconciler import Reconciler
-from epochfence.calls.identity import advance_newest_run
 from epochfence.calls.open_calls import UnfinishedCall, compute_target
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.request import Services
 from epochfence.calls.resource_conflicts import ResourceConflicts
 from epochfence.calls.rollback import Rollbacks
 from epochfence.calls.rollback.wait_limits import RollbackParent
+from epochfence.calls.run_numbers import advance_newest_run
 from epochfence.calls.run_state import ExecutionEvent, ExecutionPhase
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing import rules

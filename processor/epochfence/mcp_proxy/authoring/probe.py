@@ -160,7 +160,7 @@ class McpProbe:
     def build_report(self) -> ProbeReport:
         """Return the result of each check. Valid after both phases, or after a WrongUndoError."""
         results = self._recorder.results
-        config = self._trial.config
+        config = self._trial.candidate.config
         write_tools = (self._tool, config.undo, config.undo_new)  # an undo may call the tool itself with the old value
         write_count = sum(name in write_tools for server in self._servers for name in server.forwarded_tools)
         results.undos = write_count - results.calls
@@ -176,8 +176,10 @@ class McpProbe:
         if not self.is_proven:
             return
         configured_undo = {"undo": self._tool_config.undo, "undo_arguments": self._tool_config.undo_arguments}
-        proven_options = self._trial.learned_keys or configured_undo  # learned: the config keys of a guessed undo
-        save_proof(self._path, self._config.server, self._tool, self._trial.guess, proven_options)
+        proven_options = (
+            self._trial.candidate.learned_keys or configured_undo
+        )  # learned: the config keys of a guessed undo
+        save_proof(self._path, self._config.server, self._tool, self._trial.candidate.guess, proven_options)
 
     # ---- phase 1: without the fence ----------------------------------------------------------------------------------
 
@@ -225,7 +227,7 @@ class McpProbe:
         """Make the late call with a temporary log. Return True if it was escalated. Raises WrongUndoError."""
         timeout_s = DEADLINE_S + 2 * self._trial.slowest_read_s  # the fence may read the old state first
         overrides = {"in_doubt": "undo", "timeout_s": timeout_s, "max_timeout_s": None, "key": None}
-        tool = self._trial.config.model_copy(update=overrides)
+        tool = self._trial.candidate.config.model_copy(update=overrides)
         config = self._config.model_copy(update={"tools": {self._tool: tool}})
         with tempfile.TemporaryDirectory(prefix="epochfence-probe-") as directory:
             settings = load_settings(log=f"file:{directory}/probe.epochfence", bootstrap_servers=None)

@@ -1,14 +1,10 @@
-"""Simulate one fenced call, without a log or a processor, for `probe`, which tests a user's tool against its backend.
+"""Simulate one call of a `@fenced` tool, without a log, for `probe`, which tests a user's tool against its backend.
 
 A typical scenario books a seat, pretends that the result was lost, and checks that the undo still frees the seat.
-Values pass through the real serialization, so the undo sees only what it would get from the log. `session.py` calls:
+Values pass through the real serialization, so the undo sees only what it would get from the log.
 
-1. `invoke_and_intercept` without a call, to learn how the agent framework converts the arguments.
-2. `ProbedCall.prepare`, on a call built from those arguments.
-3. In any order: `invoke_and_intercept` for each attempt, `undo`, and `look_up` (the user's search for the effect).
-
-A `@fenced` function hands each invocation to the current fence's `call_function`, or `call_plain_function` if it is
-sync. Two classes pose as that fence: `_Interceptor` for the tool itself, and `ProbedCall` for the tools that it calls.
+A scenario calls `ProbedCall.prepare` once, and then `attempt`, `undo` and `look_up` in any order. The *lookup* is the
+user's function that searches the backend for a lost result.
 """
 
 import asyncio
@@ -32,16 +28,15 @@ from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.lazy_results import await_fully, require_has_run
 from epochfence.clients.token import FenceToken
-from epochfence.errors import MisplacedError, UsageError
+from epochfence.errors import MisplacedError
 from epochfence.system.event_loops import find_running_loop
 from epochfence.testing.direct_calls import DirectCall, PassThroughFence
 from epochfence.testing.probing.exchanges import Traffic
-from epochfence.testing.probing.invoking import Arguments, ToolInvoker
 from epochfence.testing.probing.sockets import attribute_sends_to
 from epochfence.testing.probing.workers import call_detached
 
 
-class ProbedCall(PassThroughFence):
+class ProbedCall:
     """A call and its serialized values.
 
     `keyed_calls` is shared by all calls of a scenario. It holds the nested calls that have a deduplication key and have
@@ -55,12 +50,15 @@ class ProbedCall(PassThroughFence):
         self._keyed_call_id = ""
         if self.tool.key is not None:
             self._keyed_call_id = list_key_call_ids(arguments, self.tool.key, former_names=[], model_call=None)[0]
-        self._running_call = replace(DirectCall.new(self.tool), arguments=arguments.body, attempt=0)
+        self._context = replace(DirectCall.new(self.tool), arguments=arguments.body, attempt=0)
+        """What `this_call()` returns inside the tool."""
         self._runtime_tool = to_runtime_tool(_with_detached_callbacks(self.tool), agent_prefix="")
+        """The tool with an undo and a lookup that take serialized values."""
         self._loop = asyncio.get_running_loop()
-        self._epoch = 1
+        self._nested_call_fence = _NestedCallFence(self, self._loop)
+        self._epoch = 1  # as in production, each undo gets a higher fencing token
         self.traffic: Traffic | None = None
-        """Set by the session before an attempt, to record its network exchanges. None for nested calls."""
+        """Set by the caller before an attempt, to record its network exchanges. None for nested calls."""
 
         # Set by `prepare`.
         self._before_state: bytes | None = None
@@ -73,10 +71,10 @@ class ProbedCall(PassThroughFence):
         self.error: Exception | None = None
         self.is_refused = False
         """Whether the tool declares that the latest attempt had no effect."""
-        self._was_awaitable = False
+        self.returned_awaitable = False
         self._nested_calls: list[ProbedCall] = []
         self._unreplayed_successes: list[ProbedCall] = []
-        """Nested calls of earlier attempts. As in production, each answers one identical call of this attempt."""
+        """Nested calls of earlier attempts. If this attempt repeats one, it gets the old result, as in production."""
 
     @property
     def has_succeeded(self) -> bool:
@@ -89,11 +87,11 @@ class ProbedCall(PassThroughFence):
     @property
     def is_retryable(self) -> bool:
         """Whether the fence would retry the latest attempt, provided that a retry cannot duplicate the effect."""
-        attempts = self._running_call.attempt
+        attempts = self._context.attempt
         verdict = classify_attempt(
             self.error,
             is_declared_no_effect=self.is_refused,
-            earlier_in_doubt=attempts > 1,
+            earlier_in_doubt=attempts > 1,  # in doubt: it failed, but may have had an effect
             trusts_own_status=self._runtime_tool.trusts_own_status,
         )
         is_in_doubt = verdict is AttemptVerdict.IN_DOUBT
@@ -105,7 +103,7 @@ class ProbedCall(PassThroughFence):
         tool = self.tool
         values = self._arguments.values
         if tool.resource is not None:
-            await call_detached(tool.resource, values)
+            await call_detached(tool.resource, values)  # only to see whether it raises
         if tool.labels is not None:
             labels = await call_detached(tool.labels, values) or {}
             self._labels = {str(name): str(value) for name, value in labels.items()}
@@ -120,10 +118,10 @@ class ProbedCall(PassThroughFence):
         """Run one attempt of a sync tool. If it returns an awaitable, await that on the probe's event loop."""
         with self._record_attempt():
             self.return_value = self.tool.function(*args, **kwargs)
-            self._was_awaitable = inspect.isawaitable(self.return_value)
-            if self._was_awaitable and self.is_on_loop_thread:
+            self.returned_awaitable = inspect.isawaitable(self.return_value)
+            if self.returned_awaitable and self.is_on_loop_thread:  # waiting for the loop below would deadlock
                 raise MisplacedError(f"{self.tool.name} is a plain function: make it `async def`")
-            if self._was_awaitable:
+            if self.returned_awaitable:
                 future = asyncio.run_coroutine_threadsafe(await_fully(self.return_value), self._loop)
                 self.return_value = future.result()
 
@@ -135,14 +133,15 @@ class ProbedCall(PassThroughFence):
     def _record_attempt(self) -> Iterator[None]:
         """Set up an attempt and record its outcome. The block sets `return_value`; exceptions go to `error`."""
         deadline_s = self._loop.time() + self.tool.timeout_ms / 1000
-        self._running_call = replace(self._running_call, attempt=self._running_call.attempt + 1, deadline_s=deadline_s)
+        self._context = replace(self._context, attempt=self._context.attempt + 1, deadline_s=deadline_s)
         self._unreplayed_successes = [nested for nested in self._nested_calls if nested.has_succeeded]
         self.error = None
         try:
-            with self.intercept_calls(self._running_call), attribute_sends_to(self.traffic):
+            with self._nested_call_fence.intercept_calls(self._context), attribute_sends_to(self.traffic):
                 yield
                 is_lazy = inspect.isgenerator(self.return_value) or isinstance(self.return_value, map)
-                # A generator has done no work yet, so run it while its calls are still intercepted.
+                # A generator has done no work yet, so run it while its calls are still intercepted. With a return
+                # annotation, a list might not match the declared type, so the value is left as it is.
                 if is_lazy and not self.tool.codecs["return"].is_annotated:
                     self.return_value = list(self.return_value)
             require_has_run(self.tool.function, self.return_value)
@@ -152,8 +151,6 @@ class ProbedCall(PassThroughFence):
         except Exception as error:  # noqa: BLE001 - the scenario inspects it
             self.error = error
             self.is_refused = self.tool.declared_errors.covers(error)
-
-    # ---- Undo and lookup ---------------------------------------------------------------------------------------------
 
     async def look_up(self) -> bytes | None:
         """Run the tool's lookup. Return the serialized result, or None if it finds no effect."""
@@ -178,13 +175,13 @@ class ProbedCall(PassThroughFence):
 
     async def undo_nested_calls(self, *, with_result: bool) -> None:
         for nested in reversed(self._nested_calls):
-            if nested.is_refused:
+            if nested.is_refused:  # it had no effect itself, but the tools that it called may have
                 await nested.undo_nested_calls(with_result=with_result)
             else:
                 await nested.undo(with_result=with_result)
 
     def _build_effect(self, result: bytes | None) -> Effect:
-        call = self._running_call
+        call = self._context
         key = call.idempotency_key
         run = CompensationRun(
             call_id=call.call_id,
@@ -202,30 +199,7 @@ class ProbedCall(PassThroughFence):
             call.call_id, self._arguments.body, key, result, self._before_state, self._labels, is_last=True, run=run
         )
 
-    # ---- Nested calls ------------------------------------------------------------------------------------------------
-
-    async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        arguments = _bind_arguments(tool, args, named)
-        future = asyncio.run_coroutine_threadsafe(self._open_nested_call(arguments), self._loop)
-        nested = await asyncio.wrap_future(future)
-        if not nested.has_succeeded:
-            await nested.attempt(args, named)
-        return nested._get_result()
-
-    def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        if self.is_on_loop_thread and tool.wraps_coroutine_function:
-            return self.call_function(tool, args, named)
-        if self.is_on_loop_thread:
-            raise MisplacedError(f"{tool.name} is a plain function: make it `async def`, or call it in a thread")
-        arguments = _bind_arguments(tool, args, named)
-        nested = asyncio.run_coroutine_threadsafe(self._open_nested_call(arguments), self._loop).result()
-        if not nested.has_succeeded:
-            nested.attempt_blocking(args, named)
-        if tool.wraps_coroutine_function and nested._was_awaitable:
-            return await_fully(nested._get_result())
-        return nested._get_result()
-
-    async def _open_nested_call(self, arguments: CallArguments) -> "ProbedCall":
+    async def open_nested_call(self, arguments: CallArguments) -> "ProbedCall":
         """Create a nested call, or reuse a successful one from a previous attempt or with the same key."""
         for earlier in self._unreplayed_successes:
             if earlier.tool is arguments.tool and earlier._arguments.fingerprint == arguments.fingerprint:
@@ -235,17 +209,48 @@ class ProbedCall(PassThroughFence):
         same_key_call = self._keyed_calls.get(nested._keyed_call_id)
         if same_key_call is not None and same_key_call.has_succeeded:
             return same_key_call
-        with attribute_sends_to(None):
+        with attribute_sends_to(None):  # the callbacks' requests are not part of the parent's `traffic`
             await nested.prepare()
         self._nested_calls.append(nested)
         if nested._keyed_call_id:
             self._keyed_calls[nested._keyed_call_id] = nested
         return nested
 
-    def _get_result(self) -> Any:
+    def get_result(self) -> Any:
         if self.error is not None:
             raise self.error
         return self.return_value
+
+
+class _NestedCallFence(PassThroughFence):
+    """Inside `intercept_calls`, receives each call that the parent's tool makes to another `@fenced` tool."""
+
+    def __init__(self, parent: ProbedCall, loop: asyncio.AbstractEventLoop) -> None:
+        self._parent = parent
+        self._loop = loop
+
+    async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Run an async tool. Its caller may be on another thread's event loop."""
+        arguments = bind_arguments(tool, args, named)
+        future = asyncio.run_coroutine_threadsafe(self._parent.open_nested_call(arguments), self._loop)
+        nested = await asyncio.wrap_future(future)
+        if not nested.has_succeeded:
+            await nested.attempt(args, named)
+        return nested.get_result()
+
+    def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+        """Run a sync tool. If that is only a sync decorator around an `async def`, its caller expects an awaitable."""
+        if self._parent.is_on_loop_thread and tool.wraps_coroutine_function:
+            return self.call_function(tool, args, named)
+        if self._parent.is_on_loop_thread:  # waiting for the loop below would deadlock
+            raise MisplacedError(f"{tool.name} is a plain function: make it `async def`, or call it in a thread")
+        arguments = bind_arguments(tool, args, named)
+        nested = asyncio.run_coroutine_threadsafe(self._parent.open_nested_call(arguments), self._loop).result()
+        if not nested.has_succeeded:
+            nested.attempt_blocking(args, named)
+        if tool.wraps_coroutine_function and nested.returned_awaitable:
+            return await_fully(nested.get_result())  # already awaited, so wrap the value in a coroutine again
+        return nested.get_result()
 
 
 def _with_detached_callbacks(tool: FencedTool) -> FencedTool:
@@ -255,61 +260,7 @@ def _with_detached_callbacks(tool: FencedTool) -> FencedTool:
     return replace(tool, undo=undo, lookup=lookup)
 
 
-def _bind_arguments(tool: FencedTool, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallArguments:
+def bind_arguments(tool: FencedTool, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallArguments:
     arguments = dict(tool.signature.bind(*args, **kwargs).arguments)
     owner = arguments.pop("self", UNSET)
     return CallArguments(tool, arguments, tool.name, instance=owner)
-
-
-# ---- Intercepting the framework's call to the tool function ----------------------------------------------------------
-
-
-class _Intercepted(BaseException):
-    """Unwinds the framework's stack. As a BaseException it bypasses the framework's retries and error handlers."""
-
-
-class _Interceptor(PassThroughFence):
-    """Captures the arguments passed to the tool function, and runs an attempt of `call` if one is given."""
-
-    def __init__(self, call: ProbedCall | None) -> None:
-        self.arguments: CallArguments | None = None
-        self._call = call
-
-    async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        self.arguments = _bind_arguments(tool, args, named)
-        if self._call is None:
-            raise _Intercepted
-        await self._call.attempt(args, named)
-        return _get_result_or_unwind(self._call)
-
-    def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        self.arguments = _bind_arguments(tool, args, named)
-        if self._call is None:
-            raise _Intercepted
-        if self._call.is_on_loop_thread and tool.wraps_coroutine_function:
-            return self.call_function(tool, args, named)
-        self._call.attempt_blocking(args, named)
-        return _get_result_or_unwind(self._call)
-
-
-def _get_result_or_unwind(call: ProbedCall) -> Any:
-    if call.error is not None:
-        raise _Intercepted
-    return call.return_value
-
-
-async def invoke_and_intercept(invoker: ToolInvoker, arguments: Arguments, call: ProbedCall | None) -> CallArguments:
-    """Invoke the tool through its framework, and return the converted arguments that its function receives.
-
-    The function runs as an attempt of `call`, or not at all if `call` is None.
-    """
-    interceptor = _Interceptor(call)
-    result = None
-    try:
-        with interceptor.intercept_calls():
-            result = await invoker.invoke(arguments)
-    except* _Intercepted:
-        pass
-    if interceptor.arguments is None:
-        raise UsageError(f"the framework did not call the function of {invoker.tool.name}: {result!s:.300}")
-    return interceptor.arguments

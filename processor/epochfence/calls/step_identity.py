@@ -1,0 +1,154 @@
+"""Give numbered call ids (*slots*) to the tool calls of a *step*, a unit of an agent's work that is retried as a whole.
+
+A retry must find the calls that are already in the log, or their tools would run twice. It may make its calls in
+another order, so they are matched by content. Suppose that the first attempt put `book_flight` in slot 0 and
+`book_hotel` in slot 1. The retry starts out knowing nothing:
+
+1. `book_hotel` tries slot 0 and finds the flight, which goes into `unmatched_calls`. Then slot 1 matches.
+2. `book_flight` finds itself in `unmatched_calls`, and takes slot 0.
+3. `book_car` tries slot 2, which is empty, so it runs as a new call.
+
+An empty slot ends the search, so there must be no gaps. That is why calls choose one at a time, under a lock.
+"""
+
+import asyncio
+from collections.abc import Callable, Hashable
+from contextlib import AbstractAsyncContextManager
+
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState
+from epochfence.calls.identity import AmbiguityCheck, Identity, IsSame, find_ambiguity_error
+from epochfence.clients.outcomes import Cancelled
+from epochfence.logger import Logger
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
+from epochfence.protocol.events import ToolCall
+
+log = Logger()
+
+
+class StepSlots:
+    """What one attempt of a step knows about its slots. Its `StepIdentity` objects share this.
+
+    `slot_id` maps a slot to its call_id. With `merges_duplicates`, identical calls within one attempt share a slot.
+    """
+
+    def __init__(self, slot_id: Callable[[int], str], name: str, *, merges_duplicates: bool) -> None:
+        self.slot_id = slot_id
+        self.name = name
+        self.merges_duplicates = merges_duplicates
+        self.lock = asyncio.Lock()
+        self.used: set[int] = set()
+        self.first_free = 0
+        """The lowest slot that is not known to be used. The log may still have a call there."""
+        self.slot_by_fingerprint: dict[Hashable, int] = {}
+        """The slots assigned in this attempt."""
+        self.unmatched_calls: dict[int, ToolCall] = {}
+        """By slot, the calls from earlier attempts that this attempt has read but not requested."""
+
+        # Only for `_legacy_scan_past_gap`.
+        self.keyed_call_count = 0
+        """How many of the step's calls took their id from a business key instead of a slot. The caller counts them."""
+        self.has_no_gaps = False
+
+    def mark_used(self, slot: int) -> None:
+        self.used.add(slot)
+        while self.first_free in self.used:
+            self.first_free += 1
+
+
+class StepIdentity(Identity):
+    """Identifies a call by its slot in a step. Identical calls have the same `fingerprint`.
+
+    The runtime tries to open a call with the id that `choose` has put in `base_id`. If the id is taken, and `is_ours`
+    says that it is by another call, the runtime calls `choose` again. Otherwise it confirms the slot with `opened`.
+    """
+
+    def __init__(
+        self, slots: StepSlots, fingerprint: Hashable, is_same: IsSame, check_ambiguity: AmbiguityCheck = lambda _: None
+    ) -> None:
+        super().__init__(slots.slot_id(0), is_same=is_same, doubt_about=check_ambiguity)
+        self._slots = slots
+        self._fingerprint = fingerprint
+        self._slot = 0
+        self._is_known_match = False
+        self.step = slots.name
+
+    def choosing(self) -> AbstractAsyncContextManager[object]:
+        return self._slots.lock
+
+    async def choose(self, calls: CallLog) -> None:
+        """Choose a slot known to hold this call, or else `first_free`, which `is_ours` checks if it proves taken."""
+        await self._legacy_scan_past_gap(calls)
+        slot = await self._find_match_or_rule_out_ambiguity(calls)
+        self._is_known_match = slot is not None
+        self._slot = self._slots.first_free if slot is None else slot
+        self.base_id = self._slots.slot_id(self._slot)
+
+    async def _find_match_or_rule_out_ambiguity(self, call_log: CallLog) -> int | None:
+        """Return the slot that holds this call, or None if it is safe to try a free slot.
+
+        That is unsafe if an unmatched call might be this one, say because the tool's parameters have changed since the
+        earlier attempt. Then read further slots in search of an exact match, and raise if there is none.
+        """
+        while (slot := self._find_matching_slot()) is None:
+            unmatched = list(self._slots.unmatched_calls.values())
+            error = await find_ambiguity_error(call_log, self._check_ambiguity, unmatched)
+            if error is None:
+                return None
+            if await self._load_slot(call_log, self._slots.first_free) is None:
+                raise error
+        return slot
+
+    def _find_matching_slot(self) -> int | None:
+        slots = self._slots
+        if slots.merges_duplicates and self._fingerprint in slots.slot_by_fingerprint:
+            return slots.slot_by_fingerprint[self._fingerprint]
+        return next((slot for slot, call in sorted(slots.unmatched_calls.items()) if self._is_same(call)), None)
+
+    async def _load_slot(self, call_log: CallLog, slot: int) -> ToolCall | None:
+        """Add the slot's existing call to `unmatched_calls` and return it. Return None if there is none."""
+        state = await call_log.fetch_state(self._slots.slot_id(slot))
+        if state is None or isinstance(state, Cancelled):
+            return None
+        self._slots.unmatched_calls[slot] = call = await call_log.fetch_tool_call(state.call_id, state.incarnation)
+        self._slots.mark_used(slot)
+        return call
+
+    def opened(self, tool: str, *, is_new: bool) -> None:
+        slots = self._slots
+        slots.mark_used(self._slot)
+        slots.unmatched_calls.pop(self._slot, None)
+        earlier = next((call for call in slots.unmatched_calls.values() if call.tool == tool), None)
+        if is_new and earlier:
+            message = "a repeated step calls a tool with new arguments. This is another call, and it runs"
+            log.warning(message, call_id=self.base_id, earlier=earlier.call_id)
+        slots.slot_by_fingerprint[self._fingerprint] = self._slot
+
+    async def is_ours(self, calls: CallLog, state: CallState) -> bool:
+        """Return whether the slot holds this call. If it holds another, cache that for later requests in the step."""
+        if not self._is_known_match and not isinstance(state, Cancelled):
+            call = await calls.fetch_tool_call(self.base_id, state.incarnation)
+            if not self._is_same(call):
+                self._slots.unmatched_calls[self._slot] = call
+                self._slots.mark_used(self._slot)
+                return False
+        return True
+
+    @property
+    def next_in_step(self) -> str:
+        return self._slots.slot_id(self._slot + 1)
+
+    async def _legacy_scan_past_gap(self, call_log: CallLog) -> None:
+        """Load the next used slot beyond a gap, in case version 0.2.0 made the step's earlier attempt.
+
+        That version skipped one slot per keyed call. Its calls are recognized by their lack of a conversation label.
+        """
+        slots = self._slots
+        if not slots.keyed_call_count or slots.has_no_gaps:
+            return
+        first_slot = max(slots.used, default=-1) + 1
+        for slot in range(first_slot, first_slot + slots.keyed_call_count + 1):
+            if (call := await self._load_slot(call_log, slot)) is not None:
+                slots.has_no_gaps = CONVERSATION_LABEL in call.labels
+                return
+        slots.has_no_gaps = True
