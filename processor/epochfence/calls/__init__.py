@@ -1,7 +1,7 @@
 """The call runtime: run a tool under a deadline, record the call in the log, and undo it if it is aborted.
 
 `epochfence.agents` and the MCP proxy build on this package. For direct use, see the example in `Calls` and
-docs/clients/planner.md. Start reading at `Call.run` in `lifecycle.py`.
+docs/clients/planner.md. Start reading at `Call.execute` in `lifecycle.py`.
 
 - A `Request` asks for a call, and `CallResult` is its result. Requests with the same `Identity` share one call.
 - A call has one or more *runs*, each with its own call_id. A new run starts only if earlier runs left no effect.

@@ -1,31 +1,19 @@
-"""Delays opening a call until conflicting earlier calls have *settled*: neither tool nor undo has work left.
+"""Hold a request back until no earlier call conflicts with it and, for a synchronous tool, a thread is free.
 
-If `book(12)` times out and the model repeats it at once, the first call's undo could cancel the second booking. The two
-are duplicates: they have the same *target*, by default the tool and its arguments. So the second must wait.
+The thread is reserved last, so that blocked requests cannot use up the pool. Usage:
 
-A request may instead declare its conflicts: *resources* (named locks in the log), or *exclusive targets*, on which no
-other call may be unfinished. A synchronous tool also needs a thread slot, which is taken last so that blocked calls
-cannot use up the threads.
-
-`Call._open_run` repeats these steps until one of them succeeds:
-
-1. `try_admit`, which does not wait.
-2. Look in the log whether another replica has made this very call. Reusing its result needs no admission.
-3. `wait_to_admit`, whose deadline is on the event loop's clock.
+    while not await admission.try_admit(call_id):
+        ...  # stop if another replica has made this very call: reusing its result needs no admission
+        if await admission.wait_to_admit(call_id, deadline_s):
+            break
 """
 
 import asyncio
-from contextlib import aclosing
 
-from epochfence.calls import undo_refusals
-from epochfence.calls.call_states import is_settled
-from epochfence.calls.open_calls import compute_target, hash_target
+from epochfence.calls.conflict_wait import ConflictWait
 from epochfence.calls.request import Request, Services
-from epochfence.calls.resources import NO_WAIT, BusyError, FreeResource, ResourceWait
-from epochfence.clients.outcomes import Escalated
+from epochfence.calls.resources import NO_WAIT, BusyError
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.ledgers import to_label
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.system.bulkhead import ThreadSlot
 
 log = Logger()
@@ -39,25 +27,46 @@ class OverloadedError(BusyError):
         self.args = ("it is overloaded, and all its threads are busy with earlier calls",)
 
 
-class EarlierCallWait:
-    """Admission of one request. Call `release` once its call has claimed its resources or ended."""
+class Admission:
+    """Call `release` once the request's call has locked its resources or ended."""
 
     def __init__(self, services: Services, request: Request) -> None:
         self._services = services
-        self._call_log = services.call_log
-        self._open_calls = services.open_calls
         self._request = request
-        self._catch_up_with_log = services.wait_until_current
-        self._resource_wait = ResourceWait(
-            services.resources, request.resources, request.parent, self._open_calls.is_in_flight, services.spawn
-        )
-        self.follows_undo = False
-        """Whether the request waited for a duplicate call's undo."""
+        self.conflicts = ConflictWait(services, request)
         self._slot: ThreadSlot | None = None
         self._has_slot_wait_failed = False
 
+    async def try_admit(self, call_id: str) -> bool:
+        """Return whether the call may open now."""
+        if await self.conflicts.wait_until_clear(call_id, NO_WAIT) and self._request_slot():
+            return True
+        self.release_slot()
+        return False
+
+    async def wait_to_admit(self, call_id: str, deadline_s: float) -> bool:
+        """Return True once the call may open, or False if the caller must loop. Raise BusyError at the deadline."""
+        if self._has_slot_wait_failed:
+            log.warning("a call was refused, because all threads of its tool are busy", tool=self._request.tool.name)
+            raise OverloadedError
+        if not await self.conflicts.wait_until_clear(call_id, deadline_s):
+            self.release_slot()
+            return False
+        if self._request_slot():
+            return True
+        assert self._slot is not None
+        self._has_slot_wait_failed = not await self._wait_for_slot(self._slot, deadline_s)
+        # Loop either way. With a slot, new conflicts may have arisen during the wait. Without one, another replica may
+        # have made the call meanwhile, which spares the request the OverloadedError above.
+        return False
+
+    def bypass(self) -> None:
+        """Give up all reservations, for a call that opens but will not start its tool."""
+        self.release()
+        self.conflicts.resources_to_lock = []
+
     def release(self) -> None:
-        self._resource_wait.leave_queues()
+        self.conflicts.leave_queues()
         self.release_slot()
 
     def hand_over_slot(self) -> ThreadSlot | None:
@@ -69,33 +78,6 @@ class EarlierCallWait:
     def release_slot(self) -> None:
         if (slot := self.hand_over_slot()) is not None:
             slot.release()
-
-    async def try_admit(self, call_id: str) -> list[FreeResource] | None:
-        """Return the resources for the call to claim (possibly []), or None if it is blocked."""
-        resources_to_lock = await self._wait_for_earlier_calls(call_id, NO_WAIT)
-        if resources_to_lock is not None and self._request_slot():
-            return resources_to_lock
-        self.release_slot()
-        return None
-
-    async def wait_to_admit(self, call_id: str, deadline_s: float) -> list[FreeResource] | None:
-        """Return the resources for the call to claim, or None to go back to step 1. Raise BusyError at the deadline.
-
-        A wait for a thread always ends in None. If it succeeded, new conflicts may have arisen meanwhile. If it failed,
-        another replica may have made the call meanwhile, so OverloadedError is raised only in the next round.
-        """
-        if self._has_slot_wait_failed:
-            log.warning("a call was refused, because all threads of its tool are busy", tool=self._request.tool.name)
-            raise OverloadedError
-        resources_to_lock = await self._wait_for_earlier_calls(call_id, deadline_s)
-        if resources_to_lock is None:
-            self.release_slot()
-            return None
-        if self._request_slot():
-            return resources_to_lock
-        assert self._slot is not None
-        self._has_slot_wait_failed = not await self._wait_for_slot(self._slot, deadline_s)
-        return None
 
     def _request_slot(self) -> bool:
         """Queue for a thread. Return True if the request now has one, or needs none."""
@@ -110,79 +92,3 @@ class EarlierCallWait:
             if remaining_s <= 0 or slot.are_all_holders_overdue:
                 return False
         return True
-
-    async def _wait_for_earlier_calls(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
-        """With NO_WAIT (None) as the deadline, this and its helpers return None or False instead of waiting."""
-        exclusive_targets = self._request.exclusive_targets
-        declares_conflicts = bool(exclusive_targets or self._request.resources)
-        if not declares_conflicts:
-            return [] if await self._wait_for_duplicates(call_id, deadline_s) else None
-        if exclusive_targets and not await self._wait_for_exclusive_targets(call_id, deadline_s):
-            return None
-        return await self._resource_wait.wait_for_all(call_id, deadline_s)
-
-    async def _wait_for_duplicates(self, call_id: str, deadline_s: float | None) -> bool:
-        while (blocker_id := await self._find_blocking_duplicate(call_id)) is not None:
-            if deadline_s is None:
-                return False
-            await self._wait_until_settled(blocker_id, deadline_s)
-        return True
-
-    async def _wait_for_exclusive_targets(self, call_id: str, deadline_s: float | None) -> bool:
-        """Wait until no other unfinished call has one of the targets, of which the first is this call's own."""
-        targets = [hash_target(self._request.tool, value) for value in self._request.exclusive_targets]
-        scope, digest = targets[0]
-        if not await self._resource_wait.join((digest.hex(), scope), deadline_s):
-            return False
-        while True:
-            await self._catch_up_with_log()
-            unfinished_ids = [other_id for target in targets for other_id in self._open_calls.find_by_target(target)]
-            blocker_ids = [other_id for other_id in unfinished_ids if other_id != call_id]
-            if not blocker_ids:
-                return True
-            if deadline_s is None:
-                return False
-            await self._wait_until_settled(blocker_ids[0], deadline_s)
-
-    async def _find_blocking_duplicate(self, call_id: str) -> str | None:
-        target = compute_target(self._request.tool, self._request.arguments, self._request.target)
-        if target is not None or self._request.tool.recovers_forward:  # an undo could interfere, or in_doubt="finish"
-            await self._catch_up_with_log()
-        for other_id in self._open_calls.find_by_target(target):
-            if other_id != call_id and await self._may_be_undone(other_id):
-                return other_id
-        return None
-
-    async def _may_be_undone(self, call_id: str) -> bool:
-        """Whether a duplicate is aborted, or may soon be because its process has died."""
-        call = self._open_calls.calls.get(call_id)
-        # None means that the call has ended in the log while its tool still runs here. Its result triggers a new undo.
-        if call is None or call.aborted_at_ms is not None:
-            return True
-        run = self._open_calls.executions.get(call_id)
-        if run is not None:  # it runs in this process
-            return run.is_aborted
-        if self._call_log.now_ms() >= (call.opened_at_ms or 0) + call.timeout_ms:
-            return True
-        # If the conversation has moved here while its call is open elsewhere, that process may have crashed.
-        tool_call = await self._call_log.fetch_tool_call(call_id, call.token.incarnation)
-        conversation = self._request.conversation
-        return conversation is not None and tool_call.labels.get(CONVERSATION_LABEL) == to_label(conversation)
-
-    async def _wait_until_settled(self, call_id: str, deadline_s: float) -> None:
-        run = self._open_calls.executions.get(call_id)
-        if run is not None and run.task is not None and run.is_running:
-            await asyncio.wait([run.task], timeout=max(deadline_s - asyncio.get_running_loop().time(), 0))
-        await self._wait_until_settled_in_log(call_id, deadline_s)
-        self._open_calls.drop_target(call_id)  # so that `find_by_target` does not return it again
-        self.follows_undo = True
-
-    async def _wait_until_settled_in_log(self, call_id: str, deadline_s: float) -> None:
-        async with aclosing(self._call_log.watch_states(call_id, deadline_s)) as states_until_deadline:
-            async for state in states_until_deadline:
-                if is_settled(state):
-                    return
-                if isinstance(state, Escalated) and await undo_refusals.fetch_reason(self._call_log, state):
-                    return  # a refused undo is not retried, so there is nothing more to wait for
-            if call_id in self._open_calls.calls:
-                raise BusyError(call_id)

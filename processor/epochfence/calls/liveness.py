@@ -10,8 +10,8 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.attempt_state import deadline_ms, lease_end_ms, settled_at_ms
 from epochfence.calls.legacy.undo_barrier import set_undo_barrier
-from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS
+from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import Attempts
 

@@ -5,13 +5,14 @@ lost in a connection reset.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 
+from epochfence.calls.run_state import ExecutionContext
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.cluster_retries import retry_delays_s
-from epochfence.clients.compensator import NoAnswer
-from epochfence.clients.function_runner import NoEffect
+from epochfence.clients.compensator import CompensationRun, NoAnswer
+from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.messages import locate_error
 from epochfence.clients.tool_errors.table import ErrorKind
@@ -59,6 +60,29 @@ async def poll_lookup(
                 if not should_continue():
                     return None
     return None
+
+
+def build_lookup_effect(call: ToolRun, before: bytes | None, labels: Mapping[str, str]) -> Effect:
+    """Build the argument of `lookup`. `before` is the state of the call's data before the tool started."""
+    key = call.idempotency_key
+    arguments = call.arguments or b""
+    # Undo functions get an `Effect` too, so it has fields for the undo (`run`, `is_last`). These are placeholders.
+    run = CompensationRun(
+        call.call_id,
+        call.tool,
+        arguments,
+        evidence=None,
+        token=call.token,
+        idempotency_key=key,
+        call_idempotency_key=key,
+        execution_id="",
+        deadline_s=call.deadline_s,
+        attempt=1,
+    )
+    effect = Effect(call.call_id, arguments, key, answer=None, before=before, labels=labels, is_last=False, run=run)
+    if isinstance(call, ExecutionContext):
+        return effect.with_pre_start_check(call.execution.raise_if_too_late)
+    return effect
 
 
 def _is_permanent(error: Exception) -> bool:

@@ -6,12 +6,14 @@ that `book_trip` did nothing.
 
 import asyncio
 from collections.abc import Container, Iterator
-from contextlib import contextmanager
+from contextlib import aclosing, contextmanager
 
-from epochfence.calls.request import Services
+from epochfence.calls.request import Request, RunOutcome, Services
+from epochfence.calls.request_wait import is_settled_or_escalated
 from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS, ToolExecution
 from epochfence.clients.function_runner import NoEffect
+from epochfence.clients.outcomes import Compensating, Running
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
@@ -50,6 +52,28 @@ async def roll_back_nested_calls(services: Services, run: ToolExecution, refusal
     rollback_result = await services.rollback.roll_back_nested_calls(parent, run.nested_call_ids)
     if rollback_result.error is not None:
         raise InnerCallsStandError(rollback_result.error.reason)
+
+
+async def wait_for_nested_undo(services: Services, request: Request, outcome: RunOutcome) -> RunOutcome:
+    """If an aborted call shares a resource with a parent, wait for its final undo. Return the latest outcome.
+
+    Otherwise the parent's tool could resume and make a write that the undo then erases.
+    """
+    if request.parent is None or request.tool.undo is None or not isinstance(outcome, Compensating):
+        return outcome
+    conflicting_parents = [
+        parent for parent in request.parent.chain if not parent.resources.isdisjoint(request.resources)
+    ]
+    if not conflicting_parents:
+        return outcome
+    deadline_s = asyncio.get_running_loop().time() + services.wait_timeout_ms / 1000
+    states = services.call_log.watch_states(outcome.call_id, deadline_s, with_reason=True)
+    with pause_deadlines(request.parent):
+        async with aclosing(states):
+            async for state in states:
+                if state is not None and not isinstance(state, Running) and is_settled_or_escalated(state):
+                    return state
+    return outcome
 
 
 @contextmanager

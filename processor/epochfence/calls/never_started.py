@@ -11,7 +11,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
-from epochfence.calls.open_calls import UnfinishedCall
+from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.outcomes import Running
 from epochfence.clients.planner_call import claim_unused_start_right
 from epochfence.protocol.conventions.attempts import AttemptOutcome

@@ -30,9 +30,11 @@ from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.legacy.replicas import LegacyReplicaMonitor
 from epochfence.calls.liveness import fetch_alive_until_ms
 from epochfence.calls.never_started import close_if_never_started
-from epochfence.calls.open_calls import OpenCalls, Target, UnfinishedCall
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.skipped_calls import SkippedCalls
+from epochfence.calls.targets import Target
 from epochfence.calls.undoing.rules import retry_delay_ms
+from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.closing_search import may_be_kept_by_operator
 from epochfence.clients.cluster_retries import retry
@@ -165,7 +167,7 @@ class CallRecovery(RecoveryPolicy):
         may_be_skipped = _was_reopened(call) and self.compensator.has_skipped and since_ms < self._first_caught_up_ms
         skipped = await self._skipped_calls.find_duplicates(target, since_ms) if may_be_skipped else []
         skipped_duplicates = [call_id for call_id in skipped if call_id != call.call_id]
-        return self._open_calls.find_duplicates_since(call.call_id, target, since_ms) + skipped_duplicates
+        return self._open_calls.targets.find_duplicates_since(call.call_id, target, since_ms) + skipped_duplicates
 
     def on_caught_up(self) -> None:
         self._first_caught_up_ms = self._first_caught_up_ms or self._call_log.now_ms()

@@ -44,7 +44,7 @@ from epochfence.system.bounded_dict import BoundedDict
 QueueKey = tuple[str, str]
 """Names an in-process queue: (resource name, id of the nearest parent with resources or "").
 
-`admission.py` borrows these queues, under keys of its own, for calls that exclude each other by their arguments.
+`conflict_wait.py` borrows these queues, under keys of its own, for calls that exclude each other by their arguments.
 """
 
 NO_WAIT: Final = None

@@ -1,26 +1,20 @@
-"""The in-process state machine and deadline of one tool execution.
+"""The in-process state of one tool execution.
 
 The log decides a call's outcome. `ToolExecution` tracks what only this process knows: whether the tool started,
 returned or raised. For example, a call can be aborted in the log while its tool is still RUNNING here.
 
-The code that runs the tool reports its progress to `ToolExecution.apply`, and enforces `deadline_s`. With a
-`tool.timeout_ms` of 30 s and a `tool.max_duration_ms` of 60 s, that moves as follows:
-
-    time  method       deadline  its upper limit
-    0     mark_opened  30        60
-    20    heartbeat    50        60
-    25    pause (2 s)  52        62
-    45    heartbeat    62        62
+The code that executes the tool reports its progress to `ToolExecution.apply`, and enforces `deadline_s`.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, NamedTuple
 
-from epochfence.calls.tools import Effect, Tool
-from epochfence.clients.compensator import CompensationRun, NoAnswer
+from epochfence.calls.deadline import Deadline
+from epochfence.calls.tools import Tool
+from epochfence.clients.compensator import NoAnswer
 from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.protocol.conventions.ledgers import CallRef
@@ -32,22 +26,22 @@ HEARTBEAT_INTERVAL_MS = 2_000
 
 
 class ExecutionPhase(Enum):
-    """Preparing registers the call and locks its data. A *lookup* asks the tool's backend for a lost result."""
+    """A *lookup* is a user function that searches the tool's backend for a lost result."""
 
-    PREPARING = "the call is open, and its entries and claims are being made"
+    PREPARING = "the call is open, and is being registered and taking its locks"
     RUNNING = "the tool runs"
-    LOOKING_UP = "the tool has raised, and its lookup is asked for the answer"
+    LOOKING_UP = "the tool has raised, and its lookup is searching for the result"
     NOT_STARTED = "the tool has not started, and never will"
-    SUCCEEDED = "the tool or its lookup has answered"
-    NO_EFFECT = "the tool has said that it did nothing"
-    IN_DOUBT = "the tool has ended without an answer"
+    SUCCEEDED = "the tool or its lookup has returned a result"
+    NO_EFFECT = "the tool has reported that it did nothing"
+    IN_DOUBT = "the tool has ended without a result, and may have had an effect"
 
 
 class ExecutionEvent(Enum):
-    PREPARED = "the entries and claims are in the log"
-    ABORTED = "the deadline has passed, the caller has cancelled, or the log has fenced the call"
-    REFUSED = "an entry or a claim was refused, or the tool has raised NoEffect"
-    RETURNED = "the tool has returned, or its lookup has found the answer"
+    PREPARED = "the call is registered and has its locks"
+    ABORTED = "the deadline has passed, the caller has cancelled, or the log has aborted the call"
+    REFUSED = "the registration or a lock was refused, or the tool has raised NoEffect"
+    RETURNED = "the tool has returned, or its lookup has found the result"
     RAISED = "the tool has raised another error, or its lookup has found nothing"
     RESULT_LOST = "the tool has raised another error, and has a lookup"
 
@@ -69,7 +63,7 @@ TRANSITIONS = {
 
 
 class Lineage(NamedTuple):
-    """Identifies the run that owns a call's nested calls. If it stops to ask for input, the next run inherits them."""
+    """The owner of a tool's nested calls. A tool that asks for user input resumes as a new call with the old owner."""
 
     call_id: str
     incarnation: int
@@ -97,11 +91,11 @@ class ToolExecution:
         self.phase = ExecutionPhase.PREPARING
         self.is_aborted = False
 
-        # Set by `lifecycle` and `prerequisites` before the tool starts.
+        # Set before the tool starts.
         self.incarnation = -1  # the log offset at which the call opened
         self.lineage = Lineage(call_id, -1)
-        self.resources: frozenset[str] = frozenset()
-        self.is_rerun = False
+        self.resources: frozenset[str] = frozenset()  # the names of the data that it locks
+        self.is_rerun = False  # the same call was made before, and left no effect
         self.key_has_earlier_effect: bool | None = None
         """Whether an expired call with the same deduplication key may have an effect. None until checked."""
 
@@ -125,12 +119,11 @@ class ToolExecution:
         self.has_transaction_exited = False  # a transaction is a call too: its `with` block is the tool
 
         # Set only for forward recovery, where a call is completed, not undone, after a timeout or cancellation.
-        self.has_lost_caller = False
-        self.has_final_outcome = False
+        self.has_lost_caller = False  # nobody is waiting for the result
+        self.has_final_outcome = False  # the caller has its outcome, so nothing more may start
 
-        self.deadline_s = self._max_deadline_s = self._last_heartbeat_s = 0.0
-        self.paused_s = 0.0
-        self._paused_until_s = 0.0
+        self.deadline = Deadline(tool)
+        self._last_heartbeat_s = 0.0
         self._loop = asyncio.get_running_loop()
         self._record_heartbeat = record_heartbeat
 
@@ -148,6 +141,10 @@ class ToolExecution:
         return self.task is None or not self.task.done()
 
     @property
+    def deadline_s(self) -> float:
+        return self.deadline.at_s
+
+    @property
     def is_late(self) -> bool:
         return self.is_aborted or self._loop.time() >= self.deadline_s
 
@@ -155,6 +152,7 @@ class ToolExecution:
     def is_too_late_to_start(self) -> bool:
         if self.has_final_outcome:
             return True
+        # Forward recovery goes on past the deadline.
         return self.is_aborted if self.tool.recovers_forward else self.is_late
 
     async def raise_if_too_late(self) -> None:
@@ -173,11 +171,11 @@ class ToolExecution:
 
     @property
     def rejects_nested_calls(self) -> bool:
-        return any(run.is_aborted or run.has_transaction_exited for run in self.chain)
+        return any(execution.is_aborted or execution.has_transaction_exited for execution in self.chain)
 
     @property
     def chain(self) -> "list[ToolExecution]":
-        """This run and its ancestors, innermost first."""
+        """This execution and its ancestors, innermost first."""
         return [self] if self.parent is None else [self, *self.parent.chain]
 
     def mark_opened(self, incarnation: int, lineage: Lineage | None) -> None:
@@ -185,33 +183,13 @@ class ToolExecution:
         self.incarnation = incarnation
         self.lineage = lineage or Lineage(self.call_id, incarnation)
         self._last_heartbeat_s = self._loop.time()
-        self.restart_timeout(self.tool.max_duration_ms / 1000)
-
-    def restart_timeout(self, max_timeout_s: float) -> None:
-        """Restart the timeout. Heartbeats can extend the deadline to `max_timeout_s` from now."""
-        now_s = self._loop.time()
-        self.deadline_s = now_s + self.tool.timeout_ms / 1000
-        self._max_deadline_s = now_s + max_timeout_s
-
-    def latest_deadline_s(self, within_s: float) -> float:
-        """Return the latest deadline that heartbeats in the next `within_s` seconds could set."""
-        return min(self._loop.time() + within_s + self.tool.timeout_ms / 1000, self._max_deadline_s)
-
-    def extend_deadline(self, seconds: float) -> None:
-        """Shift both the deadline and its upper limit. The tool's `max_timeout_ms` must allow for the extension."""
-        self.deadline_s += seconds
-        self._max_deadline_s += seconds
+        self.deadline.restart(self.tool.max_duration_ms / 1000)
 
     def pause(self) -> None:
         """Stop the clock for one heartbeat interval. Called repeatedly while the tool waits for a nested undo."""
         if self.is_aborted or (self.is_late and not self.tool.recovers_forward):
             return
-        now_s = self._loop.time()
-        until_s = now_s + HEARTBEAT_INTERVAL_MS / 1000
-        added_s = until_s - max(now_s, self._paused_until_s)  # overlapping pauses count once
-        self._paused_until_s = until_s
-        self.paused_s += added_s
-        self.extend_deadline(added_s)
+        self.deadline.pause(HEARTBEAT_INTERVAL_MS / 1000)
         self._record_heartbeat(self)
 
     def heartbeat(self) -> None:
@@ -220,7 +198,7 @@ class ToolExecution:
         if has_fixed_timeout or self.is_late:
             return
         now_s = self._loop.time()
-        self.deadline_s = min(max(now_s, self._paused_until_s) + self.tool.timeout_ms / 1000, self._max_deadline_s)
+        self.deadline.renew(now_s)
         if now_s - self._last_heartbeat_s >= HEARTBEAT_INTERVAL_MS / 1000 and not self._loop.is_closed():
             self._last_heartbeat_s = now_s
             self._loop.call_soon_threadsafe(self._record_heartbeat, self)
@@ -234,8 +212,8 @@ class RunningCall(ToolRun):
     execution = Alias[ToolExecution]("run")
 
     @classmethod
-    def of(cls, given: ToolRun, run: ToolExecution) -> "ExecutionContext":
-        """Combine the planner's `ToolRun` with the local run and its deadline."""
+    def from_attempt(cls, given: ToolRun, run: ToolExecution) -> "ExecutionContext":
+        """Copy an attempt's fields, and attach the execution and its deadline."""
         call_fields = given.call_id, given.tool, given.arguments, given.token, given.idempotency_key, given.execution_id
         return cls(*call_fields, deadline_s=run.deadline_s, attempt=given.attempt, run=run)
 
@@ -249,28 +227,8 @@ class RunningCall(ToolRun):
             )
         self.execution.heartbeat()
 
+    # Released names.
+    of = from_attempt
+
 
 ExecutionContext = RunningCall
-
-
-def build_lookup_effect(call: ToolRun, before: bytes | None, labels: Mapping[str, str]) -> Effect:
-    """Build the `Effect` to pass to `lookup` for a call that is not being undone."""
-    key = call.idempotency_key
-    arguments = call.arguments or b""
-    # `Effect` requires an undo attempt, so make a placeholder without a late result or an execution id.
-    run = CompensationRun(
-        call.call_id,
-        call.tool,
-        arguments,
-        evidence=None,
-        token=call.token,
-        idempotency_key=key,
-        call_idempotency_key=key,
-        execution_id="",
-        deadline_s=call.deadline_s,
-        attempt=1,
-    )
-    effect = Effect(call.call_id, arguments, key, answer=None, before=before, labels=labels, is_last=False, run=run)
-    return (
-        effect.with_pre_start_check(call.execution.raise_if_too_late) if isinstance(call, ExecutionContext) else effect
-    )

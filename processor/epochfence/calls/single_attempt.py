@@ -1,49 +1,36 @@
-"""Run a tool with `in_doubt="undo"`: if the log has no result by the deadline, the call is aborted and later undone.
+"""Execute a tool once. If the log has no result by the deadline, the call is aborted and later undone.
 
 Process A starts a booking with an 8 s timeout and dies. Process B gets the same request and finds the call open. B must
-not simply book again, because A's request may have reached the backend. `lifecycle.Call` creates a `SingleAttempt` for
-each of the two requests:
+not simply book again, because A's request may have reached the backend. Each has a `SingleAttempt`:
 
-1. A calls `start_first_attempt`, which runs `_run_attempt` in the background, and then `wait` for the outcome.
+1. A calls `start_first_attempt`, and then `wait` for the outcome.
 2. B calls `join`, which waits for the same outcome. Meanwhile it tries steps 3 and 4 concurrently.
-3. If the tool has a `lookup`, a user function that searches the backend for the result, `_complete_by_lookup` polls it.
-4. If the tool is `idempotent`, running it again is safe, and `_take_over` does so once A seems dead, that is, once
-   A has stopped renewing its *lease* in the log (takeover.py).
+3. If the tool has a `lookup`, a user function that searches the backend for the result, B polls it.
+4. If the tool is `idempotent`, B takes over and executes it again, once A stops renewing its lease in the log.
 """
 
 import asyncio
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 
-from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, require_known, to_call_ref
-from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.finishing.lease import AttemptLease, lease_duration_ms
 from epochfence.calls.large_results import replace_if_oversized
-from epochfence.calls.lookup_polling import poll_lookup
 from epochfence.calls.nested_calls import roll_back_nested_calls
-from epochfence.calls.open_calls import compute_target
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
-from epochfence.calls.run_state import (
-    ExecutionContext,
-    ExecutionEvent,
-    ExecutionPhase,
-    ToolExecution,
-    build_lookup_effect,
-)
+from epochfence.calls.result_lookup import complete_by_lookup, execute_with_lookup, record_first_attempt_no_effect
+from epochfence.calls.run_state import ExecutionContext, ExecutionEvent, ExecutionPhase, ToolExecution
 from epochfence.calls.takeover import Takeover
+from epochfence.calls.targets import compute_target
 from epochfence.clients import tracing
-from epochfence.clients.attempt_verdict import classify_attempt, may_appear_later
 from epochfence.clients.call_state import CallHistory
-from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Committed, Failed, Running
 from epochfence.clients.round_trip import build_state_query, cancel_and_wait
 from epochfence.errors import EpochfenceError
-from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.protocol.conventions.relations import CLAIMS_LABEL
 from epochfence.protocol.events import ToolCall
@@ -54,7 +41,7 @@ class OtherTryInDoubtError(EpochfenceError):
 
 
 class SingleAttempt:
-    """Runs at most one attempt for a request. `run` is its in-process state; `history` follows the call in the log."""
+    """Makes at most one attempt. `tool_call` is the event that opened the call, and `execution` is its local state."""
 
     def __init__(
         self,
@@ -62,29 +49,29 @@ class SingleAttempt:
         request: Request,
         prerequisites: Prerequisites,
         tool_call: ToolCall,
-        run: ToolExecution,
+        execution: ToolExecution,
         history: CallHistory,
-        permit: Running,
+        open_state: Running,
     ) -> None:
         self._services = services
         self._call_log = services.call_log
         self._request = request
         self._prerequisites = prerequisites
         self._tool_call = tool_call
-        self.execution = run
+        self.execution = execution
         self._history = history
-        self._permit = permit
+        self._open_state = open_state
 
         self._has_own_attempt = False
         self._takeover: Takeover | None = None
         self._attempt_ledger: AttemptLedger | None = None
         """The attempt count and the lease, which all processes share through the log. None rules out a takeover."""
-        locks_resources = CLAIMS_LABEL in tool_call.labels
-        if run.tool.idempotent and not locks_resources:
-            duration_ms = lease_duration_ms(run.tool.timeout_ms, recovers_forward=False)
-            first_attempt = Attempts(lease_until_ms=services.get_opened_ms(run.call_id) + duration_ms)
+        locks_resources = CLAIMS_LABEL in tool_call.labels  # only attempt 1 takes locks and reads the old value
+        if execution.tool.idempotent and not locks_resources:
+            duration_ms = lease_duration_ms(execution.tool.timeout_ms, recovers_forward=False)
+            first_attempt = Attempts(lease_until_ms=services.get_opened_ms(execution.call_id) + duration_ms)
             self._attempt_ledger = AttemptLedger(
-                self._call_log, to_call_ref(permit), first_attempt, recovers_forward=False
+                self._call_log, to_call_ref(open_state), first_attempt, recovers_forward=False
             )
         self._driver = services.create_driver(history)  # sends the result, or the timeout at the deadline
 
@@ -103,16 +90,16 @@ class SingleAttempt:
         open_calls = self._services.open_calls
         try:
             if isinstance(state, Running):
-                state = require_known(await self._driver.wait_for_outcome(self._permit, self._get_deadline_s))
+                state = require_known(await self._driver.wait_for_outcome(self._open_state, self._get_deadline_s))
         finally:
             del self._driver  # break the reference cycle, which is costly to garbage-collect
             if self._has_own_attempt and isinstance(state, Committed | Failed):
                 open_calls.executions.pop(self.execution.call_id, None)
             elif self._has_own_attempt:
-                # The tool may still be running, and the undo needs its late result, so the run stays registered. Index
+                # The tool may still be running, and the undo needs its late result, so keep the execution. Index
                 # the call by what it acts on, so that a duplicate call waits for the undo.
                 self.execution.apply(ExecutionEvent.ABORTED)
-                open_calls.add_target(
+                open_calls.targets.add(
                     self.execution.call_id, compute_target(self.execution.tool, self._tool_call.arguments)
                 )
         assert not isinstance(state, Running), "the run has ended"
@@ -123,9 +110,9 @@ class SingleAttempt:
         self._prerequisites.admission.release_slot()
         query = build_state_query(self.execution.call_id, self._call_log.source, self._call_log.connection.now_ms())
         state = require_known(await self._history.submit(query, self._call_log.answer_timeout_ms))
-        if isinstance(state, Running) and state.token != self._permit.token:
+        if isinstance(state, Running) and state.token != self._open_state.token:
             # The call was dispatched again, or its id was reused. The recorded attempts are those of the old one.
-            self._permit = state
+            self._open_state = state
             self._attempt_ledger = None
         recovery_tasks = self._start_recovery(state) if isinstance(state, Running) else []
         try:
@@ -137,24 +124,25 @@ class SingleAttempt:
     def has_run_tool(self) -> bool:
         return self.execution.phase not in (ExecutionPhase.PREPARING, ExecutionPhase.NOT_STARTED)
 
-    def _start_recovery(self, permit: Running) -> list[asyncio.Task[None]]:
+    def _start_recovery(self, open_state: Running) -> list[asyncio.Task[None]]:
         if self.execution.call_id in self._services.open_calls.executions:
             return []  # the tool is running in this very process
         tasks = []
         if self.execution.tool.lookup is not None:
-            lookup = _complete_by_lookup(self._call_log, self._request, permit, self._attempt_ledger)
+            lookup = complete_by_lookup(self._call_log, self._request, open_state, self._attempt_ledger)
             tasks.append(asyncio.create_task(lookup))
         if self._attempt_ledger is not None and self._tool_call.arguments == self._request.arguments:
             tasks.append(asyncio.create_task(self._take_over(self._attempt_ledger)))
         return tasks
 
     def _get_deadline_s(self) -> float:
-        """Return when to abort the call. Another request's attempt gets more time if it was paused or is a takeover."""
+        """Return when to abort the call."""
         if self._has_own_attempt:
             return self.execution.deadline_s
-        active_run = self._services.open_calls.executions.get(self.execution.call_id, self.execution)
+        # Another request's attempt has extra time if its timeout was paused, or if it took over and so began later.
+        local_execution = self._services.open_calls.executions.get(self.execution.call_id, self.execution)
         takeover_deadline_s = 0.0 if self._takeover is None else self._takeover.deadline_s
-        return max(self._permit.deadline_s + active_run.paused_s, takeover_deadline_s)
+        return max(self._open_state.deadline_s + local_execution.deadline.paused_s, takeover_deadline_s)
 
     async def _take_over(self, ledger: AttemptLedger) -> None:
         self._takeover = Takeover(
@@ -172,53 +160,55 @@ class SingleAttempt:
         finally:
             self._services.open_calls.unfollow(self.execution.call_id)
 
-    # ---- running an attempt ------------------------------------------------------------------------------------------
-
     def _start_attempt(self, attempt_number: int, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
         self._has_own_attempt = True
         self._services.open_calls.executions[self.execution.call_id] = self.execution
         run_attempt = partial(self._run_attempt, resources_to_lock, is_delayed)
-        self._driver.start(self._tool_call, run_attempt, self._permit, attempt_number)
+        self._driver.start(self._tool_call, run_attempt, self._open_state, attempt_number)
 
-    async def _run_attempt(self, resources_to_lock: list[FreeResource], is_delayed: bool, tool_run: ToolRun) -> bytes:
+    async def _run_attempt(
+        self, resources_to_lock: list[FreeResource], is_delayed: bool, attempt_info: ToolRun
+    ) -> bytes:
         """Run `_execute` while renewing the lease. `_driver` sends the log whatever this returns or raises."""
-        run = self.execution
+        execution = self.execution
         open_calls = self._services.open_calls
-        run.task = asyncio.current_task()
-        assert run.task is not None
-        run.task.add_done_callback(lambda _: open_calls.evict_if_finished(run.call_id) if run.is_aborted else None)
-        lease = None if self._attempt_ledger is None else AttemptLease(self._call_log, self._attempt_ledger, run)
+        execution.task = asyncio.current_task()
+        assert execution.task is not None
+        execution.task.add_done_callback(
+            lambda _: open_calls.evict_if_finished(execution.call_id) if execution.is_aborted else None
+        )
+        lease = None if self._attempt_ledger is None else AttemptLease(self._call_log, self._attempt_ledger, execution)
         try:
             if lease is not None and is_delayed and not await lease.acquire_first():
-                # Another process has taken over. After this event, `_execute` raises without starting the tool.
-                run.apply(ExecutionEvent.REFUSED)
+                # Another process has taken over. This makes `prerequisites.complete`, below, raise NoEffect.
+                execution.apply(ExecutionEvent.REFUSED)
             async with lease or nullcontext():
-                result = await self._execute(ExecutionContext.of(tool_run, run), resources_to_lock)
-            if run.is_late:  # aborted, or past the deadline
-                with tracing.span("late answer", run.tool.name, call_id=run.call_id):
+                result = await self._execute(ExecutionContext.from_attempt(attempt_info, execution), resources_to_lock)
+            if execution.is_late:  # aborted, or past the deadline
+                with tracing.span("late answer", execution.tool.name, call_id=execution.call_id):
                     return result
             return result
         finally:
-            run.release_slot()
-            if run.cancel_task is not None:
+            execution.release_slot()
+            if execution.cancel_task is not None:
                 # The caller has cancelled. The first event in the log wins, so the result must not overtake that.
-                await asyncio.shield(run.cancel_task)
+                await asyncio.shield(execution.cancel_task)
 
-    async def _execute(self, call: ExecutionContext, resources_to_lock: list[FreeResource]) -> bytes:
+    async def _execute(self, context: ExecutionContext, resources_to_lock: list[FreeResource]) -> bytes:
         """Store what an undo would need (the prerequisites), run the tool, and return its result.
 
-        NoEffect is a *refusal*: this attempt certainly did nothing. Passing it on closes the call without an undo,
+        NoEffect means that this attempt certainly did nothing. Passing it on closes the call without an undo,
         which is safe only if there was no other attempt. Otherwise it becomes OtherTryInDoubtError.
         """
         try:
             prior_state = await self._prerequisites.complete(self.execution, resources_to_lock)
-            result = await _execute_with_lookup(self._request, call, prior_state)
-        except NoEffect as refusal:
-            is_only_attempt = call.attempt <= 1 and await _record_first_refusal(self._attempt_ledger)
+            result = await execute_with_lookup(self._request, context, prior_state)
+        except NoEffect as no_effect:
+            is_only_attempt = context.attempt <= 1 and await record_first_attempt_no_effect(self._attempt_ledger)
             if not is_only_attempt:
                 self.execution.apply(ExecutionEvent.RAISED)
-                raise OtherTryInDoubtError from refusal
-            await roll_back_nested_calls(self._services, self.execution, refusal)
+                raise OtherTryInDoubtError from no_effect
+            await roll_back_nested_calls(self._services, self.execution, no_effect)
             self.execution.apply(ExecutionEvent.REFUSED)
             raise
         except BaseException:
@@ -226,59 +216,3 @@ class SingleAttempt:
             raise
         self.execution.apply(ExecutionEvent.RETURNED)
         return await replace_if_oversized(self._call_log, self.execution.tool, result)
-
-
-async def _record_first_refusal(ledger: AttemptLedger | None) -> bool:
-    """Record that attempt 1 had no effect, which forbids a takeover. Return False if one has already happened."""
-    if ledger is None:
-        return True
-    attempts = await retry(partial(ledger.update, partial(attempt_state.mark_no_effect, attempt_number=1)))
-    return attempts.started_count == 1
-
-
-async def _execute_with_lookup(request: Request, call: ExecutionContext, prior_state: bytes | None) -> bytes:
-    """Run the tool. After an ambiguous error, poll `lookup` for the result, and re-raise if none is found."""
-    run = call.run
-    is_retry = call.attempt > 1
-    try:
-        return await request.execute(call)
-    except Exception as error:
-        verdict = classify_attempt(error, is_declared_no_effect=isinstance(error, NoEffect), earlier_in_doubt=is_retry)
-        if not verdict.needs_lookup or request.tool.lookup is None or run.is_late:
-            raise
-        run.apply(ExecutionEvent.RESULT_LOST)
-        result = await poll_lookup(
-            request.tool,
-            build_lookup_effect(call, prior_state, request.labels),
-            deadline_s=run.deadline_s,
-            may_appear_later=may_appear_later(error, earlier_in_doubt=is_retry),
-            should_continue=lambda: not run.is_late,
-        )
-        if result is None:
-            raise
-        return result
-
-
-async def _complete_by_lookup(log: CallLog, request: Request, permit: Running, ledger: AttemptLedger | None) -> None:
-    """Complete another process's open call with what `lookup` finds before the deadline. Ignore log errors."""
-    with suppress(EpochfenceError):
-        tool_call = await log.fetch_tool_call(permit.call_id, permit.incarnation)
-        start = await log.ledger(ledgers.tool_start(to_call_ref(permit))).fetch_newest_entry()
-        remaining_ms = tool_call.occurred_at_ms + request.tool.timeout_ms - log.now_ms()
-        if remaining_ms <= 0:
-            return
-        deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
-        key = permit.idempotency_key
-        # A stand-in for attempt 1, whose execution id is unknown here.
-        tool_run = ToolRun(tool_call.call_id, tool_call.tool, tool_call.arguments, permit.token, key, "", deadline_s, 1)
-        effect = build_lookup_effect(tool_run, None if start is None else start.before, request.labels)
-        try:
-            result = await poll_lookup(
-                request.tool, effect, deadline_s=deadline_s, may_appear_later=True, should_continue=lambda: True
-            )
-        except NoEffect as refusal:
-            if await _record_first_refusal(ledger):
-                await log.planner.fail(permit, refusal.payload)
-            return
-        if result is not None:
-            await log.planner.complete(permit, await replace_if_oversized(log, request.tool, result))

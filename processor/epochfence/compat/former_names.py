@@ -75,7 +75,7 @@ FORMER_NAMES = {
     "audit.what_if": "LIMIT=CAVEAT",
     "stories.states": "state_named=parse_state taken_back=state_after_rollback",
     "calls.lifecycle": "Ended=CallResult Outcome=RunOutcome",
-    "calls.open_calls": "as_target=hash_target target_of=compute_target",
+    "calls.targets": "as_target=hash_target target_of=compute_target",
     "calls.recovery": "CLOSING_MS=SHUTDOWN_GRACE_MS OVERDUE_AFTER_MS=OVERDUE_GRACE_MS",
     "calls.rollback": "Success=SuccessfulCall",
     "calls.rollback.operator_rollback": "Line=UndoStatusLine NEEDS_A_PERSON=ESCALATED",
@@ -83,8 +83,8 @@ FORMER_NAMES = {
     "calls.rollback.rollbacks": """first_entries=find_first_requests of_conversation=to_listed_call
         rollback_id=new_rollback_id Begun=StoredRollback""",
     "calls.run_state": """HEARTBEATS_APART_MS=HEARTBEAT_INTERVAL_MS Phase=ExecutionPhase RunPhase=ExecutionPhase
-        Run=ToolExecution RunEvent=ExecutionEvent
-        effect_of=build_lookup_effect""",
+        Run=ToolExecution RunEvent=ExecutionEvent""",
+    "calls.lookup_polling": "effect_of=build_lookup_effect",
     "cli._log_options": """log_options=format_current_options
         log_options_for_any_folder=format_portable_options open_archive=open_log open_cluster=open_live_log
         time_range=parse_time_range""",

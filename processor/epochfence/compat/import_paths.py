@@ -298,6 +298,12 @@ MOVED = {
 """Old module path -> current path, both without the `epochfence.` prefix."""
 
 ELSEWHERE = {
+    "calls.call.OuterCallEndedError": "calls.request",
+    "calls.core.log": "calls.request_tasks",
+    "calls.runs.effect_of": "calls.lookup_polling",
+    "calls.unfinished.Target": "calls.targets",
+    "calls.unfinished.as_target": "calls.targets",
+    "calls.unfinished.target_of": "calls.targets",
     "agents.calls.stored_answer": "agents.values.answers",
     "agents.calls.value_of": "agents.result_conversion",
     "stories.facts.NOT_STARTED": "stories.error_texts",
@@ -388,7 +394,7 @@ RENAMED_IN_PLACE = {
     "audit.escalated_calls": {"Waiting": "EscalatedCalls"},
     "audit.what_if": {"End": "LoggedEnd"},
     "calls.call_log": {"Said": "LedgerRecord"},
-    "calls.admission": {"Waiting": "EarlierCallWait"},
+    "calls.admission": {"Waiting": "Admission"},
     "calls.finishing.duplicate_calls": {"EqualCalls": "DuplicateDetector"},
     "calls.open_calls": {"Unfinished": "OpenCalls"},
     "calls.resources": {"Turn": "ResourceWait"},

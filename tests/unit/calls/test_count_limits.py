@@ -60,5 +60,5 @@ async def test_late_answers_are_awaited_for_ten_thousand_targets(fleet, others, 
     await fleet.crash_in_call("a")
     await asyncio.sleep(60)
     unfinished = replica.calls._services.open_calls
-    unfinished._at_risk_targets.update({("other", b"%d" % number): [] for number in range(others)})
-    assert (unfinished.may_get_late_result(replica.tool, b"a"), fleet.seats) == (is_awaited, [])
+    unfinished.targets._at_risk_targets.update({("other", b"%d" % number): [] for number in range(others)})
+    assert (unfinished.targets.may_get_late_result(replica.tool, b"a"), fleet.seats) == (is_awaited, [])

@@ -74,7 +74,7 @@ async def test_only_a_finishing_run_goes_on_after_its_deadline(fleet, in_doubt, 
         setattr(run, flag, True)
     assert run.is_too_late_to_start == is_unwanted
     run.pause()
-    assert run.paused_s == about(paused_s)
+    assert run.deadline.paused_s == about(paused_s)
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ async def test_pauses_and_heartbeats_add_up(fleet, steps, deadline_s, recorded):
 @scenario
 async def test_the_reach_of_future_heartbeats_ends_at_max_timeout(fleet):
     run = open_run(max_timeout_ms=15_000)
-    assert [run.latest_deadline_s(within_s) for within_s in (4, 6)] == about([14, 15])
+    assert [run.deadline.latest_s(within_s) for within_s in (4, 6)] == about([14, 15])
 
 
 def test_an_inner_failure_is_found_in_causes_and_groups_but_not_in_a_context():

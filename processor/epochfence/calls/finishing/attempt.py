@@ -27,10 +27,10 @@ from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.finishing.retry_rules import FailedAttempt, FailureAction, choose_failure_action
 from epochfence.calls.finishing.retry_schedule import UNSCHEDULED, RetrySchedule, schedule_retry
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
-from epochfence.calls.lookup_polling import poll_lookup
+from epochfence.calls.lookup_polling import build_lookup_effect, poll_lookup
 from epochfence.calls.nested_calls import is_caused_by
 from epochfence.calls.request import Services
-from epochfence.calls.run_state import ExecutionContext, ExecutionEvent, build_lookup_effect
+from epochfence.calls.run_state import ExecutionContext, ExecutionEvent
 from epochfence.clients import function_runner, tracing
 from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt, may_appear_later, may_be_lagging_read
 from epochfence.clients.bodies import NoBodyError

@@ -67,7 +67,7 @@ class AttemptLease:
     async def extend_for_resend(self, attempt_number: int) -> bool:
         """Restart the timeout, as after a rate limit. Return False if another process has taken over."""
         lease = self._new_unconfirmed_lease()
-        self._execution.restart_timeout(max_timeout_s=self._execution.tool.max_duration_ms / 1000)
+        self._execution.deadline.restart(max_timeout_s=self._execution.tool.max_duration_ms / 1000)
         attempts = await self._renew(self._duration_ms)
         return _is_current(attempts, attempt_number) and self._is_confirmed_in_time(lease)
 
@@ -75,7 +75,7 @@ class AttemptLease:
         """Claim the attempt that follows `snapshot` and restart the timeout. Return None if the tool must not run."""
         tool = self._execution.tool
         lease = self._new_unconfirmed_lease()
-        self._execution.restart_timeout(max_timeout_s=tool.max_duration_ms / 1000)
+        self._execution.deadline.restart(max_timeout_s=tool.max_duration_ms / 1000)
         started = attempt_state.start_attempt(snapshot.attempts, lease.expires_ms, tool.settle_ms)
         updated = self._with_effect_deadline(started, self._duration_ms)
         if not await self._ledger.compare_and_set(snapshot, updated):
@@ -139,6 +139,6 @@ class AttemptLease:
         if self._ledger.recovers_forward:
             return attempts  # this lease spans the whole timeout, so readers add `settle_ms` to its expiry
         # The tool's heartbeats can postpone its deadline, so assume that they do for as long as this lease lasts.
-        remaining_s = self._execution.latest_deadline_s(duration_ms / 1000) - asyncio.get_running_loop().time()
+        remaining_s = self._execution.deadline.latest_s(duration_ms / 1000) - asyncio.get_running_loop().time()
         deadline_ms = self._call_log.now_ms() + round(remaining_s * 1000)
         return attempt_state.extend_landing_time(attempts, deadline_ms + self._execution.tool.settle_ms)

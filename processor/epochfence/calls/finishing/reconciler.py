@@ -21,9 +21,10 @@ from epochfence.calls.finishing import attempt_state, rules
 from epochfence.calls.finishing.attempt_ledger import AttemptSnapshot
 from epochfence.calls.finishing.opened_call import LookupRunner, OpenedCall
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs
-from epochfence.calls.open_calls import OpenCalls, UnfinishedCall
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import Effect, PersonNeeded, UndoFailedError
+from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.compensator import CompensationRun, NoAnswer
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.ledgers import LedgerHead

@@ -29,14 +29,11 @@ from epochfence.calls.finishing.opened_call import LookupRunner, OpenedCall
 from epochfence.calls.finishing.rerun_rules import can_rerun_without_operator
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
+from epochfence.calls.lookup_polling import build_lookup_effect
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
-from epochfence.calls.run_state import (
-    ExecutionPhase,
-    ToolExecution,
-    build_lookup_effect,
-)
+from epochfence.calls.run_state import ExecutionPhase, ToolExecution
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed, Running, UnderWay
@@ -90,7 +87,7 @@ class RetryLoop:
         self.caller.prerequisites.admission.release_slot()
         self.caller.wants_retries &= self._matches_logged_arguments
         # A call that duplicates an earlier one must fail unstarted. Its opener may have died before reporting that.
-        duplicate_error = await self.caller.prerequisites.infer_opener_redirect(self.execution.call_id)
+        duplicate_error = await self.caller.prerequisites.registration.infer_opener_redirect(self.execution.call_id)
         if duplicate_error is not None:
             context = self._launcher.build_context(attempt_number=1)
             await fail_without_effect(self._services, self._call, context, duplicate_error)

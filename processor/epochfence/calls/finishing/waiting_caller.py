@@ -38,7 +38,7 @@ class WaitingCaller:
     @property
     def deadline_s(self) -> float:
         """On the event loop's clock. Time that the tool spends waiting for a nested call's undo does not count."""
-        return self._base_deadline_s + self.execution.paused_s
+        return self._base_deadline_s + self.execution.deadline.paused_s
 
     def stop_retrying(self) -> None:
         """Start no more attempts, because the caller was cancelled. The call itself continues."""

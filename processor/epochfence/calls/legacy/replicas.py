@@ -21,8 +21,10 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.legacy.undo_barrier import has_undo_barrier
-from epochfence.calls.open_calls import OpenCalls, UnfinishedCall, compute_target
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.run_state import ExecutionPhase, ToolExecution
+from epochfence.calls.targets import compute_target
+from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError
@@ -89,7 +91,7 @@ class LegacyReplicaMonitor:
         )
         if (undo := _get_undo_dispatch(call)) is not None:
             # Make new calls that target the same data wait, or the second undo could remove their effect.
-            self._open_calls.add_target(call.call_id, compute_target(call.tool, undo.arguments))
+            self._open_calls.targets.add(call.call_id, compute_target(call.tool, undo.arguments))
         call_log = self._call_log
         await asyncio.sleep((_final_undo_due_ms(call) - call_log.now_ms()) / 1000)
         now_ms = call_log.connection.now_ms()

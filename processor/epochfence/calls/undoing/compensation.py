@@ -28,7 +28,6 @@ from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_att
 from epochfence.calls.finishing.attempt_state import settled_at_ms
 from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.finishing.reconciler import Reconciler
-from epochfence.calls.open_calls import UnfinishedCall, compute_target
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.request import Services
 from epochfence.calls.resource_conflicts import ResourceConflicts
@@ -36,12 +35,14 @@ from epochfence.calls.rollback import Rollbacks
 from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.calls.run_numbers import advance_newest_run
 from epochfence.calls.run_state import ExecutionEvent, ExecutionPhase
+from epochfence.calls.targets import compute_target
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.effect_lookup import EffectLookup
 from epochfence.calls.undoing.rules import UndoAction, UndoInputs, UndoStage
 from epochfence.calls.undoing.undo_lease import AsyncCallback, UndoLease
 from epochfence.calls.undoing.undo_target import UndoTarget, load_aborted_target, load_successful_target
+from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients import tracing
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import CompensationRun

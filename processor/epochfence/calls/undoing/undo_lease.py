@@ -23,10 +23,10 @@ from dataclasses import replace
 from functools import partial
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.open_calls import UnfinishedCall
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing.rules import LeaseState, UndoStage, evaluate_lease, is_failure_report_pending
+from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.cluster_retries import retry, retry_delays_s
 from epochfence.clients.compensator import CompensationRun, NoAnswer, NotCompensated
 from epochfence.clients.undo_slots import UndoSlots

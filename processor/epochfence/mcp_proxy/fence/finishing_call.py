@@ -106,7 +106,7 @@ class FinishingCall(ProxiedCall):
     async def execute(self, body_store: BodyStore, running: ExecutionContext) -> bytes:
         """Run the tool once the client's earlier calls have been sent."""
         if _legacy_undoes_on_timeout(running.execution):
-            running.execution.extend_deadline(FINISH_TIMEOUT_S)
+            running.execution.deadline.extend(FINISH_TIMEOUT_S)
         try:
             if self.before_sending is not None:
                 await self.before_sending(running.call_id)
@@ -119,7 +119,7 @@ class FinishingCall(ProxiedCall):
     async def _call_server(self, run: ToolExecution) -> ServerResponse:
         assert self.runtime_call is not None
         # Disable the runtime's retries: only the model may resend a request.
-        self.runtime_call.detach_finishing_call()
+        self.runtime_call.detach_forward_recovery()
         self.delivery.call_id = run.call_id
         self.delivery.arguments = self.bodies[0]  # as encoded for the log
         self.started.set_result(None)
@@ -136,7 +136,7 @@ class FinishingCall(ProxiedCall):
     def _stop_waiting_for_server(self) -> None:
         """Set the deadline that the result is logged against. Also called by the base class after `_call_server`."""
         if self.run is not None and not _legacy_undoes_on_timeout(self.run):
-            self.run.restart_timeout(self.tool.timeout_s)  # a lost request may take effect for that much longer
+            self.run.deadline.restart(self.tool.timeout_s)  # a lost request may take effect for that much longer
             if self.has_succeeded and self._has_client_stopped_waiting():
                 self._mark_result_as_late(self.run)
         super()._stop_waiting_for_server()
@@ -147,7 +147,7 @@ class FinishingCall(ProxiedCall):
 
     def _mark_result_as_late(self, run: ToolExecution) -> None:
         """Move the restarted deadline into the past, so that reports show the result as late. It is still kept."""
-        run.extend_deadline(-self.tool.timeout_s - 1)
+        run.deadline.extend(-self.tool.timeout_s - 1)
 
     def _forward_progress_to_repeats(self, notification: RpcMessage) -> None:
         """Many clients reset their timeout on each progress notification."""

@@ -22,9 +22,10 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from epochfence.calls.advice.texts import RETRY_WHEN_FREE
 from epochfence.calls.key_conflicts import KeyConflictError
-from epochfence.calls.open_calls import UnfinishedCall, hash_target
 from epochfence.calls.request import CallResult
 from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.targets import hash_target
+from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.round_trip import cancel_and_wait
@@ -484,7 +485,7 @@ class ProxyFence(SessionFence):
         tool = self._tools.by_name[f"{self.config.server.name}/{call.name}"]
         for target in [*call.undo_digests, tool.target(call.bodies[0])]:  # the first body is the arguments
             if target is not None:
-                call_ids += self._runtime.open_calls.find_by_target(hash_target(tool, target))
+                call_ids += self._runtime.open_calls.targets.find_calls(hash_target(tool, target))
         return call_ids
 
     def _find_running_conflicts(self, call: ProxiedCall) -> list[ProxiedCall]:

@@ -58,7 +58,7 @@ class UndoableCall(ProxiedCall):
 
     async def _call_server(self, run: ToolExecution) -> ServerResponse:
         """Start the deadline, send the request, and wait for the final response. Raises ServerGoneError."""
-        run.restart_timeout(max_timeout_s=self.tool.max_timeout_s or self.tool.timeout_s)
+        run.deadline.restart(max_timeout_s=self.tool.max_timeout_s or self.tool.timeout_s)
         self._extend_deadline_for_input(run, asyncio.get_running_loop().time(), USER_INPUT_TIMEOUT_S)
         self._enforce_decision_timeout(run)
         token = self._listen_for_progress(run)
@@ -77,7 +77,7 @@ class UndoableCall(ProxiedCall):
         loop = asyncio.get_running_loop()
         if self.session.is_waiting_for_client or (self._task is not None and self._task.is_waiting_for_input):
             paused_s = min(loop.time() - last_poll_s, budget_s)
-            run.extend_deadline(paused_s)
+            run.deadline.extend(paused_s)
             budget_s -= paused_s
         interval_s = min(self.tool.timeout_s / 4, _POLL_INTERVAL_S)
         self._input_timer = loop.call_later(interval_s, self._extend_deadline_for_input, run, loop.time(), budget_s)

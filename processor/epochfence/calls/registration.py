@@ -1,0 +1,180 @@
+"""List a call under its conversation and its parent call, so that a rollback of either finds it.
+
+These lists are *ledgers*: named append-only lists in the log. Reading or appending returns a *head*, with the ledger's
+length, or None during an upgrade in which the log has no ledgers yet.
+
+Registering also reveals whether the tool must not start, because:
+
+- the parent has ended, or the conversation was rolled back (OuterCallEndedError);
+- a newer agent turn has taken over the conversation (SupersededError);
+- the call repeats an earlier one, and is redirected to that one's result;
+- the call was already made again, under the call_id of a later *run*.
+"""
+
+import asyncio
+from collections.abc import Awaitable
+from typing import Any
+
+from epochfence.calls.duplicate_redirect import DuplicateRedirect
+from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, SupersededError
+from epochfence.calls.request import OuterCallEndedError, Request, Services
+from epochfence.calls.run_sequence import RunSequence
+from epochfence.calls.run_state import ToolExecution
+from epochfence.clients.function_runner import NoEffect
+from epochfence.clients.ledgers import LedgerHead
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import (
+    CallRequested,
+    CallWaiting,
+    NestedCallEntry,
+    RollbackStarted,
+)
+
+
+class Registration:
+    def __init__(self, services: Services, request: Request, runs: RunSequence) -> None:
+        self._services = services
+        self._call_log = services.call_log
+        self._request = request
+        self._tool = request.tool
+        self._runs = runs
+        self.redirect = DuplicateRedirect(services, request, runs)
+        self._task: asyncio.Task[bool] | None = None
+        self._has_ever_started = False
+        self._sent_s = 0.0
+        self._wait_entry_number: int | None = None
+
+    def reset(self) -> None:
+        """Prepare to register the request's next run."""
+        self._task = None
+        self.redirect.original_id = None
+
+    async def record_waiting(self) -> None:
+        """Mark in the conversation's ledger where this request started to wait, once.
+
+        A rollback cannot find a call that has not opened yet. So after the wait, `_register_in_conversation` checks
+        whether a rollback has started since this mark.
+        """
+        if self._request.conversation is None or self._wait_entry_number is not None:
+            return
+        conversation = self._call_log.ledger(ledgers.conversation(self._request.conversation))
+        wait_entry = CallWaiting(self._tool.name, self._services.agent)
+        head = await conversation.append(wait_entry, keep_ms=self._tool.effect_window_ms)
+        self._wait_entry_number = None if head is None else head.count
+        await self._raise_if_superseded(head)
+
+    async def check_for_duplicate(self, call_id: str) -> bool:
+        """Return whether the call will be redirected, without registering it."""
+        request_entry = self._build_request_entry(call_id)
+        if self._request.conversation is not None and request_entry.request_digest is not None:
+            head = await self._call_log.ledger(ledgers.conversation(self._request.conversation)).fetch_head()
+            await self.redirect.find_original(request_entry, head)
+        return self.redirect.original_id is not None
+
+    def start(self, call_id: str) -> None:
+        """Register in the background while the call is being opened, which saves a round trip.
+
+        Only the request's first call_id is registered this early. If that was taken, the next may be taken too, so it
+        is registered only when the tool is about to start.
+        """
+        self._task = None
+        if not self._has_ever_started:
+            self._task = self._services.spawn(self._register_and_check(call_id))
+        self._has_ever_started = True
+
+    async def register_if_deferred(self, call_id: str) -> None:
+        if not self._has_ever_started:
+            self.start(call_id)
+            await self.try_register(call_id)
+
+    async def complete(self, call_id: str) -> bool:
+        """Return whether the tool may start. Raises OuterCallEndedError or SupersededError."""
+        may_start = await (self._task or self._register_and_check(call_id))
+        if may_start and asyncio.get_running_loop().time() - self._sent_s > CALL_OPEN_TIMEOUT_S / 2:
+            # A newer turn that sees the entry waits only CALL_OPEN_TIMEOUT_S for the call to open. It may have gone on
+            # without this call, so check again.
+            await self._raise_if_superseded(head=None)
+        return may_start
+
+    async def try_register(self, call_id: str) -> bool:
+        """Register at most once, and return whether the tool may start. Both errors of `complete` count as False."""
+        if self._task is None:
+            self._task = self._services.spawn(self._register_and_check(call_id))
+        try:
+            return await self._task
+        except (OuterCallEndedError, SupersededError):
+            return False
+
+    async def infer_opener_redirect(self, call_id: str) -> NoEffect | None:
+        """Return the redirect with which to close a call that another process opened, or None if that is unsafe.
+
+        Process A opens a repeat of `book(12)`, and dies before redirecting it. Process B may do so instead, but only if
+        the call was already a duplicate when A checked. Otherwise A may have started the tool.
+        """
+        conversation = self._request.conversation
+        was_redirected = self._runs.identity is not self._request.identity
+        if conversation is None or was_redirected or self._runs.number > 0:
+            return None
+        may_start = await self.try_register(call_id)
+        if may_start or self.redirect.original_id is None:
+            return None
+        entry = self._build_request_entry(call_id)
+        if not self._services.duplicate_calls.was_always_duplicate(conversation, entry, self.redirect.original_id):
+            return None
+        return self.redirect.build_error()
+
+    async def _register_and_check(self, call_id: str) -> bool:
+        """Register the call, and return whether the tool may start."""
+        writes: list[Awaitable[Any]] = []
+        if self._request.parent is not None:
+            writes.append(self._register_with_parent(call_id, self._request.parent))
+        if self._request.conversation is not None:
+            writes.append(self._register_in_conversation(call_id, self._request.conversation))
+        if self._runs.identity.is_key and self._runs.number == 0:
+            writes.append(self._runs.load_newest_number())
+        if len(writes) == 1:
+            await writes[0]  # this saves a task
+        elif writes:
+            await asyncio.gather(*writes)
+        has_newer_run = self._runs.newest_stored_number > self._runs.number
+        return not has_newer_run and self.redirect.original_id is None
+
+    async def _register_with_parent(self, call_id: str, parent: ToolExecution) -> None:
+        # A tool that asks for user input resumes as a new call. Both share a `lineage`, and so this ledger.
+        nested_ledger = self._call_log.ledger(ledgers.nested_calls(str(parent.lineage)))
+        keep_ms = max(execution.tool.effect_window_ms for execution in parent.chain)  # the parent and its ancestors
+        entry = NestedCallEntry(call_id, self._tool.name, parent.lineage.call_id)
+        response = await nested_ledger.append(entry, keep_ms=keep_ms)
+        if response is not None and not response.accepted:  # the parent's ledger is closed
+            raise OuterCallEndedError
+
+    async def _register_in_conversation(self, call_id: str, name: str) -> None:
+        conversation = self._call_log.ledger(ledgers.conversation(name))
+        request_entry = self._build_request_entry(call_id)
+        self._sent_s = asyncio.get_running_loop().time()
+        head = await conversation.append(request_entry, keep_ms=self._tool.effect_window_ms)
+        await self._raise_if_superseded(head)
+        if self._wait_entry_number is not None:
+            for record in await conversation.read_records(head, self._wait_entry_number):
+                if isinstance(record.entry, RollbackStarted) and record.entry.agent == self._services.agent:
+                    raise OuterCallEndedError("its conversation was rolled back while it waited")
+        if request_entry.request_digest is not None and self.redirect.original_id is None:
+            await self.redirect.find_original(request_entry, head)
+
+    async def _raise_if_superseded(self, head: LedgerHead | None) -> None:
+        """Raise SupersededError if a newer turn or rollback took over the conversation. A missing head is fetched."""
+        if self._request.exclusive_run is not None:
+            await self._request.exclusive_run.check(head)
+
+    def _build_request_entry(self, call_id: str) -> CallRequested:
+        request, identity = self._request, self._runs.identity
+        return CallRequested(
+            call_id,
+            self._tool.name,
+            self._services.agent,
+            parent_id=None if request.parent is None else request.parent.lineage.call_id,
+            step=identity.step or None,
+            rerun_of=identity.base_id if self._runs.number else None,
+            metadata=request.metadata,
+            request_digest=self.redirect.compute_digest(),
+        )

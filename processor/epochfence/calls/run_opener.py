@@ -1,0 +1,191 @@
+"""Open a request's call in the log, or find that another request already has.
+
+Two replicas that request the same booking both send a ToolCall event with the same call_id. The log gives one of them
+the *start right*: only that one may start the tool. The other just learns the call's state.
+
+A call that left no effect can be made again under a new call_id. These are its *runs*, numbered from 0.
+"""
+
+import asyncio
+from contextlib import nullcontext
+from functools import partial
+from typing import NamedTuple
+
+from epochfence.calls import used_keys
+from epochfence.calls.admission import Admission
+from epochfence.calls.call_states import (
+    CallState,
+    require_known,
+)
+from epochfence.calls.finishing.attempt_ledger import MAX_START_DELAY_MS
+from epochfence.calls.opening_event import build_opening_event
+from epochfence.calls.registration import Registration
+from epochfence.calls.request import OuterCallEndedError, Request, Services
+from epochfence.calls.request_wait import RequestWait
+from epochfence.calls.run_sequence import RunSequence
+from epochfence.clients.call_state import CallHistory
+from epochfence.clients.outcomes import (
+    Cancelled,
+    Running,
+)
+from epochfence.clients.planner_call import CallDriver
+from epochfence.clients.round_trip import CallConflictError
+from epochfence.protocol.events import ToolCall
+
+
+class OpenResponse(NamedTuple):
+    state: CallState
+    accepted_event: ToolCall | None = None
+    """The event that this request sent. None if it sent none, or if the log has a different one for the call_id."""
+    has_start_right: bool = False
+    is_delayed: bool = False
+    """Whether the start right came so late that other replicas cannot infer the start time from the open time."""
+
+    @property
+    def may_be_other_call(self) -> bool:
+        return self.accepted_event is None
+
+
+class RunOpener:
+    """Opens the current run of one request, and stays subscribed to its state until `release`."""
+
+    def __init__(
+        self,
+        services: Services,
+        request: Request,
+        runs: RunSequence,
+        admission: Admission,
+        registration: Registration,
+        wait: RequestWait,
+    ) -> None:
+        self._services = services
+        self._call_log = services.call_log
+        self._request = request
+        self._runs = runs
+        self._admission = admission  # holds the request back while conflicting calls are unfinished
+        self._registration = registration  # lists the call in its conversation
+        self._wait = wait
+        self.subscription: CallHistory | None = None
+        self._supervised_call_id: str | None = None
+
+    async def open(self) -> OpenResponse:
+        """Open the current run, or find it in the log.
+
+        A request may not open a run while conflicting calls block it, or after the enclosing call has ended. It may
+        still reuse an existing run, so it looks for one before it waits or fails.
+
+        For run 0, `identity` proposes call_ids until one is unused or belongs to this call. Later ids derive from it.
+        """
+        identity = self._runs.identity
+        must_choose_id = self._runs.number == 0
+        is_admitted = False
+        while True:
+            id_lock = identity.choosing() if must_choose_id else nullcontext()
+            async with id_lock:
+                if must_choose_id:
+                    await identity.choose(self._call_log)
+                call_id = identity.run_id(self._runs.number)
+                is_admitted = is_admitted or await self._admission.try_admit(call_id)
+                has_parent_ended = self._request.parent is not None and self._request.parent.rejects_nested_calls
+                self.unsubscribe()
+                may_open = is_admitted and not has_parent_ended
+                response = await self._send_tool_call(call_id) if may_open else await self._find_run(call_id)
+                if response is not None:
+                    if must_choose_id and not await self._try_confirm_id(response):
+                        continue
+                    return response
+            # The run does not exist, and this request may not open it now.
+            if has_parent_ended:
+                raise OuterCallEndedError
+            is_admitted = await self._wait_for_admission(call_id)
+
+    async def _try_confirm_id(self, response: OpenResponse) -> bool:
+        """Confirm the proposed call_id to the identity, unless a different call already has it."""
+        if response.may_be_other_call and not await self._matches_request(response.state):
+            return False
+        self._runs.identity.opened(self._request.tool.name, is_new=response.has_start_right)
+        return True
+
+    async def _matches_request(self, state: CallState) -> bool:
+        """Whether the stored call is the requested one: byte for byte, or else by the identity's own comparison."""
+        if not isinstance(state, Cancelled) and not self._runs.identity.is_key:
+            call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
+            if (call.tool, call.arguments) == (self._request.tool.name, self._request.arguments):
+                return True
+        return await self._runs.identity.is_ours(self._call_log, state)
+
+    async def _find_run(self, call_id: str) -> OpenResponse | None:
+        state = await self._call_log.fetch_state(call_id, with_reason=True)
+        return None if state is None else OpenResponse(state)
+
+    async def _send_tool_call(self, call_id: str) -> OpenResponse:
+        if self._request.refresh_arguments is not None:  # they may depend on the calls that it waited for
+            self._request.arguments = await self._request.refresh_arguments()
+        idempotency_key = None
+        if self._runs.number > 0 and self._runs.has_business_key:
+            idempotency_key = await used_keys.fetch_inherited_key(self._call_log, call_id)
+        driver = self._services.create_driver(self.subscribe(call_id))
+        # With `refuses_conflicts`, a call with this key but other arguments counts as someone else's. It must not be
+        # listed in this conversation, so registration waits until the arguments have been compared.
+        if not self._runs.identity.refuses_conflicts:
+            self._registration.start(call_id)
+        build_event = partial(
+            build_opening_event, self._call_log, self._request, self._runs.identity, self._runs.number
+        )
+        event = build_event(self._runs.inherits_from, idempotency_key)
+        response = await self._compete_to_start(driver, event)
+        if response.may_be_other_call and isinstance(response.state, Running) and not self._runs.identity.is_key:
+            # An identical request may have opened the run but never used the start right. Its event differs in the
+            # random idempotency key, and only a matching event can win the start right. So resend with that key.
+            stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
+            if (stored_event.tool, stored_event.arguments) == (event.tool, event.arguments):
+                event = build_event(self._runs.inherits_from, stored_event.idempotency_key)
+                return await self._compete_to_start(driver, event)
+        return response
+
+    async def _compete_to_start(self, driver: CallDriver, event: ToolCall) -> OpenResponse:
+        loop = asyncio.get_running_loop()
+        sent_s = loop.time()
+        try:
+            state = require_known(await driver.open(event, function=None, idempotent=False))
+        except CallConflictError as error:
+            if (existing_state := error.standing) is None:
+                raise
+            return OpenResponse(require_known(existing_state))
+        if not isinstance(state, Running) or not driver.has_started:
+            return OpenResponse(state, event)  # the run has ended, or this request did not win the start right
+        is_delayed = not state.opened_here or (loop.time() - sent_s) * 1000 > MAX_START_DELAY_MS
+        return OpenResponse(state, event, has_start_right=True, is_delayed=is_delayed)
+
+    async def _wait_for_admission(self, call_id: str) -> bool:
+        """Wait for conflicting calls. Return False if admission must be tried again."""
+        if await self._registration.check_for_duplicate(call_id):
+            self._admission.bypass()  # it gets an earlier call's result and starts no tool, so it cannot conflict
+            return True
+        await self._registration.record_waiting()
+        self._wait.raise_if_cancelled()
+        self._wait.is_blocked = True
+        try:
+            return await self._admission.wait_to_admit(call_id, self._wait.deadline_s)
+        finally:
+            self._wait.is_blocked = False
+
+    def subscribe(self, call_id: str, *, supervise: bool = True) -> CallHistory:
+        """Subscribe to a run's state. With `supervise`, this request enforces its timeout, and crash recovery won't."""
+        if supervise:
+            self._services.open_calls.follow(call_id)
+            self._supervised_call_id = call_id
+        self.subscription = CallHistory(self._call_log.connection, call_id)
+        return self.subscription
+
+    def unsubscribe(self) -> None:
+        if self.subscription is not None:
+            self.subscription.close()
+        if self._supervised_call_id is not None:
+            self._services.open_calls.unfollow(self._supervised_call_id)
+        self.subscription = None
+        self._supervised_call_id = None
+
+    def release(self) -> None:
+        self._admission.release()
+        self.unsubscribe()

@@ -1,0 +1,83 @@
+"""Track which run of a call a request has reached.
+
+The log accepts each call_id once. If the booking `order-42` times out and is undone, booking it again needs a new id.
+So a call is a series of *runs*, numbered from 0, each with its own call_id. A request starts at run 0, and advances
+past the runs that left no effect.
+"""
+
+from epochfence.calls import used_keys
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import has_no_effect, parse_call_kind, to_call_ref
+from epochfence.calls.identity import Identity
+from epochfence.calls.repetition_rules import CompletedRun, RunAction, RunOutcome
+from epochfence.calls.run_numbers import advance_newest_run, fetch_newest_run
+from epochfence.calls.run_state import Lineage
+from epochfence.clients.outcomes import Failed
+from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.protocol.conventions.relations import TRANSACTION
+
+
+class RunSequence:
+    def __init__(self, call_log: CallLog, identity: Identity) -> None:
+        self._call_log = call_log
+        self.identity = identity
+        """Maps run numbers to call_ids. Its `base_id` is that of run 0."""
+        self.number = 0
+        self.newest_stored_number = 0
+        self.undone_run_id: str | None = None
+        """The call_id of the previous run, if that was undone."""
+        self.inherits_from: Lineage | None = None
+        """An earlier run whose tool stopped to ask for user input. This run reuses the calls that the tool had made."""
+
+    @property
+    def has_business_key(self) -> bool:
+        """Whether the id comes from a key such as `order-42`. A transaction's key is none: it reaches no backend."""
+        return self.identity.is_key and parse_call_kind(self.identity.base_id) != TRANSACTION
+
+    async def load_newest_number(self) -> None:
+        """Load the run number that is stored for a key. Without it, runs that have expired would look unused."""
+        self.newest_stored_number = await fetch_newest_run(self._call_log, self.identity.base_id)
+
+    async def advance(self, action: RunAction, completed: CompletedRun) -> None:
+        """Leave the `completed` run, according to `action`.
+
+        - NEXT_RUN: it left no effect, so go to the next number.
+        - FOLLOW_DUPLICATE: it only refers to an earlier, identical call, so go to run 0 of that call.
+        - REOPEN_RUN: it has expired from the log, so use its number again.
+        """
+        outcome = completed.outcome
+        failure = parse_no_effect_reason(outcome.payload) if isinstance(outcome, Failed) else None
+        number = self.number
+        if action is RunAction.FOLLOW_DUPLICATE and failure is not None:
+            self.identity = Identity(call_id=failure.text, is_same=lambda _: True)
+            number = 0
+        elif action is RunAction.NEXT_RUN:
+            await self._forward_idempotency_key(outcome)
+            number += 1
+        number = max(number, self.newest_stored_number)
+        if self.identity.is_key and number > 0:
+            number = await advance_newest_run(self._call_log, self.identity.base_id, number)
+        self.number = number
+        self._update_inheritance(action, outcome, None if failure is None else failure.kind)
+        is_undone = failure is None and has_no_effect(completed.effective_state)
+        self.undone_run_id = outcome.call_id if is_undone else None
+
+    def _update_inheritance(self, action: RunAction, outcome: RunOutcome, failure_kind: NoEffectKind | None) -> None:
+        """Set `inherits_from` when a tool asks for input, and keep it until a later run has started the tool."""
+        if failure_kind is NoEffectKind.INPUT_REQUIRED and isinstance(outcome, Failed):
+            self.inherits_from = self.inherits_from or Lineage(outcome.call_id, outcome.incarnation)
+        elif action is not RunAction.REOPEN_RUN and failure_kind is not NoEffectKind.NOT_STARTED:
+            self.inherits_from = None
+
+    async def _forward_idempotency_key(self, outcome: RunOutcome) -> None:
+        """Let the next run reuse a failed run's idempotency key, where a new key could duplicate an effect.
+
+        Say a payment succeeded, expired from the log and was requested again, and that run failed. The payment still
+        exists, and the backend recognizes it only by the old key.
+        """
+        if not isinstance(outcome, Failed) or not self.has_business_key:
+            return
+        is_newest_run = await fetch_newest_run(self._call_log, self.identity.base_id) <= self.number
+        if is_newest_run:  # otherwise another request has already set up the next run
+            next_id = self.identity.run_id(self.number + 1)
+            await used_keys.forward_idempotency_key(self._call_log, to_call_ref(outcome), next_id)

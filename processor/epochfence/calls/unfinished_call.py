@@ -1,0 +1,76 @@
+"""What a replica knows about a tool call that is open or not yet fully undone.
+
+It is built from the processor's decisions in the log. A *dispatch* is a decision's instruction to execute the tool or
+its undo. Each dispatch uses up one of the call's limited number of *epochs*.
+"""
+
+import asyncio
+from dataclasses import dataclass, field
+
+from epochfence.calls.tools import Tool
+from epochfence.clients.call_state import DecisionMetadata
+from epochfence.clients.token import FenceToken
+from epochfence.log.committed_decision import CommittedDecision
+from epochfence.protocol.conventions.ledgers import CallRef, UndoLeaseEntry
+from epochfence.stories.progress import CallProgress
+
+
+@dataclass(slots=True, eq=False)
+class UnfinishedCall(CallProgress):
+    """The base class derives these fields, among others, from the call's decisions:
+
+    - `aborted_at_ms`, `last_result_at_ms`: None until the call is aborted, or until its tool reports a result.
+    - `has_failed_late`: after the abort, the tool reported a failure without an effect.
+    - `recovers_forward`: after a timeout, the call is completed instead of undone (*forward recovery*).
+    - `has_unhandled_result`: a late result needs an undo, but the call has used up its epochs.
+    """
+
+    call_id: str
+    tool: Tool
+    token: FenceToken
+    """The current epoch, and the incarnation, which tells apart calls that reuse a call_id."""
+    first_position: tuple[int, int]
+    """(partition, offset) of the first decision about the call that this process read."""
+    timeout_in_log_ms: int  # from the dispatch; the tool's options may have changed since
+    runner: str | None  # the client that was named to run the tool
+    opening: DecisionMetadata | None = None
+    """The decision that opened the call. Cleared once recovery checks whether the tool ever started."""
+    undo_decision: CommittedDecision | None = None
+    """The decision that dispatched the current undo."""
+    reopened_by: CommittedDecision | None = None
+    """The decision on a late result that reopened the call after it had ended or was handed to an operator."""
+    is_undo_refused: bool = False
+    """Set by this process's undo when it finds that a retry cannot help."""
+    next_check_ms: int = 0
+    """Set by recovery from the call's latest sign of life. The call is not overdue before this time."""
+    lease: UndoLeaseEntry = field(default_factory=UndoLeaseEntry)
+    """The lease on the undo. Normally it is stored in the log; this is the fallback for older protocol versions."""
+    changed: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set on each decision about the call, to wake an undo that is waiting."""
+
+    @property
+    def had_no_effect(self) -> bool:
+        """Whether a late failure proves that the call had no effect.
+
+        It does not for an idempotent tool, which may have been started again: the failure then covers only one attempt.
+        But with forward recovery, a failure is reported only if no earlier attempt had an effect either.
+        """
+        return self.has_failed_late and (self.recovers_forward or not self.tool.idempotent)
+
+    @property
+    def wants_extra_epoch(self) -> bool:
+        """Whether recovery must request an extra epoch in which to undo or keep a late result."""
+        return self.has_unhandled_result and (self.tool.undo is not None or self.recovers_forward)
+
+    @property
+    def timeouts_ms(self) -> tuple[int, int]:
+        """(timeout, maximum timeout with heartbeats)."""
+        return self.tool.timeouts_of(self.timeout_in_log_ms)
+
+    @property
+    def timeout_ms(self) -> int:
+        return self.timeouts_ms[0]
+
+    @property
+    def ref(self) -> CallRef:
+        return CallRef(self.call_id, self.token.incarnation)
