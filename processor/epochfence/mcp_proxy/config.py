@@ -308,7 +308,7 @@ class Config(_TomlTable):
         return self.server.other_tools == "finish" or any(tool.in_doubt == "finish" for tool in self.tools.values())
 
     @cached_property
-    def default_table(self) -> ToolConfig:
+    def default_tool_config(self) -> ToolConfig:
         """The settings of a tool that is fenced only by `other_tools = "finish"`."""
         return ToolConfig(in_doubt="finish", doubtful=self.server.doubtful)
 

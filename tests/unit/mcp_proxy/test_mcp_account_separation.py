@@ -116,7 +116,7 @@ async def test_the_newest_16_accounts_of_a_key_are_checked(proxy, others, told):
     for _ in range(2):
         await client.call("put", **WRITE)
     client.die()
-    await enter(proxy.fence._runtime.log, *map(str, range(others)))
+    await enter(proxy.fence._state.runtime.log, *map(str, range(others)))
     assert told in await proxy.client(NEW).call("put", **WRITE)
 
 

@@ -165,5 +165,5 @@ def test_a_secret_that_contains_another_is_masked_whole_and_other_values_stay():
         None,
         plain | {"token": 'ab"cd', "secret": 'ab"cdef'},
     )
-    assert secrets.arguments == plain | {"token": MASK, "secret": MASK}
+    assert secrets.masked_arguments == plain | {"token": MASK, "secret": MASK}
     assert secrets.mask(['ab"cdef', 'ab\\"cd']) == [MASK, MASK]

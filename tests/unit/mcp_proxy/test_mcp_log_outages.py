@@ -7,7 +7,9 @@ import pytest
 from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.errors import ClusterError
 from epochfence.mcp_proxy.fence import (
+    housekeeping,
     proxy_fence,
+    resources,
     unconfigured_tools,
 )
 from epochfence.mcp_proxy.fence.bodies import BodyStore
@@ -63,7 +65,7 @@ async def test_a_daemon_without_a_log_can_stop(proxy):
 @with_proxy
 async def test_a_fence_that_fails_after_it_was_ready_holds_calls_until_it_has_reconnected(proxy):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(proxy_fence, "replace_file", raises(DOWN))
+        patch.setattr(housekeeping, "replace_file", raises(DOWN))
         client = await proxy.start(DELETE)
         await asyncio.sleep(1)
     assert (await client.call("put", **WRITE), proxy.store) == ("done", {"k": "v"})
@@ -201,7 +203,7 @@ async def test_a_write_whose_answer_cannot_be_stored_is_undone(proxy):
 async def test_the_status_file_is_written_when_the_disk_has_room_again(proxy):
     client = await proxy.start(DELETE)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(proxy_fence, "replace_file", raises(FULL))
+        patch.setattr(housekeeping, "replace_file", raises(FULL))
         number = await client.begin("put", **WRITE, after_s=4)
         await asyncio.sleep(2.1)
     await asyncio.sleep(0.5)
@@ -235,7 +237,7 @@ async def test_a_blocked_call_is_refused_even_if_the_log_cannot_name_its_blocker
     proxy.tools["append"] = answers(text("done"), after_s=20)
     await client.begin("append")
     await asyncio.sleep(1)
-    proxy.patch(proxy_fence.resources, "explain_blocker", state)
+    proxy.patch(resources, "explain_blocker", state)
     assert "or the log is slow. Nothing was done." in await client.call("put", **WRITE)
     assert now_s() == pytest.approx(1 + wait_s, abs=0.1)
     await asyncio.sleep(30)
@@ -248,7 +250,7 @@ async def test_a_call_that_starts_while_its_refusal_is_prepared_is_not_refused(p
     proxy.tools["append"] = answers(text("done"), after_s=6.5)
     await client.begin("append")
     await asyncio.sleep(1)
-    proxy.patch(proxy_fence.resources, "explain_blocker", hangs)
+    proxy.patch(resources, "explain_blocker", hangs)
     assert (await client.call("put", **WRITE, after_s=3), proxy.store) == ("done", {"k": "v"})
 
 

@@ -97,6 +97,11 @@ class DeliveryTracker:
         entry = InterimReported(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
         return self._append_in_background(entry)
 
+    def save_if_pending(self, delivery: Delivery) -> None:
+        """Share a changed field with the other replicas."""
+        if delivery.call_id in self.pending:
+            self.mark_pending(delivery)
+
     def mark_received(self, delivery: Delivery) -> None:
         """Record that a client has the call's current outcome. A result that was delivered on time needs no entry."""
         delivery.was_reported_here = True

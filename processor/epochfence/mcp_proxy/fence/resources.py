@@ -43,7 +43,7 @@ def _expand_templates(templates: list[str], request: dict[str, Any]) -> list[Any
     return values
 
 
-async def fetch_latest_claimants(runtime: CallRuntime, resources: Iterable[str]) -> list[str]:
+async def fetch_last_lock_holders(runtime: CallRuntime, resources: Iterable[str]) -> list[str]:
     """Return the id of the last call to claim each resource. Raises ClusterError."""
     call_ids = []
     for name in resources:

@@ -25,20 +25,20 @@ _COMMAND_KEYS = {"command", "cmd", "arg", "argv", "argument"}
 
 
 class SecretMasker:
-    """Collects the secrets of one call. The `arguments` attribute is the masked copy to store."""
+    """Collects the secrets of one call. `masked_arguments` is the copy to store."""
 
     def __init__(self, server: ServerConfig, tool: ToolConfig, listed_tool: ListedTool | None, arguments: Any) -> None:
         self._secret_strings: set[str] = set()
         self._schema = {} if listed_tool is None else listed_tool.input_schema
         unlogged_names = tool.unlogged or ()
         unlogged = {name: self._register_secret(value) for name, value in arguments.items() if name in unlogged_names}
-        self.arguments: dict[str, Any] = arguments | unlogged
+        self.masked_arguments: dict[str, Any] = arguments | unlogged
         # `calls` are the tool's undo, lookup and `before`. An explicit `unlogged = []` turns the detection off.
         if tool.in_doubt == "finish" and not tool.calls and tool.unlogged != []:
             # An error may quote the server's command line or URL.
             self._register_secret(detection.find_secrets_in_command(server.command or [server.url or ""]))
-            self.arguments = self._mask_likely_secrets(self.arguments, self._schema)
-        self.arguments = self.mask(self.arguments)
+            self.masked_arguments = self._mask_likely_secrets(self.masked_arguments, self._schema)
+        self.masked_arguments = self.mask(self.masked_arguments)
 
     def mask(self, value: Any) -> Any:
         """Return a JSON value with every known secret replaced by the mask."""

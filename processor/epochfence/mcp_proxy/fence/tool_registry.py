@@ -11,8 +11,10 @@ from typing import Any
 from epochfence.calls.runtime import CallRuntime
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.fence import runtime_mapping, unconfigured_tools
+from epochfence.mcp_proxy.fence.effect_lookup import look_up_effect
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.runtime_mapping import PausingTool
+from epochfence.mcp_proxy.fence.undo_readiness import poll_undo_readiness
 from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 
@@ -36,7 +38,7 @@ class ToolRegistry:
         """Keyed by `<server>/<tool>`."""
 
     def update(self, config: Config) -> None:
-        tool_configs = dict.fromkeys(self._unconfigured_tools, config.default_table) | config.tools
+        tool_configs = dict.fromkeys(self._unconfigured_tools, config.default_tool_config) | config.tools
         tools = [self._build_tool(config, name, tool_config) for name, tool_config in tool_configs.items()]
         self.by_name |= {tool.name: tool for tool in tools}
 
@@ -46,9 +48,11 @@ class ToolRegistry:
         return PausingTool(
             f"{config.server.name}/{name}",
             partial(undoer.undo, tool_config) if tool_config.has_undo else None,
-            lookup=partial(undoer.lookup, config.server, tool_config) if tool_config.lookup else None,
+            lookup=partial(look_up_effect, undoer, config.server, tool_config) if tool_config.lookup else None,
             target=lambda arguments: runtime_mapping.compute_target(name, tool_config, self._read_body(arguments)),
-            can_undo=lambda effect, call_id: undoer.can_undo(self._get_runtime(), config.server, effect, call_id),
+            can_undo=lambda effect, call_id: poll_undo_readiness(
+                undoer, self._get_runtime(), config.server, effect, call_id
+            ),
             target_scope=config.server.name,
             **runtime_mapping.build_tool_options(config.server, tool_config),
         )
@@ -61,6 +65,6 @@ class ToolRegistry:
             # Drop any stale definition from a previous config.
             self.by_name.pop(qualified_name, None)
         if qualified_name not in self.by_name:
-            self.by_name[qualified_name] = self._build_tool(config, call.name, call.tool)
+            self.by_name[qualified_name] = self._build_tool(config, call.name, call.tool_config)
             self._get_runtime().register(self.by_name[qualified_name])
         return self.by_name[qualified_name]

@@ -1,13 +1,13 @@
-"""Undoes an aborted MCP tool call by calling other tools of the same server.
+"""Undoes an aborted MCP tool call by calling another tool of the same server, with the same account's credentials.
 
-Suppose that `create_issue` timed out. The call runtime passes that call, as an `Effect`, to three callbacks:
+If `create_issue` timed out, the call runtime passes that call, as an `Effect`, to `McpUndoer.undo`, which calls
+`delete_issue`. A tool that overwrites data has a `before` tool, which read the old state for the undo to write back.
 
-1. `can_undo` is polled until this daemon has the credentials of the account that made the call.
-2. `lookup`, if configured and the result is missing, checks whether the issue exists, perhaps with `get_issue`.
-3. `undo` calls `delete_issue`.
+Exceptions tell the runtime how to go on:
 
-They raise `CannotUndoNow` to go back to polling, `PersonNeeded` to escalate the call to an operator, and
-`NotCompensated` to report a failed attempt. Repeated failures escalate the call too.
+- `CannotUndoNow`: wait until credentials are available.
+- `NotCompensated`: this attempt failed, so retry.
+- `PersonNeeded`: escalate the call to an operator.
 """
 
 import asyncio
@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from epochfence.calls import Effect, PersonNeeded
-from epochfence.calls.runtime import CallRuntime
 from epochfence.calls.tools import CannotUndoNow
 from epochfence.clients import NotCompensated
 from epochfence.errors import EpochfenceError
@@ -24,11 +23,10 @@ from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import not_found_patterns, undo_plan
 from epochfence.mcp_proxy.fence.bodies import BodyStore
-from epochfence.mcp_proxy.fence.lookups import Evidence, LookupExchange, classify_by_config, classify_by_control
 from epochfence.mcp_proxy.fence.server_errors import get_error_text
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, NeedsPersonError, ToolRequest, get_undo_error
 from epochfence.mcp_proxy.fence.undo_sessions import NoClientError
-from epochfence.mcp_proxy.json_paths import MISSING, fill_template, get_result_text, iter_paths
+from epochfence.mcp_proxy.json_paths import MISSING, fill_template, get_result_text
 from epochfence.mcp_proxy.legacy.stored_state import LegacyCallJournal
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerResponse
@@ -40,11 +38,10 @@ from epochfence.system.backoff import backoff_delay
 from epochfence.system.bounded_dict import BoundedDict
 
 UndoSessionProvider = Callable[[str | None], Awaitable[Session]]
-"""Returns a server session for the account with the given environment digest."""
+"""Returns a server session for the account whose credentials have the given digest."""
 
-_RESPONSE_TIMEOUT_S = 60.0
+RESPONSE_TIMEOUT_S = 60.0
 _MAX_AUTH_BACKOFF_S = 15.0
-_ESCALATE_AFTER_MS = 900_000
 _MAX_TRACKED_REQUESTS = 10_000
 """Finished requests stay tracked, so that a later `epochfence undo` can reuse their sessions."""
 
@@ -64,12 +61,12 @@ class WaitingUndo(NamedTuple):
 
 @dataclass(slots=True)
 class LocalRequestState:
-    """What only this daemon knows about a request. `ProxiedCall` updates it, and sets `is_started` on sending it."""
+    """What only this daemon knows about a request. The log does not record it."""
 
     session: Session
-    is_started: bool = False
+    is_sent: bool = False
     is_awaited: bool = False
-    """The proxy is still waiting for the response. With `in_doubt = "finish"`, no lookup runs meanwhile."""
+    """The proxy is still waiting for the response."""
     has_final_error: bool = False
     """The tool returned an error that rules out later effects, so one undo is enough."""
     is_undone: bool = False
@@ -85,84 +82,84 @@ class McpUndoer:
         legacy_journal: LegacyCallJournal,
         get_undo_session: UndoSessionProvider,
     ) -> None:
-        self._daemon_name = daemon_name
-        self._body_store = body_store
+        self.daemon_name = daemon_name
+        self.body_store = body_store
         self._legacy_journal = legacy_journal
         self._get_undo_session = get_undo_session
         self.request_states: BoundedDict[str, LocalRequestState] = BoundedDict(_MAX_TRACKED_REQUESTS)
         self.waiting: dict[str, WaitingUndo] = {}
         """Keyed by the id of the call to undo."""
 
-    def _load_values(self, effect: Effect) -> CallValues:
+    async def undo(self, tool: ToolConfig, effect: Effect) -> None:
+        """Remove the call's effect. Raises PersonNeeded, NotCompensated and the errors of `call_tool`."""
+        values = self.load_values(effect)
+        if self.needs_no_undo(effect, values):
+            return
+        try:
+            request = undo_plan.build_undo_request(tool, values)
+        except NeedsPersonError as error:
+            raise PersonNeeded(str(error)) from None
+        if request is None:  # the call changed nothing
+            return
+        # A `before` tool may return "No such file" as an ordinary result, which must not be written back as content.
+        if undo_plan.may_restore_not_found_text(tool, values):
+            await self._validate_old_value(tool, effect, values)
+        failure = get_undo_error(tool, await self.call_tool(effect, values, request, is_write=True))
+        verification = undo_plan.build_verification_request(tool, values)
+        if verification is not None:
+            was_restored = undo_plan.is_restored(tool, values, await self.call_tool(effect, values, verification))
+            if was_restored:
+                # The observed state overrides the undo's own error.
+                failure = None
+            elif was_restored is not None:  # None: inconclusive
+                failure = failure or f"it is done, but {verification.tool} still shows the change"
+        if failure is not None:
+            raise NotCompensated(f"{request.tool} said: {failure}")
+        if (state := self.find_request_state(values)) is not None:
+            state.is_undone = True
+
+    async def _validate_old_value(self, tool: ToolConfig, effect: Effect, values: CallValues) -> None:
+        """Raise PersonNeeded if the "old value" is just what the `before` tool returns for a nonexistent object."""
+        before_arguments = fill_template(tool.before_arguments, values)
+        if tool.before is None or before_arguments is MISSING:
+            return
+        fake_arguments = not_found_patterns.randomize_identifier(before_arguments, list(before_arguments))
+        if fake_arguments is None:
+            return
+        response = await self.call_tool(effect, values, ToolRequest(tool.before, fake_arguments))
+        not_found_text = get_result_text(response.result)
+        pattern = not_found_patterns.build_message_pattern(not_found_text, fake_arguments, any_number=False)
+        old_text = get_result_text(values["before"])
+        if pattern and get_error_text(response) is None and matches(pattern, old_text, fullmatch=True):
+            raise PersonNeeded(f"{tool.before} has found nothing, and the config has no `before_absent`")
+
+    def load_values(self, effect: Effect) -> CallValues:
         """Load the call's `arguments`, old state (`before`) and `result`, to which the config's JSON paths refer.
 
         The values also name the daemon that made the call (`by`), its id for the `request`, and a digest of the
         client's credentials (`environment`).
         """
-        values = self._body_store.decode(effect.arguments) | self._body_store.decode(effect.before)
-        return values if effect.result is None else values | {"result": self._body_store.decode(effect.result)}
+        values = self.body_store.decode(effect.arguments) | self.body_store.decode(effect.before)
+        return values if effect.result is None else values | {"result": self.body_store.decode(effect.result)}
 
-    def _find_request_state(self, values: CallValues) -> LocalRequestState | None:
+    def find_request_state(self, values: CallValues) -> LocalRequestState | None:
         return self.request_states.get(values.get("request", ""))
 
-    def _needs_no_undo(self, effect: Effect, values: CallValues) -> bool:
+    def needs_no_undo(self, effect: Effect, values: CallValues) -> bool:
         """Whether this daemon knows that the call was never sent, or is already permanently undone."""
-        state = self._find_request_state(values)
+        state = self.find_request_state(values)
         if state is not None:
-            return not state.is_started or (state.has_final_error and state.is_undone)
+            return not state.is_sent or (state.has_final_error and state.is_undone)
         return self._legacy_needs_no_undo(effect, values)
 
-    # ---- credentials and sessions ------------------------------------------------------------------------------------
-
-    async def can_undo(self, runtime: CallRuntime, server: ServerConfig, effect: Effect, call_id: str) -> bool:
-        """Whether this daemon can send the undo now. It cannot while:
-
-        - another daemon made the call, and its timeout in the log (at least half an hour) has not expired. That daemon
-          goes first, because the server's data may be local to its machine;
-        - it is backing off after a rejected token;
-        - it has no valid credentials for the call's account.
-
-        Nobody would notice the last two waits. So from `_ESCALATE_AFTER_MS` after the abort they raise NotCompensated,
-        until these failures have escalated the call.
-        """
-        values = self._load_values(effect)
-        waiting = self.waiting.get(effect.call_id)
-        call = runtime.open_calls.calls[call_id]  # in a rollback, the separate undo call rather than `effect.call_id`
-        now_ms = runtime.log.now_ms()
-        takeover_at_ms = (call.opened_at_ms or call.aborted_at_ms or 0) + call.timeout_in_log_ms
-        if values.get("by") != self._daemon_name and now_ms < takeover_at_ms:
-            return False
-        self._require_same_backend(server, values)
-        should_escalate = not call.is_escalated and now_ms >= (call.aborted_at_ms or now_ms) + _ESCALATE_AFTER_MS
-        if waiting is not None and asyncio.get_running_loop().time() < waiting.retry_at_s:
-            # Raise here too: some servers answer `tools/list` without a token, so the check below may never fail.
-            if should_escalate:
-                raise NotCompensated(waiting.reason)
-            return False
-        try:
-            if not self._needs_no_undo(effect, values):
-                session = await self._get_session(effect, values)
-                if waiting is not None and waiting.needs_sign_in:
-                    async with timeout(_RESPONSE_TIMEOUT_S):
-                        await session.send_proxy_request("tools/list", {})  # tests the token
-        except (NoClientError, SignInNeededError) as error:
-            self._record_waiting(effect, error)
-            if should_escalate:
-                raise NotCompensated(str(error)) from None
-            return False
-        except (EpochfenceError, ServerGoneError, TimeoutError):
-            # The undo will hit the same error and report it.
-            pass
-        return True
-
-    def _require_same_backend(self, server: ServerConfig, values: CallValues) -> None:
+    def require_same_backend(self, server: ServerConfig, values: CallValues) -> None:
         """Raise NotCompensated for another host's call, unless `url` or `account` shows that the backend is shared."""
         # Daemon names have the form `<host>-<suffix>`.
-        is_same_host = values.get("by", "").rpartition("-")[0] == self._daemon_name.rpartition("-")[0]
+        is_same_host = values.get("by", "").rpartition("-")[0] == self.daemon_name.rpartition("-")[0]
         if not is_same_host and server.url is None and server.account is None:
             raise NotCompensated("the call was made on another machine. If both reach the same data, set `account`")
 
-    def _record_waiting(self, effect: Effect, error: EpochfenceError) -> None:
+    def record_waiting(self, effect: Effect, error: EpochfenceError) -> None:
         waiting = self.waiting.get(effect.call_id)
         needs_sign_in = isinstance(error, SignInNeededError)
         auth_failures = 0 if waiting is None else waiting.auth_failures
@@ -172,16 +169,17 @@ class McpUndoer:
             auth_failures += 1
         self.waiting[effect.call_id] = WaitingUndo(str(error), needs_sign_in, auth_failures, retry_at_s)
 
-    async def _get_session(self, effect: Effect, values: CallValues) -> Session:
+    async def get_session(self, effect: Effect, values: CallValues) -> Session:
         """Prefer the call's original session. If it closed or its token was rejected, use the latest credentials."""
-        state = self._find_request_state(values)
+        state = self.find_request_state(values)
         if state is not None and state.session.is_server_alive and effect.call_id not in self.waiting:
             return state.session
         if state is not None and state.session.account.exact_digest:  # a more exact digest than the logged one
             return await self._get_undo_session(state.session.account.exact_digest)
-        return await self._get_undo_session(values.get("environment"))
+        logged_digest = values.get("environment")
+        return await self._get_undo_session(logged_digest)
 
-    async def _call_tool(
+    async def call_tool(
         self, effect: Effect, values: CallValues, request: ToolRequest, *, is_write: bool = False
     ) -> ServerResponse:
         """Call a tool with the credentials of the effect's account.
@@ -193,115 +191,26 @@ class McpUndoer:
         if has_secrets and MASK in str(request.arguments):
             raise PersonNeeded(f"{request.tool} needs a value that was masked as a secret")
         try:
-            session = await self._get_session(effect, values)
+            session = await self.get_session(effect, values)
             if is_write:
                 # Starting the server can take a minute, so confirm that the undo is still allowed.
                 await effect.require_still_needed()
-            async with timeout(_RESPONSE_TIMEOUT_S):
+            async with timeout(RESPONSE_TIMEOUT_S):
                 response = await call_tool_and_wait(session, *request)
         except (NoClientError, SignInNeededError) as error:
-            self._record_waiting(effect, error)
+            self.record_waiting(effect, error)
             raise CannotUndoNow from None
         except (TimeoutError, ServerGoneError):
             raise NoReplyError(f"{request.tool} did not answer") from None
         except EpochfenceError as error:
             raise NotCompensated(f"{request.tool} could not be called: {error}") from None
-        state = self._find_request_state(values) or LocalRequestState(session)
+        state = self.find_request_state(values) or LocalRequestState(session)
         if self.waiting.pop(effect.call_id, None) is not None:
-            state.session = session  # the call's own session has ended, or its token was refused
+            state.session = session  # the call's own session has ended, or its token was rejected
         return ServerResponse(state.mask(response.message), line=b"")
-
-    # ---- undo and lookup --------------------------------------------------------------------------------------------
-
-    async def undo(self, tool: ToolConfig, effect: Effect) -> None:
-        """Remove the call's effect. Raises PersonNeeded, NotCompensated and the errors of `_call_tool`."""
-        values = self._load_values(effect)
-        if self._needs_no_undo(effect, values):
-            return
-        try:
-            request = undo_plan.build_undo_request(tool, values)
-        except NeedsPersonError as error:
-            raise PersonNeeded(str(error)) from None
-        if request is None:
-            return
-        if undo_plan.may_restore_not_found_text(tool, values):
-            await self._validate_old_value(tool, effect, values)
-        failure = get_undo_error(tool, await self._call_tool(effect, values, request, is_write=True))
-        verification = undo_plan.build_verification_request(tool, values)
-        if verification is not None:
-            was_restored = undo_plan.is_restored(tool, values, await self._call_tool(effect, values, verification))
-            if was_restored:
-                # The observed state overrides the undo's own error.
-                failure = None
-            elif was_restored is not None:
-                failure = failure or f"it is done, but {verification.tool} still shows the change"
-        if failure is not None:
-            raise NotCompensated(f"{request.tool} said: {failure}")
-        if (state := self._find_request_state(values)) is not None:
-            state.is_undone = True
-
-    async def _validate_old_value(self, tool: ToolConfig, effect: Effect, values: CallValues) -> None:
-        """Raise PersonNeeded if the "old value" is just what the `before` tool returns for a nonexistent object."""
-        before_arguments = fill_template(tool.before_arguments, values)
-        if tool.before is None or before_arguments is MISSING:
-            return
-        fake_arguments = not_found_patterns.randomize_identifier(before_arguments, list(before_arguments))
-        if fake_arguments is None:
-            return
-        response = await self._call_tool(effect, values, ToolRequest(tool.before, fake_arguments))
-        not_found_text = get_result_text(response.result)
-        pattern = not_found_patterns.build_message_pattern(not_found_text, fake_arguments, any_number=False)
-        old_text = get_result_text(values["before"])
-        if pattern and get_error_text(response) is None and matches(pattern, old_text, fullmatch=True):
-            raise PersonNeeded(f"{tool.before} has found nothing, and the config has no `before_absent`")
-
-    async def lookup(self, server: ServerConfig, tool: ToolConfig, effect: Effect) -> bytes | None:
-        """Return the lookup's encoded result if the effect exists, or None if not. Raise if it is inconclusive."""
-        assert tool.lookup is not None
-        values = self._load_values(effect)
-        state = self._find_request_state(values)
-        is_still_running = tool.in_doubt == "finish" and state is not None and state.is_awaited
-        if self._needs_no_undo(effect, values) or is_still_running:
-            return None
-        self._require_same_backend(server, values)
-        arguments = fill_template(tool.lookup_arguments, values)
-        if arguments is MISSING:
-            raise PersonNeeded(f"{tool.lookup} needs a value that the call did not have")
-        try:
-            response = await self._call_tool(effect, values, ToolRequest(tool.lookup, arguments))
-            evidence = await self._classify_lookup(tool, effect, values, LookupExchange(arguments, response))
-        except CannotUndoNow:
-            if tool.in_doubt == "undo":
-                raise
-            # The runtime retries the lookup with backoff.
-            raise NotCompensated(self.waiting[effect.call_id].reason) from None
-        if evidence is Evidence.ABSENT:
-            return None
-        if (error := get_error_text(response)) is not None:
-            raise NotCompensated(f"{tool.lookup} said: {error}")
-        if evidence is Evidence.UNKNOWN:
-            raise PersonNeeded(f"it is not clear whether {tool.lookup} has found the effect: see `lookup_absent`")
-        body = await self._body_store.encode(response.result)
-        await self._body_store.add_references(effect.call_id, body)
-        return body
-
-    async def _classify_lookup(
-        self, tool: ToolConfig, effect: Effect, values: CallValues, lookup: LookupExchange
-    ) -> Evidence:
-        """Classify by `lookup_absent` if possible, or else by comparison with a control lookup of a random name."""
-        assert tool.lookup is not None
-        if (evidence := classify_by_config(tool.lookup_absent, lookup)) is not None:
-            return evidence
-        id_parameters = [name for name, template in tool.lookup_arguments.items() if any(iter_paths(template))]
-        fake_arguments = not_found_patterns.build_control_arguments(lookup.arguments, id_parameters[-1:])
-        control = None
-        if fake_arguments is not None:
-            response = await self._call_tool(effect, values, ToolRequest(tool.lookup, fake_arguments))
-            control = LookupExchange(fake_arguments, response)
-        return classify_by_control(lookup, control, matches_absent_pattern=tool.lookup_absent is not None)
 
     def _legacy_needs_no_undo(self, effect: Effect, values: CallValues) -> bool:
         """For an aborted call that this daemon made under an older release, consult that release's journal."""
-        is_legacy_call = "environment" not in values and values.get("by") == self._daemon_name
-        is_rollback = is_undo(effect.run.idempotency_key)  # the key begins with the id of the compensated call
+        is_legacy_call = "environment" not in values and values.get("by") == self.daemon_name
+        is_rollback = is_undo(effect.run.idempotency_key)  # the call succeeded, and is being undone on request
         return is_legacy_call and not is_rollback and not self._legacy_journal.needs_undo(effect.call_id)

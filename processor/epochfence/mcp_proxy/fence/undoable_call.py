@@ -4,14 +4,14 @@ Suppose a client calls `create_issue`, and the server is too slow. The client is
 proxy keeps waiting for the response, because the undo needs the new issue's id. For the same reason a cancellation is
 never forwarded: the server would then not respond.
 
-1. Once the call is open in the log, the base class sets `self.run`, which holds the deadline, and calls `_call_server`.
+1. Once the call is logged, the base class sets `self.execution`, which holds the deadline, and calls `_call_server`.
 2. The call runtime logs the result, or a timeout at the deadline. The log decides which of them counts.
 3. The proxy passes that outcome to `send_reply`. The client receives whatever the future `self.reply` resolves to.
 
 `cancel` can come at any point. The time limits are:
 
-    tool.timeout_s        from sending the request to the deadline
-    tool.max_timeout_s    if set, each progress report restarts `timeout_s`, up to this total
+    timeout_s             from sending the request to the deadline
+    max_timeout_s         if set, each progress report restarts `timeout_s`, up to this total
     USER_INPUT_TIMEOUT_S  time that the server spends waiting for input is added to both, up to this total
     DECISION_TIMEOUT_S    this long after the deadline, stop waiting for the log and report an unknown outcome
 """
@@ -56,58 +56,60 @@ class UndoableCall(ProxiedCall):
         self._input_timer: asyncio.TimerHandle | None = None
         self._decision_timer: asyncio.TimerHandle | None = None
 
-    async def _call_server(self, run: ToolExecution) -> ServerResponse:
+    async def _call_server(self, execution: ToolExecution) -> ServerResponse:
         """Start the deadline, send the request, and wait for the final response. Raises ServerGoneError."""
-        run.deadline.restart(max_timeout_s=self.tool.max_timeout_s or self.tool.timeout_s)
-        self._extend_deadline_for_input(run, asyncio.get_running_loop().time(), USER_INPUT_TIMEOUT_S)
-        self._enforce_decision_timeout(run)
-        token = self._listen_for_progress(run)
+        execution.deadline.restart(max_timeout_s=self.tool_config.max_timeout_s or self.tool_config.timeout_s)
+        self._extend_deadline_for_input(execution, asyncio.get_running_loop().time(), USER_INPUT_TIMEOUT_S)
+        self._enforce_decision_timeout(execution)
+        token = self._listen_for_progress(execution)
         try:
             response = await self.session.request(self.request, self.line)
-            return await self._follow_task(response, run) if is_task_handle(response) else response
+            return await self._follow_task(response, execution) if is_task_handle(response) else response
         finally:
             if self._input_timer is not None:
                 self._input_timer.cancel()
             self.session.on_progress.pop(token, None)
 
-    def _extend_deadline_for_input(self, run: ToolExecution, last_poll_s: float, budget_s: float) -> None:
+    def _extend_deadline_for_input(self, execution: ToolExecution, last_poll_s: float, budget_s: float) -> None:
         """Periodically extend the deadline by the time that the server spent waiting for client or user input."""
-        if run.is_aborted:
+        if execution.is_aborted:
             return
         loop = asyncio.get_running_loop()
         if self.session.is_waiting_for_client or (self._task is not None and self._task.is_waiting_for_input):
             paused_s = min(loop.time() - last_poll_s, budget_s)
-            run.deadline.extend(paused_s)
+            execution.deadline.extend(paused_s)
             budget_s -= paused_s
-        interval_s = min(self.tool.timeout_s / 4, _POLL_INTERVAL_S)
-        self._input_timer = loop.call_later(interval_s, self._extend_deadline_for_input, run, loop.time(), budget_s)
+        interval_s = min(self.tool_config.timeout_s / 4, _POLL_INTERVAL_S)
+        self._input_timer = loop.call_later(
+            interval_s, self._extend_deadline_for_input, execution, loop.time(), budget_s
+        )
 
-    def _enforce_decision_timeout(self, run: ToolExecution) -> None:
+    def _enforce_decision_timeout(self, execution: ToolExecution) -> None:
         """Report an unknown outcome if the log has not decided within `DECISION_TIMEOUT_S` of the deadline."""
         loop = asyncio.get_running_loop()
-        remaining_s = run.deadline_s + DECISION_TIMEOUT_S - loop.time()
+        remaining_s = execution.deadline_s + DECISION_TIMEOUT_S - loop.time()
         if remaining_s <= 0:
             self.send_reply(model_messages.format_undecided(self.name))
         elif not self._is_outcome_reported:
             # Check again just after that time, because the deadline may have moved by then.
-            self._decision_timer = loop.call_later(remaining_s + 0.01, self._enforce_decision_timeout, run)
+            self._decision_timer = loop.call_later(remaining_s + 0.01, self._enforce_decision_timeout, execution)
 
-    def _listen_for_progress(self, run: ToolExecution) -> object:
+    def _listen_for_progress(self, execution: ToolExecution) -> object:
         """Let progress notifications extend the deadline if `max_timeout_s` is set. Return the progress token.
 
         Servers report progress only for requests with a token, so one is added if the client sent none.
         """
-        if self.tool.max_timeout_s is None:
+        if self.tool_config.max_timeout_s is None:
             return None
         token = self.meta.get("progressToken")
         if not isinstance(token, str | int):
             token = f"{PROXY_ID_PREFIX}{secrets.token_hex(8)}"
             params = self.request["params"] | {"_meta": self.meta | {"progressToken": token}}
             self.line = to_line(self.request | {"params": params})
-        self.session.on_progress[token] = lambda _: run.heartbeat()
+        self.session.on_progress[token] = lambda _: execution.heartbeat()
         return token
 
-    async def _follow_task(self, handle: ServerResponse, run: ToolExecution) -> ServerResponse:
+    async def _follow_task(self, handle: ServerResponse, execution: ToolExecution) -> ServerResponse:
         """Poll for the result, after the server has responded with the handle of an MCP task (a background job).
 
         The client gets the handle too, and polls the proxy. But first the log must link the task to this call, or a
@@ -118,15 +120,17 @@ class UndoableCall(ProxiedCall):
         self.session.mcp_tasks.running.add(task)
         self.session.mcp_tasks.fenced_by_id[task.task_id] = task
         try:
-            is_recorded = not self.reply.done() and await record_task(self._get_runtime().log, self.server, run, task)
+            is_recorded = not self.reply.done() and await record_task(
+                self._get_runtime().log, self.server_config, execution, task
+            )
             if is_recorded and not self.reply.done():  # the call may have been cancelled or timed out during the write
                 self._task = task
                 self.reply.set_result(handle.line)
             else:
                 self.session.mcp_tasks.fenced_by_id.pop(task.task_id, None)
-            if self.tool.max_timeout_s is None:
+            if self.tool_config.max_timeout_s is None:
                 return await task.poll_until_finished()
-            return await task.poll_until_finished(run.heartbeat)
+            return await task.poll_until_finished(execution.heartbeat)
         finally:
             task.finished.set()
             self.session.mcp_tasks.running.discard(task)
@@ -138,8 +142,8 @@ class UndoableCall(ProxiedCall):
         self.is_cancelled = True
         if not self.reply.done():
             self.reply.set_result(None)  # send the client nothing
-        if self.run is not None:  # the request was sent
-            self._get_runtime().abort(self.run.call_id)
+        if self.execution is not None:  # the request was sent
+            self._get_runtime().abort(self.execution.call_id)
 
     def send_reply(self, reply: bytes | str) -> None:
         """Report the outcome once: as the response, or as the task's result if the client has a task handle."""

@@ -1,0 +1,65 @@
+"""Builds the proxy's reply to an MCP tool call from the outcome that the log decided.
+
+If `create_issue` succeeds after its deadline, the issue may already be getting deleted. The client must then hear that
+the call was aborted, not the server's success. A reply is an encoded JSON-RPC message (bytes), or the text of a tool
+error for the model (str).
+"""
+
+from dataclasses import replace
+
+from epochfence.calls.advice.rules import AdviceInputs
+from epochfence.calls.request import CallResult
+from epochfence.clients import Cancelled, Committed, Failed
+from epochfence.mcp_proxy.fence import model_messages, server_errors
+from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody
+from epochfence.mcp_proxy.transport.messages import ServerResponse
+from epochfence.protocol.conventions.reason_codes import sanitize_detail
+from epochfence.text.secret_masking import mask_credentials
+
+
+def build_reply(call: ProxiedCall, call_result: CallResult, read_body: ReadBody) -> bytes | str:
+    outcome = call_result.outcome
+    if isinstance(outcome, Committed):  # the log accepted a success
+        if call.has_succeeded:
+            return call.encode_server_response()
+        # The result came from a lookup, or from an earlier call with the same key.
+        return call.encode_response({"result": read_body(outcome.payload)})
+    if call.had_no_effect:
+        return call.encode_server_response()
+    is_duplicate = call_result.execution is None  # the outcome is that of an earlier call with the same key
+    may_have_run = call.is_sent or is_duplicate
+    if isinstance(outcome, Failed | Cancelled) or not may_have_run:
+        return model_messages.format_not_started(call.name, "it was given up before it began")
+    return model_messages.format_aborted(call.name, outcome, _build_retry_advice(call), _describe_abort_cause(call))
+
+
+def describe_not_started(call: ProxiedCall, reason: str, advice: str = "") -> str:
+    if call.tool_config.key is None:  # no deduplication key
+        return f"{model_messages.format_not_started(call.name, reason)} {advice}".rstrip()
+    return model_messages.format_not_started_with_key(call.name, reason)
+
+
+def _build_retry_advice(call: ProxiedCall) -> AdviceInputs:
+    """Collect what determines whether the model is advised to retry an aborted call."""
+    advice_inputs = replace(
+        AdviceInputs() if call.runtime_call is None else call.runtime_call.advice_inputs,
+        can_undo=call.can_be_undone,
+        wait_timeout_ms=int(call.tool_config.timeout_s * 1000),
+    )
+    # The server deduplicates identical calls, so a retry is safe.
+    if call.is_idempotent and call.tool_config.key is None:
+        advice_inputs = replace(advice_inputs, deduplicates_repeats=True, reruns_if_no_effect=True)
+    return advice_inputs
+
+
+def _describe_abort_cause(call: ProxiedCall) -> str:
+    if not call.is_sent:
+        return "an earlier call with the same key was given up"
+    if call.is_cancelled:
+        return "it was cancelled"
+    if call.has_succeeded:
+        return "it came too late"
+    if call.response is not None:
+        error = server_errors.get_error_text(ServerResponse(call.masker.mask(call.response.message), line=b""))
+        return f"it failed ({sanitize_detail(mask_credentials(error or ''))})"
+    return "its server has ended" if call.has_tool_finished else "it did not answer in time"
