@@ -48,8 +48,10 @@ from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, current_model_call
 from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
-from epochfence.agents.history import openai_agents_items
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
+from epochfence.agents.history.openai_agents_additions import AdditionLedger, insert_additions
+from epochfence.agents.history.openai_agents_items import build_rewind_history
+from epochfence.agents.history.openai_agents_restorer import RequestRestorer
 from epochfence.agents.history.provider_messages import parse_arguments
 from epochfence.agents.history.turns import Turn, TurnIds, create_exclusive_run
 from epochfence.agents.restoring import History, Restore
@@ -82,7 +84,7 @@ _WRAPPED_MARKER = "_is_in_a_fence"
 ConversationGetter = Callable[[ToolContext[Any]], str]
 Invoke = Callable[[ToolContext[Any], str], Awaitable[Any]]
 
-_CURRENT_RESTORER = ContextVar[openai_agents_items.RequestRestorer | None]("epochfence_request", default=None)
+_CURRENT_RESTORER = ContextVar[RequestRestorer | None]("epochfence_request", default=None)
 """The restorer of the latest model request, for the tools and hooks that handle the reply."""
 
 # `Agent.as_tool` turns a sub-agent's errors into text for the parent model, but re-raises this private UserError.
@@ -315,9 +317,9 @@ async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> 
 
     Raises UsageError, without undoing anything, if the end of `items` cannot be located in the log.
     """
-    additions = await openai_agents_items.load_additions(fence, conversation)
-    full_history = openai_agents_items.insert_additions(items, additions)
-    return await restoring.rollback_to(fence, openai_agents_items.build_rewind_history(conversation, full_history))
+    additions = await AdditionLedger(fence, conversation).load()
+    full_history = insert_additions(items, additions)
+    return await restoring.rollback_to(fence, build_rewind_history(conversation, full_history))
 
 
 @dataclass(frozen=True)
@@ -346,7 +348,7 @@ class _RestoringFilter:
         return await result if isawaitable(result) else result
 
     async def _restore_input(self, data: CallModelData[Any]) -> list[Any]:
-        restorer = openai_agents_items.RequestRestorer(self.fence, self.conversation, self.session, data, self.turn_ids)
+        restorer = RequestRestorer(self.fence, self.conversation, self.session, data, self.turn_ids)
         with _propagate_fatal_errors():
             if self.restore == "nothing":
                 _CURRENT_RESTORER.set(None)

@@ -1,31 +1,29 @@
-"""Summarize a LangGraph state as a `History`, which `restoring` compares with the log to find lost tool calls.
+"""Summarize a LangGraph state as a `History`, the framework-independent input to the search for lost tool calls.
 
 Suppose that `book` succeeds, but the process dies before the graph saves the result. The model would book again,
-unless the call is *restored*: copied from the log into the messages. To find such calls without comparing the whole
-conversation, a *bookmark* records the log position up to which the messages are known to be complete.
+unless the call is *restored*: copied from epochfence's log into the messages.
 
-1. When the model replies, the adapter stores the bookmark on the reply (`with_bookmark`). The graph state can hold one
-   as well (`get_bookmark`).
-2. Before the next model request, `langchain_replay` calls `describe_messages`. That finds the bookmarked reply, and
-   lists the tool results that follow it.
-3. `restoring` reads the log from the bookmark on, and returns the calls that are missing from that list.
+Each model reply carries a *bookmark*, the log position up to which the messages are known to be complete. A `History`
+consists mainly of that bookmark and the tool results after it. Any other call logged after the bookmark was lost.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.history_factory import create_history
+from epochfence.agents.history.langchain_bookmarks import get_state_bookmark, locate_bookmark
 from epochfence.agents.history.langchain_messages import (
     FENCED_RESULT,
     NO_FENCED_CALL,
     REPLAY_KEY,
+    SUCCESSFUL_CALL_ID,
     get_messages,
     to_messages,
-    wrap_messages,
 )
 from epochfence.agents.history.langchain_turns import find_turn_in_messages, get_text
+from epochfence.agents.history.langchain_wrapping import WrappedMessage, wrap_messages
 from epochfence.agents.history.langgraph_runs import get_namespace, get_step_calls, get_thread_id
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
@@ -37,132 +35,100 @@ with extra("langchain"):
 
 
 def build_history(state: Any, config: RunnableConfig) -> History:
-    """Describe a graph state. If a subgraph or client kept only the messages, use the bookmark stored on them."""
-    return describe_messages(to_messages(get_messages(state)), get_bookmark(state), config, tools=None, stable_count=0)
-
-
-def with_bookmark(message: Any, bookmark: str | None) -> Any:
-    if bookmark is None or not isinstance(message, AIMessage):
-        return message
-    return message.model_copy(update={"response_metadata": message.response_metadata | {BOOKMARK: bookmark}})
-
-
-def get_bookmark(state: Any) -> str | None:
-    return state.get(BOOKMARK) if isinstance(state, Mapping) else None
-
-
-class _Bookmarked(NamedTuple):
-    """A bookmark, and the index of the first message that it does not cover."""
-
-    bookmark: str | None
-    start: int
-    is_only_in_state: bool = False
+    return describe_messages(to_messages(get_messages(state)), get_state_bookmark(state), config)
 
 
 def describe_messages(
-    stored: list[BaseMessage],
+    messages: list[BaseMessage],
     bookmark: str | None,
     config: RunnableConfig,
-    tools: Collection[str] | None,
-    stable_count: int,
+    tools: Collection[str] | None = None,
+    recent_start: int = 0,
+    *,
+    is_first_request: bool = False,
+    may_have_denials: bool = True,
 ) -> History:
-    """Build the History. `tools` has the names of the model's tools, or is None to allow any.
+    """Build the History of a list of messages.
 
-    This runs before every model request, so it avoids reading the first `stable_count` messages, in which the caller
-    has found nothing to repair. That count is either 0 or the index of the last bookmarked reply.
-
-        stored:  user, reply, result, ..., user, | bookmarked reply, result, user
-                 stable: read only on demand     | recent
+    - `bookmark`: if None, use that of the last bookmarked reply.
+    - `tools`: the names of the model's tools, or None to allow any.
+    - `recent_start`: the index of the last bookmarked reply, if known. Older messages are then read only on demand.
+    - `is_first_request`: whether this graph invocation is executing the model node for the first time.
+    - `may_have_denials`: whether a new tool result may really be a user's denial of approval.
     """
-    if stable_count and bookmark not in (None, stored[stable_count].response_metadata[BOOKMARK]):
-        stable_count = 0  # the bookmark is not that reply's, so the older messages must be searched for it
-    # Wrapping classifies each message, and drops the calls that an attempt to restore them left without a result.
-    recent_wrapped = wrap_messages(stored[stable_count:])
-    recent = [message.item for message in recent_wrapped]
-    bookmark, start, is_bookmark_only_in_state = _locate_bookmark(recent, bookmark)
-    after_bookmark = recent[start:]
-    answered = _list_answered_calls(after_bookmark, config)
+    if recent_start and bookmark not in (None, messages[recent_start].response_metadata[BOOKMARK]):
+        recent_start = 0  # the bookmark is not that reply's, so the older messages must be searched for it
+    # Wrapping classifies each message and drops duplicate calls. `item` is the LangChain message.
+    wrapped = wrap_messages(messages[recent_start:])
+    recent = [message.item for message in wrapped]
+    location = locate_bookmark(recent, bookmark)
+    since_bookmark = recent[location.message_index :]
+    seen_results = _list_seen_results(since_bookmark, config)
     return create_history(
         conversation=get_thread_id(config),
-        bookmark=bookmark,
-        seen_results=answered,
-        visible_texts=LazyList(partial(_list_texts, stored, stable_count, recent)),
-        tool_call_ids=LazyList(partial(_list_tool_call_ids, stored, stable_count, recent)),
+        bookmark=location.bookmark,
+        seen_results=seen_results,
+        visible_texts=LazyList(partial(_list_visible_texts, messages, recent_start, recent)),
+        tool_call_ids=LazyList(partial(_list_tool_call_ids, messages, recent_start, recent)),
         tools=tools,
-        unanswered_calls=ordering.find_unanswered_calls(recent_wrapped),
-        restored_success_ids=_find_restored_successes(
-            stored[stable_count:], {tool_call_id for tool_call_id, _ in answered}
-        ),
-        turn=find_turn_in_messages(stored, config),
-        inserts_earlier_calls=True,  # a lost call that predates the latest user message is inserted before it
-        # A rollback to this state uses `messages` to find where the state ends in the log. If there is a bookmark, it
-        # assumes that the first message carries it.
-        messages=() if is_bookmark_only_in_state else recent_wrapped[start:],
-        # The results to check against the log, and the ids of those among them that the model has yet to read.
-        get_unverified_results=partial(_get_unverified_results, after_bookmark),
-        unverified_result_ids=_select_unverified(after_bookmark, ordering.find_unread_result_ids(recent_wrapped)),
-        list_calls=partial(_list_calls, stored),
+        unanswered_calls=ordering.find_unanswered_calls(wrapped),
+        restored_success_ids=_find_restored_success_ids(messages[recent_start:], seen_results),
+        turn=find_turn_in_messages(messages, config),  # identifies the latest user message
+        inserts_earlier_calls=True,  # a lost call that predates that message is inserted before it
+        # Only rollbacks read this. If there is a bookmark, they require the first message to carry it.
+        messages=() if location.is_only_in_state else wrapped[location.message_index :],
+        get_unverified_results=partial(_get_unverified_results, since_bookmark),
+        unverified_result_ids=_find_unverified_result_ids(since_bookmark, wrapped) if may_have_denials else (),
+        is_first_request=is_first_request,
+        list_calls=partial(_list_calls, messages),
     )
 
 
-def _locate_bookmark(messages: Sequence[BaseMessage], bookmark: str | None) -> _Bookmarked:
-    """Find the last message with this bookmark, or with any bookmark if none is given."""
-    for index in reversed(range(len(messages))):
-        candidate = messages[index].response_metadata.get(BOOKMARK)
-        if candidate and (not bookmark or candidate == bookmark):
-            return _Bookmarked(candidate, start=index)
-    return _Bookmarked(bookmark, start=0, is_only_in_state=bookmark is not None)
-
-
-def _list_answered_calls(messages: Sequence[BaseMessage], config: RunnableConfig) -> list[tuple[str, str]]:
+def _list_seen_results(messages: Sequence[BaseMessage], config: RunnableConfig) -> list[tuple[str, str]]:
     """Return (tool_call_id, tool) for each result, except the placeholders that interrupted calls were given."""
     tool_by_id = {call["id"]: call["name"] for message in messages for call in getattr(message, "tool_calls", ())}
     namespace = get_namespace(config)
     # Parallel agents, each in its own LangGraph namespace, log their calls in the same conversation. Count those calls
-    # as answered, or they would look lost and be restored into this agent's messages.
-    answered = [(call.tool_call_id, call.tool) for call in get_step_calls(config) if call.namespace != namespace]
+    # as seen, or they would look lost and be restored into this agent's messages.
+    seen = [(call.tool_call_id, call.tool) for call in get_step_calls(config) if call.namespace != namespace]
     for message in messages:
         if isinstance(message, ToolMessage) and not rules.is_placeholder_result(message.text):
-            answered.append((message.tool_call_id, message.name or tool_by_id.get(message.tool_call_id, "")))
-    return answered
+            seen.append((message.tool_call_id, message.name or tool_by_id.get(message.tool_call_id, "")))
+    return seen
 
 
-def _list_texts(stored: Sequence[Any], stable_count: int, recent: Sequence[Any]) -> list[str]:
-    """List the texts in which `restoring` looks for its earlier notices to the model, so as not to repeat them."""
-    texts = [get_text(message) for message in stored[:stable_count] if message.type in ("human", "tool")]
+def _list_visible_texts(messages: Sequence[Any], recent_start: int, recent: Sequence[Any]) -> list[str]:
+    """List the user and tool texts, so that the model is not told something that they already say."""
+    texts = [get_text(message) for message in messages[:recent_start] if message.type in ("human", "tool")]
     return texts + [get_text(message) for message in recent if isinstance(message, HumanMessage | ToolMessage)]
 
 
-def _list_tool_call_ids(stored: Sequence[Any], stable_count: int, recent: Sequence[Any]) -> list[str]:
-    """List the ids that a restored call must not reuse. Every stable call has a result, which supplies its id."""
-    ids = [message.tool_call_id for message in stored[:stable_count] if message.type == "tool"]
+def _list_tool_call_ids(messages: Sequence[Any], recent_start: int, recent: Sequence[Any]) -> list[str]:
+    """List the ids that a restored call must not reuse. Every older call has a result, which supplies its id."""
+    ids = [message.tool_call_id for message in messages[:recent_start] if message.type == "tool"]
     replies = [message for message in recent if isinstance(message, AIMessage)]
     return ids + [call["id"] or "" for reply in replies for call in reply.tool_calls]
 
 
-def _list_calls(stored: Sequence[Any]) -> list[tuple[str, str]]:
-    replies = [message.item for message in wrap_messages(stored) if isinstance(message.item, AIMessage)]
+def _list_calls(messages: Sequence[Any]) -> list[tuple[str, str]]:
+    replies = [message.item for message in wrap_messages(messages) if isinstance(message.item, AIMessage)]
     return [(call["id"] or "", call["name"]) for reply in replies for call in reply.tool_calls]
 
 
-def _find_restored_successes(stored: Sequence[BaseMessage], answered_ids: Collection[str]) -> set[str]:
+def _find_restored_success_ids(messages: Sequence[BaseMessage], seen_results: list[tuple[str, str]]) -> set[str]:
     """Return the log's call_ids of the successful calls that are already restored, so that none is restored twice.
 
     Calls are restored by a generated AIMessage that requests them again, and describes them under REPLAY_KEY. One
     counts only if its result was saved too.
     """
+    result_ids = {tool_call_id for tool_call_id, _ in seen_results}
     successes = set()
-    for message in stored:
+    for message in messages:
         for tool_call_id, metadata in message.response_metadata.get(REPLAY_KEY, {}).items():
-            successful_call_id = metadata["success"]
-            if successful_call_id and tool_call_id in answered_ids:
+            successful_call_id = metadata[SUCCESSFUL_CALL_ID]
+            if successful_call_id and tool_call_id in result_ids:
                 successes.add(successful_call_id)
     return successes
-
-
-def _is_unverified(result: ToolMessage) -> bool:
-    """Whether the adapter's tags fail to show that a `@fenced` function produced the result."""
-    return FENCED_RESULT not in result.response_metadata or NO_FENCED_CALL in result.response_metadata
 
 
 def _get_unverified_results(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]:
@@ -175,5 +141,12 @@ def _get_unverified_results(messages: Sequence[BaseMessage], tool_call_id: str) 
     return [result.content for result in results] if any(map(_is_unverified, results)) else []
 
 
-def _select_unverified(messages: Sequence[BaseMessage], tool_call_ids: Iterable[str]) -> set[str]:
-    return {tool_call_id for tool_call_id in tool_call_ids if _get_unverified_results(messages, tool_call_id)}
+def _is_unverified(result: ToolMessage) -> bool:
+    """A result is verified if it passed through `FenceMiddleware` and a `@fenced` function produced it."""
+    return FENCED_RESULT not in result.response_metadata or NO_FENCED_CALL in result.response_metadata
+
+
+def _find_unverified_result_ids(messages: Sequence[BaseMessage], wrapped: Sequence[WrappedMessage]) -> set[str]:
+    """Return the tool_call_ids of the unverified results that the model has yet to read."""
+    unread_ids = ordering.find_unread_result_ids(wrapped)
+    return {tool_call_id for tool_call_id in unread_ids if _get_unverified_results(messages, tool_call_id)}

@@ -11,7 +11,8 @@ from itertools import islice
 from typing import Any
 
 from epochfence.agents.history import rules
-from epochfence.agents.history.langchain_messages import REPLAY_KEY, WrappedMessage, get_messages, to_messages
+from epochfence.agents.history.langchain_messages import REPLAY_KEY, get_messages, to_messages
+from epochfence.agents.history.langchain_wrapping import WrappedMessage
 from epochfence.agents.history.langgraph_runs import find_exclusive_run
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind
 from epochfence.agents.history.turn_digests import hash_history
@@ -29,6 +30,11 @@ _KIND_BY_TYPE = {
     "ai": MessageKind.MODEL,
     "AIMessageChunk": MessageKind.MODEL,
 }
+
+
+def has_turn_ids(config: RunnableConfig) -> bool:
+    """Whether the application identifies its turns itself, with the options `turn` and `after`."""
+    return bool(TurnIds.from_options(config.get("configurable"), message_id=None))
 
 
 def find_turn(state: Any, config: RunnableConfig) -> Turn | None:

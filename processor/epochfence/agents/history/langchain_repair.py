@@ -1,0 +1,140 @@
+"""Repair the messages of a LangChain chat for one model request, so that they agree with the log of tool calls.
+
+Suppose that `book` succeeds, and the process dies before LangGraph saves the result. The model would book again. So
+each time the model node executes, `FenceMiddleware` looks up what the messages are missing, and calls:
+
+1. `start_replay`. A lost call is *replayed*: requested again, so that the tool node returns its logged result through
+   the other middleware. If there is such a call, the model node stops here, and executes again after the tool node.
+2. `build_model_input`, which adds whatever is still missing, and moves each result directly after its call.
+3. `commit` after the model's reply, to store the messages as they were sent.
+
+A *notice* is a text that tells the model about a call, such as "book(seat=12) was done". A replayed call has the
+`MessageKind` EARLIER if it was made before the latest user message, and otherwise RESTORED.
+"""
+
+from collections.abc import Collection, Sequence
+from operator import is_
+from typing import Any
+
+from epochfence.agents.history import ordering, rules
+from epochfence.agents.history.langchain_messages import HAS_OTHER_RESULT, NOTICE_TEXT, REPLAY_KEY, to_messages
+from epochfence.agents.history.langchain_missing import build_missing_messages
+from epochfence.agents.history.langchain_replay import ReplayTracker
+from epochfence.agents.history.langchain_snapshot import MessageSnapshot
+from epochfence.agents.history.langchain_wrapping import unwrap_message, wrap_messages
+from epochfence.agents.history.langgraph_streams import hide_from_message_stream
+from epochfence.agents.history.rules import Message, MessageKind
+from epochfence.agents.restoring import HistoryAdditions
+from epochfence.errors import extra
+
+with extra("langchain"):
+    from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, RemoveMessage
+    from langgraph.graph.message import REMOVE_ALL_MESSAGES
+
+
+class HistoryRepair:
+    """Adds the `missing` calls, results and notice to a snapshot of the graph state's messages."""
+
+    def __init__(self, snapshot: MessageSnapshot, replays: ReplayTracker, missing: HistoryAdditions) -> None:
+        self.snapshot = snapshot
+        self.new_bookmark = missing.bookmark  # the log position that the repaired messages reflect
+        self._replays = replays
+        self._missing = missing.with_notice_lines(_explain_replayed_calls(snapshot))
+        self._rejected_by_provider: list[BaseMessage] = []
+        self._is_unchanged = _are_identical(self._repair(snapshot.recent), snapshot.recent)
+
+    def start_replay(self, excluded_tools: Collection[str] = ()) -> AIMessage | None:
+        """Return a message that requests the lost calls again, or None if there is nothing to replay."""
+        return self._replays.start(self._missing, self.snapshot.messages, excluded_tools)
+
+    def build_model_input(self, messages: Sequence[Any]) -> list[Any]:
+        """Return the messages to send. `messages` differs from the snapshot if other middleware has filtered it."""
+        if self._is_unchanged and _are_identical(messages, self.snapshot.messages):
+            return list(messages)
+        messages = to_messages(messages)
+        # Earlier requests have repaired everything before the model reply at `start`. Skip that part if it is intact.
+        start = self.snapshot.recent_start
+        if messages[: start + 1] != self.snapshot.messages[: start + 1]:
+            start = 0
+        return [*messages[:start], *self._repair(messages[start:])]
+
+    def replace_calls_with_notice(self) -> bool:
+        """Prepare a second attempt after the provider rejected the added calls. Return False if that is impossible."""
+        replayed = self.snapshot.select_unread(MessageKind.RESTORED, MessageKind.EARLIER)
+        has_added_calls = bool(replayed or self._missing.calls)
+        if self._rejected_by_provider or not self.snapshot.is_editable or not has_added_calls:
+            return False
+        self._rejected_by_provider = replayed
+        self._is_unchanged = False
+        self._missing = self._missing.with_calls_as_notice().with_notice_lines(_collect_notices(replayed))
+        return True
+
+    def commit(self) -> list[Any]:
+        """Record that the model has replied, and return the update that makes the state's messages match its input."""
+        snapshot = self.snapshot
+        self._replays.clear()
+        snapshot.record_model_reply()
+        if not snapshot.is_editable:  # the graph's reducer can only append
+            added = build_missing_messages(wrap_messages(snapshot.messages), self._missing, snapshot.config)
+            return [message.item for message in added]
+        if self._is_unchanged:
+            return []
+        old = snapshot.recent
+        new = self._repair(old)
+        # The `add_messages` reducer can only replace by id or append, so reordering means rewriting the entire list.
+        if [message.id for message in old] != [message.id for message in new[: len(old)]]:
+            remove_all = hide_from_message_stream(RemoveMessage(id=REMOVE_ALL_MESSAGES), snapshot.config)
+            return [remove_all, *snapshot.messages[: snapshot.recent_start], *new]
+        changed = [after for before, after in zip(old, new, strict=False) if after is not before]
+        return [*changed, *new[len(old) :]]
+
+    def _repair(self, messages: Sequence[BaseMessage]) -> list[Any]:
+        rejected_ids = [message.id for message in self._rejected_by_provider]
+        # `ordering` works on framework-independent wrappers, whose `item` is the LangChain message.
+        wrapped = [message for message in wrap_messages(messages) if message.item.id not in rejected_ids]
+        # The bridge is a filler reply, since some providers reject a user message right after a tool result.
+        bridge = Message(MessageKind.BRIDGE, self._build_text_message("assistant", rules.BRIDGE))
+        wrapped += build_missing_messages(wrapped, self._missing, self.snapshot.config)
+        return list(map(unwrap_message, ordering.arrange_messages(wrapped, bridge, self._build_text_message)))
+
+    def _build_text_message(self, role: str, text: str) -> Any:
+        return hide_from_message_stream(HumanMessage(text) if role == "user" else AIMessage(text), self.snapshot.config)
+
+
+class NoRepair(HistoryRepair):
+    """Leaves the messages unchanged, for `FenceMiddleware(restore="nothing")`."""
+
+    def build_model_input(self, messages: Sequence[Any]) -> list[Any]:
+        return list(messages)
+
+    def commit(self) -> list[Any]:
+        return []
+
+
+def _explain_replayed_calls(snapshot: MessageSnapshot) -> list[str]:
+    """Return notices for the calls that were just replayed. They are no longer missing, but two kinds need explaining:
+
+    - A call made before the latest user message, unless the history already has its notice.
+    - A later call that the history also has with another result, such as "Stopped". It would look like two calls.
+    """
+    notices = _collect_notices(snapshot.select_unread(MessageKind.EARLIER))
+    visible_text = "\n".join(snapshot.history.visible_texts) if notices else ""
+    new_notices = [notice for notice in notices if notice not in visible_text]
+    later_calls = _list_replay_metadata(snapshot.select_unread(MessageKind.RESTORED))
+    return new_notices + [metadata[NOTICE_TEXT] for metadata in later_calls if metadata.get(HAS_OTHER_RESULT)]
+
+
+def _collect_notices(replayed: Sequence[BaseMessage]) -> list[str]:
+    return [metadata[NOTICE_TEXT] for metadata in _list_replay_metadata(replayed)]
+
+
+def _list_replay_metadata(replayed: Sequence[BaseMessage]) -> list[dict[str, Any]]:
+    return [
+        message.response_metadata[REPLAY_KEY][call["id"]]
+        for message in replayed
+        for call in getattr(message, "tool_calls", ())
+    ]
+
+
+def _are_identical(messages: Sequence[Any], others: Sequence[Any]) -> bool:
+    return len(messages) == len(others) and all(map(is_, messages, others))

@@ -1,0 +1,100 @@
+"""Store the items that epochfence adds to the model input of OpenAI Agents, and put them back in later requests.
+
+An *addition* is a group of such items, for example a tool call that a crash had lost and its result. Edits to the input
+last for one request only, so an agent without a session keeps its additions in a *ledger*, a list in epochfence's log.
+
+Items have no stable ids. An addition is therefore anchored by `history_digest`, the hash of all input items before it:
+
+    input [a, b, c] + addition([x], anchored at hash([a, b])) -> [a, b, x, c]
+"""
+
+import hashlib
+import json
+from collections.abc import Sequence
+
+from epochfence.agents.fence import Fence
+from epochfence.agents.history.openai_agents_missing import Item
+from epochfence.agents.history.provider_messages import get_text
+from epochfence.agents.restoring import HistoryAdditions
+from epochfence.clients.ledgers import EntryTooLargeError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import HistoryAddition
+
+_RETENTION_MS = 30 * 24 * 3600 * 1000
+_ERROR_SUBJECT = "the conversation"  # what an error message names if the log is unavailable
+
+
+class AdditionLedger:
+    """The stored additions of one conversation, shared by all processes."""
+
+    def __init__(self, fence: Fence, conversation: str) -> None:
+        self._loop_bridge = fence._bridge  # runs coroutines on the event loop that owns the log client
+        agent_prefix = fence.qualify_name("")
+        self._ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(agent_prefix, conversation))
+
+    async def load(self) -> list[HistoryAddition]:
+        """Return the additions, oldest first."""
+        return await self._loop_bridge.run(self._read, _ERROR_SUBJECT)
+
+    async def discard(self, anchor: str) -> None:
+        await self._append(HistoryAddition(anchor, [], replaces=True))
+
+    async def store(self, anchor: str, items: list[Item], missing: HistoryAdditions) -> list[Item]:
+        """Store the items built from `missing`, and return them as stored: an oversized result becomes a summary."""
+        try:
+            await self._append(HistoryAddition(anchor, items))
+        except EntryTooLargeError:
+            # Each result fit in the log on its own, so store them separately.
+            return [await self._store_item(anchor, item, missing) for item in items]
+        return items
+
+    async def _store_item(self, anchor: str, item: Item, missing: HistoryAdditions) -> Item:
+        try:
+            await self._append(HistoryAddition(anchor, [item]))
+        except EntryTooLargeError:
+            calls = (*missing.recovered_results, *missing.calls)
+            call = next((call for call in calls if call.tool_call_id == item.get("call_id")), None)
+            if "output" not in item or call is None:
+                raise
+            item = {**item, "output": missing.describe_without_result(call)}
+            await self._append(HistoryAddition(anchor, [item]))
+        return item
+
+    async def _append(self, addition: HistoryAddition) -> None:
+        await self._loop_bridge.run(lambda: self._ledger.append(addition, keep_ms=_RETENTION_MS), _ERROR_SUBJECT)
+
+    async def _read(self) -> list[HistoryAddition]:
+        additions: list[HistoryAddition] = []
+        for record in await self._ledger.read_records(await self._ledger.fetch_head()):
+            if record.entry.replaces:
+                additions = [older for older in additions if older.history_digest != record.entry.history_digest]
+            if record.entry.items:
+                additions.append(record.entry)
+        return additions
+
+
+def insert_additions(
+    items: Sequence[Item], additions: Sequence[HistoryAddition], digests: Sequence[str] = ()
+) -> list[Item]:
+    """Insert each addition at its anchor, skipping items that the run already loaded from its session."""
+    index_by_digest = {digest: index for index, digest in enumerate(digests or hash_prefixes(items, salt=""))}
+    items_by_index: dict[int, list[Item]] = {}
+    for addition in additions:
+        if (index := index_by_digest.get(addition.history_digest)) is not None:
+            inserted = items_by_index.setdefault(index, [])
+            inserted += [item for item in addition.items if item not in items[index:] and item not in inserted]
+    merged = list(items)
+    for index in sorted(items_by_index, reverse=True):
+        merged[index:index] = items_by_index[index]
+    return merged
+
+
+def hash_prefixes(items: Sequence[Item], salt: str) -> list[str]:
+    """Return the digest of `items[:n]` for each n from 0. Fields that a session store may drop are ignored."""
+    hasher = hashlib.sha256(salt.encode())
+    digests = [hasher.hexdigest()[:32]]
+    for item in items:
+        hasher.update(json.dumps([item.get("role") or item.get("type"), item.get("call_id"), get_text(item)]).encode())
+        hasher.update(str(item.get("arguments", "")).encode(errors="replace"))
+        digests.append(hasher.hexdigest()[:32])
+    return digests
