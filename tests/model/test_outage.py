@@ -43,7 +43,7 @@ def test_the_explorer_notices_a_late_success_that_waits():
 
 
 def test_the_explorer_notices_the_undo_of_a_kept_call():
-    with mock.patch("epochfence.calls.recovery.may_be_kept_by_operator", return_value=False):
+    with mock.patch("epochfence.calls.sweeper.may_be_kept_by_operator", return_value=False):
         assert "an undo was dispatched for a kept call" in play(Case("plain", AFTER_A_RESTART, "keep"))
 
 

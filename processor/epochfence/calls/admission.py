@@ -12,7 +12,8 @@ import asyncio
 
 from epochfence.calls.conflict_wait import ConflictWait
 from epochfence.calls.request import Request, Services
-from epochfence.calls.resources import NO_WAIT, BusyError
+from epochfence.calls.resource_wait import NO_WAIT
+from epochfence.calls.resources import BusyError
 from epochfence.logger import Logger
 from epochfence.system.bulkhead import ThreadSlot
 

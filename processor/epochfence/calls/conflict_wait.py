@@ -13,7 +13,8 @@ from contextlib import aclosing
 from epochfence.calls import undo_refusals
 from epochfence.calls.call_states import is_settled
 from epochfence.calls.request import Request, Services
-from epochfence.calls.resources import NO_WAIT, BusyError, FreeResource, ResourceWait
+from epochfence.calls.resource_wait import NO_WAIT, ResourceWait
+from epochfence.calls.resources import BusyError, FreeResource
 from epochfence.calls.targets import compute_target, hash_target
 from epochfence.clients.outcomes import Escalated
 from epochfence.protocol.conventions.ledgers import to_label

@@ -42,6 +42,8 @@ class OpenCalls:
         """Tools started in this process, by call_id. A slow tool can still be running after its call was undone."""
         self.local_task_counts: Counter[str] = Counter()
         """By call_id, the number of local tasks that are opening, awaiting or rolling back the call."""
+        self.adopted_ids: set[str] = set()
+        """Calls of other processes that this process has timed out."""
 
     def __iter__(self) -> Iterator[UnfinishedCall]:
         return iter(self.calls.values())
@@ -151,6 +153,10 @@ class OpenCalls:
         self.local_task_counts[call_id] -= 1
         if not self.local_task_counts[call_id]:
             del self.local_task_counts[call_id]
+
+    def is_local(self, call_id: str) -> bool:
+        """Return whether this process runs the call, has a task waiting on it, or has adopted it."""
+        return call_id in self.executions or call_id in self.local_task_counts or call_id in self.adopted_ids
 
     def is_awaited(self, call_id: str) -> bool:
         """Return whether a caller in this process is waiting for the call."""

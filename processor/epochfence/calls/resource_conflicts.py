@@ -1,28 +1,25 @@
 """Keep an undo from overwriting what a later call has written to the same resource.
 
 Call A sets a price from 10 to 20, and call B then sets it to 30. Undoing A would restore 10 and lose B's write. Each
-has locked the *resource* `price/42` by appending a *claim* to its list in the log (resources.py). A claim's
-`ClaimPosition` names the `previous` writer, so the later writers can be found by following these links from the newest
-claim. It also names the `ancestors`: parent calls that held the same lock while their tool made this call.
+has locked the *resource* `price/42` by appending a *claim* to its list in the log. A claim's `ClaimPosition` names the
+`previous` writer, so the later writers can be found by following these links from the newest claim.
 
-- A rollback asks `has_undo_conflict` in advance, without waiting or locking.
-- An undo calls `claim_for_undo` just before it runs. On a conflict, `PersonNeeded` hands the call to an operator.
+If the tool of a parent call P locked the price and then called A, P is among the `ancestors` of A's position. P may
+have written after A without a new claim. So A cannot be undone while P's effect stays (`has_parent_effect`).
 """
 
 import math
 from collections.abc import Collection, Mapping
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import CallState, to_call_ref
+from epochfence.calls.resource_holders import fetch_claim_positions, has_parent_effect, is_running_or_undoing
 from epochfence.calls.resources import FreeResource, Resources, get_writer
 from epochfence.calls.tools import PersonNeeded
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Kept, Running
-from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL, PARENT_LABEL, RESUMED_FROM_LABEL, to_undo_id
+from epochfence.protocol.conventions.relations import to_undo_id
 
 RESOURCE_CHANGED_REASON = "a later call has changed the resource"
 PARENT_EFFECT_REASON = "its outer call has the same resource, and the effect of that call stays"
@@ -35,10 +32,23 @@ class _LaterEffect(NamedTuple):
 
 
 class ResourceConflicts:
-    """`rollback_ids` are calls that are about to be undone too, so their writes are no conflict."""
+    """Predicts conflicts for a planned rollback, and checks again under the lock just before each undo."""
 
     def __init__(self, call_log: CallLog) -> None:
         self._call_log = call_log
+
+    async def has_undo_conflict(self, call: CallRef, rollback_ids: Collection[str]) -> bool:
+        """Return, without waiting, whether the call's undo would conflict even after undoing `rollback_ids`."""
+        for name, position in (await fetch_claim_positions(self._call_log, call)).items():
+            claim = await self._call_log.ledger(ledgers.resource_claims(name)).fetch_newest_entry()
+            last_writer = None if claim is None else get_writer(claim)
+            # If the newest claim is by a call nested in `call`, no outsider wrote later. Nested calls are undone too.
+            is_nested_claim = claim is not None and call in claim.position.ancestors
+            if not is_nested_claim and await self._find_later_effect(name, last_writer, call, position, rollback_ids):
+                return True
+            if await has_parent_effect(self._call_log, position, rollback_ids):
+                return True
+        return False
 
     async def claim_for_undo(
         self, locks: Resources, undo: CallRef, call: CallRef, positions: Mapping[str, ClaimPosition], keep_ms: int
@@ -58,15 +68,13 @@ class ResourceConflicts:
     ) -> FreeResource:
         """Wait until the resource is free and has no write later than `call`. Raise PersonNeeded if one remains.
 
-        A later writer's rollback may be under way, so wait once for its undo before refusing. `rollback.wait_limits`
-        explains why these waits cannot deadlock.
+        A later writer's rollback may be under way, so wait once for its undo before handing `call` to an operator.
         """
-        exempt_ids = {undo.call_id, call.call_id, *(parent.call_id for parent in position.ancestors)}
+        own_holder_ids = {undo.call_id, call.call_id, *(parent.call_id for parent in position.ancestors)}
         awaited: list[CallRef] = []
         while True:
-            resource = await locks.wait_until_free(name, exempt_ids, deadline_s=math.inf)
-            assert resource is not None
-            if not resource.entry_count:
+            resource = await locks.wait_until_free(name, own_holder_ids, deadline_s=math.inf)
+            if not resource.entry_count:  # even the claim of `call` has expired
                 raise PersonNeeded("the log has forgotten the later calls on the resource")
             later_effect = await self._find_later_effect(name, resource.last_writer, call, position, rollback_ids=())
             if later_effect is None:
@@ -75,75 +83,15 @@ class ResourceConflicts:
                 raise PersonNeeded(RESOURCE_CHANGED_REASON)
             awaited.append(later_effect.call)
             await self._wait_for_undo(later_effect.call)
-        if await self._has_parent_effect(position, rollback_ids=()):
+        if await has_parent_effect(self._call_log, position, rollback_ids=()):
             raise PersonNeeded(PARENT_EFFECT_REASON)
         return resource
 
     async def _wait_for_undo(self, call: CallRef) -> None:
         async with aclosing(self._call_log.watch_states(to_undo_id(call.call_id))) as states:
             async for state in states:
-                if not _is_running_or_undoing(state):
+                if not is_running_or_undoing(state):
                     return
-
-    async def wait_for_parents(self, call: CallRef, exempt_ids: Collection[str]) -> None:
-        """Wait for running parents that share a resource with `call`, since its undo could overwrite their writes.
-
-        `exempt_ids` are the parents that requested this rollback or are part of it.
-        """
-        positions = await self.fetch_claim_positions(call)
-        for parent in sorted({parent for position in positions.values() for parent in position.ancestors}):
-            if parent.call_id in exempt_ids:
-                continue
-            async with aclosing(self._call_log.watch_states(parent.call_id)) as states:
-                async for state in states:
-                    if not _is_running_or_undoing(state) or await self._has_undo_started(parent):
-                        break
-
-    async def fetch_own_and_ancestor_resources(self, call: CallRef) -> set[str]:
-        names: set[str] = set()
-        visited = set()
-        with suppress(LogError):  # an archived call holds nothing
-            while call not in visited:
-                visited.add(call)
-                labels = (await self._call_log.fetch_tool_call(*call)).labels
-                if CLAIMS_LABEL in labels:
-                    names.update(await self.fetch_claim_positions(call))
-                parent = await self._call_log.fetch_state(labels[PARENT_LABEL]) if PARENT_LABEL in labels else None
-                if parent is None or isinstance(parent, Cancelled):
-                    break
-                call = to_call_ref(parent)
-        return names
-
-    async def _has_undo_started(self, call: CallRef) -> bool:
-        """Whether the log's list of the call's nested calls is closed. An undo closes it before undoing anything."""
-        ledger_id = (await self._call_log.fetch_tool_call(*call)).labels.get(RESUMED_FROM_LABEL, str(call))
-        return await self._call_log.ledger(ledgers.nested_calls(ledger_id)).is_closed()
-
-    async def _has_parent_effect(self, position: ClaimPosition, rollback_ids: Collection[str]) -> bool:
-        """Whether a parent that shares the lock leaves an effect: an operator kept it, or its success is not undone.
-
-        A parent may write after its nested call returns, without a new claim, so the links do not reveal that write.
-        """
-        for parent in position.ancestors:
-            state = await self._call_log.fetch_state(parent.call_id)
-            if isinstance(state, Kept):
-                return True
-            is_outside_rollback = parent.call_id not in rollback_ids
-            if isinstance(state, Committed) and is_outside_rollback and not await self._has_undo_started(parent):
-                return True
-        return False
-
-    async def has_undo_conflict(self, call: CallRef, rollback_ids: Collection[str]) -> bool:
-        """Return, without waiting, whether the call's undo would be refused even after undoing `rollback_ids`."""
-        for name, position in (await self.fetch_claim_positions(call)).items():
-            claim = await self._call_log.ledger(ledgers.resource_claims(name)).fetch_newest_entry()
-            last_writer = None if claim is None else get_writer(claim)
-            is_nested_claim = claim is not None and call in claim.position.ancestors
-            if not is_nested_claim and await self._find_later_effect(name, last_writer, call, position, rollback_ids):
-                return True
-            if await self._has_parent_effect(position, rollback_ids):
-                return True
-        return False
 
     async def _find_later_effect(
         self, name: str, writer: CallRef | None, call: CallRef, position: ClaimPosition, rollback_ids: Collection[str]
@@ -162,17 +110,8 @@ class ResourceConflicts:
                 has_expired = may_have_effect is None
                 if may_have_effect or has_expired:
                     return _LaterEffect(writer)
-            link = (await self.fetch_claim_positions(writer)).get(name)
+            link = (await fetch_claim_positions(self._call_log, writer)).get(name)
             if link is None:
                 return _LaterEffect(call=None)
             writer = link.previous
         return None
-
-    async def fetch_claim_positions(self, call: CallRef) -> Mapping[str, ClaimPosition]:
-        """Return the call's claim positions by resource name. Empty if its tool has not started."""
-        start = await self._call_log.ledger(ledgers.tool_start(call)).fetch_newest_entry()
-        return {} if start is None else start.claims
-
-
-def _is_running_or_undoing(state: CallState | None) -> bool:
-    return isinstance(state, Running | Compensating)

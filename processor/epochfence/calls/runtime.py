@@ -45,7 +45,7 @@ from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.transactions import Transaction
 from epochfence.calls.turn_order import TurnId
-from epochfence.calls.undoing.compensation import CompensationRunner
+from epochfence.calls.undoing.runner import CompensationRunner
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.connections.interface import (
     Connection,
@@ -205,7 +205,7 @@ class Calls:
     def set_close_timeout(self, within_ms: int) -> None:
         """Shorten the waits of the upcoming shutdown to fit in `within_ms`."""
         self._tools_grace_ms = round(within_ms * _TOOL_GRACE_FRACTION)
-        self.recovery.set_close_timeout(within_ms)
+        self.recovery.shutdown.set_timeout(within_ms)
 
     @property
     def tasks(self) -> "list[asyncio.Task[Any]]":

@@ -76,7 +76,7 @@ FORMER_NAMES = {
     "stories.states": "state_named=parse_state taken_back=state_after_rollback",
     "calls.lifecycle": "Ended=CallResult Outcome=RunOutcome",
     "calls.targets": "as_target=hash_target target_of=compute_target",
-    "calls.recovery": "CLOSING_MS=SHUTDOWN_GRACE_MS OVERDUE_AFTER_MS=OVERDUE_GRACE_MS",
+    "calls.recovery": "CLOSING_MS=SHUTDOWN_GRACE_MS",
     "calls.rollback": "Success=SuccessfulCall",
     "calls.rollback.operator_rollback": "Line=UndoStatusLine NEEDS_A_PERSON=ESCALATED",
     "calls.rollback.reports": "Obstacle=Blocker WhyNotUndone=NotUndoneReason report_of=build_report",
@@ -85,6 +85,7 @@ FORMER_NAMES = {
     "calls.run_state": """HEARTBEATS_APART_MS=HEARTBEAT_INTERVAL_MS Phase=ExecutionPhase RunPhase=ExecutionPhase
         Run=ToolExecution RunEvent=ExecutionEvent""",
     "calls.lookup_polling": "effect_of=build_lookup_effect",
+    "calls.sweeper": "OVERDUE_AFTER_MS=OVERDUE_GRACE_MS",
     "cli._log_options": """log_options=format_current_options
         log_options_for_any_folder=format_portable_options open_archive=open_log open_cluster=open_live_log
         time_range=parse_time_range""",

@@ -298,6 +298,7 @@ MOVED = {
 """Old module path -> current path, both without the `epochfence.` prefix."""
 
 ELSEWHERE = {
+    "calls.caretaker.OVERDUE_AFTER_MS": "calls.sweeper",
     "calls.call.OuterCallEndedError": "calls.request",
     "calls.core.log": "calls.request_tasks",
     "calls.runs.effect_of": "calls.lookup_polling",
@@ -503,6 +504,7 @@ SPLIT_OFF = {
     "audit.report": {"make_report": "audit.report_builder"},
     "audit.timeline": {"read_timeline": "audit.timeline_reader"},
     "audit.what_if": {"what_if": "audit.what_if_replay"},
+    "calls.resources": {"ResourceWait": "calls.resource_wait"},
 }
 """Current module -> {released name: the module that now defines it}, where a re-export would be an import cycle."""
 

@@ -9,6 +9,7 @@ import pytest
 from epochfence.calls import BusyError, PersonNeeded
 from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.resource_conflicts import RESOURCE_CHANGED_REASON, ResourceConflicts
+from epochfence.calls.resource_holders import fetch_own_and_ancestor_resources
 from epochfence.calls.resource_queue import TicketsAhead
 from epochfence.protocol.conventions.replica_coordination import QueueJoined, QueueLeft, queue_ledger
 from tests.support.logs.scripted_calls import (
@@ -181,7 +182,7 @@ async def test_a_preview_counts_an_outer_call_as_a_change_but_not_an_inner_call(
     conflicts = ResourceConflicts(replica.calls.log)
     assert not await conflicts.has_undo_conflict(outer, ())
     assert [await conflicts.has_undo_conflict(inner, going) for going in ([], ["outer"])] == [True, False]
-    assert await conflicts.fetch_own_and_ancestor_resources(inner) == {"x", "y"}
+    assert await fetch_own_and_ancestor_resources(replica.calls.log, inner) == {"x", "y"}
 
 
 def test_the_tickets_ahead_do_not_depend_on_the_order_of_reading():

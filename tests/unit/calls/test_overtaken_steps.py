@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import replace
 
-from epochfence.calls import Identity, Key, recovery
+from epochfence.calls import Identity, Key, sweeper
 from epochfence.calls.resource_conflicts import PARENT_EFFECT_REASON
 from epochfence.calls.rollback.operator_rollback import OperatorRollback
 from epochfence.clients.operator import Operator
@@ -111,8 +111,8 @@ async def test_two_replicas_raise_one_epoch_for_a_late_answer(fleet, monkeypatch
         await asyncio.sleep(delays.pop())
         return await look(*args)
 
-    look, delays = recovery.may_be_kept_by_operator, [3, 1]
-    monkeypatch.setattr(recovery, "may_be_kept_by_operator", look_slowly)
+    look, delays = sweeper.may_be_kept_by_operator, [3, 1]
+    monkeypatch.setattr(sweeper, "may_be_kept_by_operator", look_slowly)
     replica, _ = await fleet.replica(), await fleet.replica()
     fleet.tool.replies = [Reply(300, lands=300)]
     fleet.undo.replies = [FAILS] * 100

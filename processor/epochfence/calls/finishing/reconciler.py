@@ -22,10 +22,10 @@ from epochfence.calls.finishing.attempt_ledger import AttemptSnapshot
 from epochfence.calls.finishing.opened_call import LookupRunner, OpenedCall
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs
 from epochfence.calls.open_calls import OpenCalls
-from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.tools import Effect, PersonNeeded, UndoFailedError
+from epochfence.calls.undoing.guard import UndoGuard
 from epochfence.calls.unfinished_call import UnfinishedCall
-from epochfence.clients.compensator import CompensationRun, NoAnswer
+from epochfence.clients.compensator import NoAnswer
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import new_id
@@ -43,17 +43,16 @@ class Reconciler:
 
     def __init__(
         self,
-        recovery: CallRecovery,
+        guard: UndoGuard,
         open_calls: OpenCalls,
         call: OpenedCall,
-        compensation: CompensationRun,
         nested_ledger_id: str,
     ) -> None:
-        self._recovery = recovery
+        self._guard = guard
         self._open_calls = open_calls
         self._call = call
         self._call_log = call.call_log
-        self._compensation = compensation
+        self._compensation = guard.dispatch
         self._nested_calls = call.call_log.ledger(ledgers.nested_calls(nested_ledger_id))
         self._lookups = LookupRunner(call.call_log, call.tool)
 
@@ -79,7 +78,7 @@ class Reconciler:
         # A call that locks resources logs its start, with the backend's state `before` it. None means not started.
         start = await self._call.read_start_record()
         nested_head = await self._nested_calls.fetch_head()
-        live_call = self._recovery.require_live_call(self._compensation)  # raises NoAnswer if it is obsolete
+        live_call = self._guard.require_live_call()  # raises NoAnswer if it is obsolete
         if was_running != self._open_calls.is_tool_running(self._compensation.call_id):
             return  # the tool started or finished during the reads, so they may be stale
         if _is_too_late_to_keep(live_call) or _is_legacy_replica_undoing(nested_head):
@@ -102,7 +101,7 @@ class Reconciler:
         settled_at_ms = attempt_state.settled_at_ms(inputs.attempts, self._call.tool.settle_ms)
         if action is RecoveryAction.WAIT:
             wake_ms = math.inf if until_ms is None else until_ms
-            await self._recovery.wait_for_change(self._compensation, wake_ms, needed_until_ms=settled_at_ms)
+            await self._guard.wait_for_change(wake_ms, needed_until_ms=settled_at_ms)
         elif action is RecoveryAction.LOOKUP:
             await self._run_lookup(effect, snapshot, is_conclusive=inputs.now_ms >= settled_at_ms)
         elif action is RecoveryAction.ESCALATE:
@@ -112,7 +111,7 @@ class Reconciler:
 
     async def _propose_outcome(self, action: RecoveryAction, snapshot: AttemptSnapshot) -> None:
         """Store the outcome unless another process has changed the state. `reconcile` then reads who won."""
-        undo_order = self._recovery.require_live_call(self._compensation).undo_decision
+        undo_order = self._guard.require_live_call().undo_decision
         assert undo_order is not None, "a compensation has its decision"
         # The undo order carries the late result, so its sequence number tells readers where to find that.
         result_seq = undo_order.decision.seq if action is RecoveryAction.KEEP else None

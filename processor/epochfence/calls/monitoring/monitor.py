@@ -12,8 +12,8 @@ from functools import partial
 
 from epochfence.calls.monitoring.backlog import Backlog, BacklogChange
 from epochfence.calls.monitoring.log_probe import LogProbe
-from epochfence.calls.recovery import SLOW_CLOSE_S
 from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.undoing.shutdown import SLOW_CLOSE_S
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.round_trip import cancel_and_wait
@@ -112,7 +112,7 @@ class Monitor:
 
     def _log_change(self, change: BacklogChange, decision: Decision) -> None:
         """Log a change. Every replica sees it, so only the one responsible for the call logs it as a warning."""
-        is_warning = change.is_problem and self._recovery.is_local(decision.call_id)
+        is_warning = change.is_problem and self._runtime.open_calls.is_local(decision.call_id)
         emit = log.warning if is_warning else log.info
         details = {} if change.reason is None else {"why": change.reason}
         emit(change.message, tool=decision.tool, call_id=_to_display_id(decision.call_id), **details)

@@ -30,6 +30,7 @@ from epochfence.calls.call_states import NO_RUNNER, CallState, OpenedState, has_
 from epochfence.calls.cancellation import abort_call
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resource_conflicts import ResourceConflicts
+from epochfence.calls.resource_holders import fetch_claim_positions, fetch_own_and_ancestor_resources, wait_for_parents
 from epochfence.calls.rollback import holding, plan
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.calls.rollback.nested_failures import build_parent_error, is_failure
@@ -179,7 +180,7 @@ class RollbackExecutor:
         nested = [loaded for loaded in to_undo if PARENT_LABEL in loaded.call.labels]
         if any(loaded.call.labels[PARENT_LABEL] not in exempt_ids for loaded in nested):
             with_resources = [to_call_ref(loaded.state) for loaded in nested if _locks_resources(loaded.call)]
-            await run_in_batches(with_resources, lambda ref: self._conflicts.wait_for_parents(ref, exempt_ids))
+            await run_in_batches(with_resources, lambda ref: wait_for_parents(self._call_log, ref, exempt_ids))
 
     async def _read_wait_limits_s(self, parent: RollbackParent, steps: Sequence[UndoStep]) -> dict[str, float]:
         """Return timeouts, by call_id, for the undos that could deadlock with `parent`. Most plans need no I/O.
@@ -190,11 +191,11 @@ class RollbackExecutor:
         older = find_possibly_older_calls(parent, steps)
         if not older:
             return {}
-        locked_resources = await self._conflicts.fetch_own_and_ancestor_resources(parent.ref)
+        locked_resources = await fetch_own_and_ancestor_resources(self._call_log, parent.ref)
         if not locked_resources:
             return {}
         refs = [to_call_ref(loaded.state) for loaded in older]
-        claims = {ref.call_id: await self._conflicts.fetch_claim_positions(ref) for ref in refs}
+        claims = {ref.call_id: await fetch_claim_positions(self._call_log, ref) for ref in refs}
         return compute_wait_limits_s(parent, steps, locked_resources, claims)
 
     async def _abort_retrying_calls(self, steps: Sequence[UndoStep]) -> None:

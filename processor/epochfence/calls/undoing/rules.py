@@ -7,7 +7,7 @@ nothing to cancel. So the undo runs in up to three *stages*. With timeout=30 s, 
     INTERMEDIATE  12 s   `settle` after the error, or as soon as the user's `lookup` function finds the effect
     FINAL         40 s   no request can land any more
 
-`compensation.py` calls `next_step` in a loop, and carries out each step.
+`stage_runner.py` calls `next_step` in a loop, and carries out each step.
 """
 
 from dataclasses import dataclass

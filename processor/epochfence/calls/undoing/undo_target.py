@@ -11,11 +11,14 @@ from epochfence.calls.labels import get_user_labels
 from epochfence.calls.request import Services
 from epochfence.calls.rollback import NotUndoneReason
 from epochfence.calls.tools import Effect, PersonNeeded
+from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.token import FenceToken
 from epochfence.errors import LogError
+from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import RESUMED_FROM_LABEL
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL, RESUMED_FROM_LABEL
+from epochfence.protocol.conventions.start_election import MAX_START_WINDOW_MS
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +28,15 @@ class UndoTarget:
     labels: dict[str, str]
     occurred_ms: int
     may_have_nested_calls: bool = True
+    has_succeeded: bool = False
+
+    @property
+    def has_resources(self) -> bool:
+        return CLAIMS_LABEL in self.labels
+
+    @property
+    def recovers_forward(self) -> bool:
+        return uses_forward_recovery(self.labels)
 
     @property
     def nested_ledger_id(self) -> str:
@@ -34,6 +46,12 @@ class UndoTarget:
     def is_resumed(self) -> bool:
         """Whether it continues after user input. It then inherits nested calls, even if its tool never starts."""
         return RESUMED_FROM_LABEL in self.labels
+
+    def get_opened_ms(self, aborted_call: UnfinishedCall) -> int:
+        """Return when the target was opened on the log's clock, or an upper bound if that is unknown."""
+        if aborted_call.opened_at_ms is None or self.has_succeeded:  # for a success, `aborted_call` is the undo call
+            return self.occurred_ms + MAX_START_WINDOW_MS
+        return aborted_call.opened_at_ms
 
 
 async def load_successful_target(services: Services, dispatch: CompensationRun) -> UndoTarget:
@@ -46,7 +64,7 @@ async def load_successful_target(services: Services, dispatch: CompensationRun) 
     retargeted = replace(dispatch, call_id=state.call_id, token=token, evidence=state.payload)
     effect = _build_effect(retargeted, call.labels)
     ref = CallRef(state.call_id, state.incarnation)
-    return UndoTarget(ref, effect, call.labels, call.occurred_at_ms, may_have_nested_calls)
+    return UndoTarget(ref, effect, call.labels, call.occurred_at_ms, may_have_nested_calls, has_succeeded=True)
 
 
 async def load_aborted_target(call_log: CallLog, dispatch: CompensationRun) -> UndoTarget:

@@ -152,5 +152,5 @@ def patch_the_core(without: str | None) -> None:
             executor, success, conversation, None
         )
     if without == "exclusive undo":
-        assert callable(UndoLease._compare_and_append)
-        UndoLease._compare_and_append = unrecorded
+        assert callable(UndoLease.compare_and_append)
+        UndoLease.compare_and_append = unrecorded

@@ -1,0 +1,145 @@
+"""Periodically look for open tool calls that nobody else will move forward.
+
+Replicas send events to a central processor, which answers each with a decision. A call's *epoch* is a counter that the
+processor raises on a Timeout event: it then rejects the tool's result and orders an undo. There are three cases:
+
+1. Never started. The call opened only after its caller had stopped waiting. It is closed without an undo.
+2. Overdue. Replica A dies during a booking with a 30 s timeout. At 32 s, replica B finds no heartbeat and sends the
+   Timeout. The processor's own watchdog would do so too, but too late for a short-lived program.
+3. Out of epochs. A late success needs an undo, but the call has reached `max_epochs`, so the processor cannot order one
+   (`call.has_unhandled_result`). If the tool can undo or keep that result, the sweep requests an extra epoch.
+"""
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import NO_RUNNER
+from epochfence.calls.liveness import fetch_alive_until_ms
+from epochfence.calls.never_started import close_if_never_started
+from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.unfinished_call import UnfinishedCall
+from epochfence.clients.closing_search import may_be_kept_by_operator
+from epochfence.clients.compensator import Compensator
+from epochfence.clients.planner_call import may_have_unused_start_right
+from epochfence.clients.round_trip import cancel_and_wait, new_id, submit_event
+from epochfence.errors import EpochfenceError
+from epochfence.protocol.conventions.reason_codes import ReasonCode
+from epochfence.protocol.events import Timeout
+from epochfence.protocol.vocabulary import Cause
+
+OVERDUE_GRACE_MS = 2_000
+"""How long after a deadline the call's own process has to act before other replicas do."""
+_SWEEP_INTERVAL_S = 0.5
+
+
+class CallSweeper:
+    """Acts only while `compensator`, which reads the decisions into `open_calls`, is caught up with the log."""
+
+    def __init__(self, call_log: CallLog, open_calls: OpenCalls, compensator: Compensator) -> None:
+        self._call_log = call_log
+        self._connection = call_log.connection
+        self._open_calls = open_calls
+        self._compensator = compensator
+        self._task: asyncio.Task[None] | None = None
+
+    def ensure_running(self) -> None:
+        """Sweep in the background until no call is open."""
+        if self._open_calls.calls and self._task is None:
+            self._task = self._compensator.spawn(self._sweep_loop(), delays_end=False)
+
+    async def close(self) -> None:
+        await cancel_and_wait([] if self._task is None else [self._task])
+
+    async def _sweep_loop(self) -> None:
+        try:
+            while self._open_calls.calls:
+                await self.sweep()
+                await asyncio.sleep(_SWEEP_INTERVAL_S)
+        finally:
+            self._task = None
+
+    async def sweep(self) -> None:
+        if self._compensator.is_caught_up:
+            await self._close_never_started_calls()
+        if self._compensator.is_caught_up:
+            stuck_calls = filter(self._needs_new_epoch, self._open_calls)
+            await _gather_best_effort([self._request_new_epoch(call) for call in stuck_calls])
+
+    async def _close_never_started_calls(self) -> None:
+        candidates = [call for call in self._open_calls if self._may_never_have_started(call)]
+        for call in candidates:
+            call.opening = None  # drop its opening decision, so that each call is checked only once
+        await _gather_best_effort([close_if_never_started(self._call_log, call) for call in candidates])
+
+    def _may_never_have_started(self, call: UnfinishedCall) -> bool:
+        if call.opening is None or call.aborted_at_ms is not None or not self._is_assigned_to_this_program(call):
+            return False
+        if self._open_calls.is_local(call.call_id):
+            return False
+        if not may_have_unused_start_right(call.opening):
+            return False  # its caller got the permission to start the tool in time
+        # Leave the first half of the timeout for a repeated request to start the tool.
+        return self._call_log.now_ms() >= (call.opened_at_ms or 0) + call.timeout_ms // 2
+
+    def _is_assigned_to_this_program(self, call: UnfinishedCall) -> bool:
+        return call.runner == self._call_log.source  # all replicas of a program share this name
+
+    def _needs_new_epoch(self, call: UnfinishedCall) -> bool:
+        return call.wants_extra_epoch if call.has_unhandled_result else self._is_overdue(call)
+
+    def _is_overdue(self, call: UnfinishedCall) -> bool:
+        has_local_task = call.call_id in self._open_calls.local_task_counts  # that task enforces the timeout itself
+        if call.aborted_at_ms is not None or has_local_task:
+            return False
+        runs_tool = call.runner != NO_RUNNER  # false for bookkeeping calls, such as a rollback
+        if runs_tool and not self._is_assigned_to_this_program(call):
+            return False
+        timeout_ms = call.timeout_ms if runs_tool else 0
+        overdue_at_ms = (call.opened_at_ms or 0) + timeout_ms + OVERDUE_GRACE_MS
+        return self._call_log.now_ms() >= max(overdue_at_ms, call.next_check_ms)
+
+    async def _request_new_epoch(self, call: UnfinishedCall) -> None:
+        await (self._request_extra_epoch(call) if call.has_unhandled_result else self._time_out_unless_alive(call))
+
+    async def _time_out_unless_alive(self, call: UnfinishedCall) -> None:
+        # Fetching also syncs the log's clock, so local clock skew cannot abort another process's call.
+        call.next_check_ms = await fetch_alive_until_ms(self._call_log, call) + OVERDUE_GRACE_MS
+        # Check again: the deadline may have moved, and decisions may have arrived during the fetch.
+        if not call.has_unhandled_result and self._is_overdue(call):
+            await self._send_timeout(call, Cause.WATCHDOG)
+
+    async def _request_extra_epoch(self, call: UnfinishedCall) -> None:
+        """Send a Timeout with cause OPERATOR, the only event that can raise the epoch beyond `max_epochs`."""
+        # If the late result reopened a closed call, an operator may have closed it to keep the effect. The result
+        # probably reports that same effect, which must then not be undone.
+        has_ordered_undo = call.undo_decision is not None
+        late_decision = None if has_ordered_undo else call.reopened_by
+        may_be_kept = late_decision is not None and await may_be_kept_by_operator(self._connection, late_decision)
+        if not call.has_unhandled_result or self._open_calls.calls.get(call.call_id) is not call:
+            return  # another replica or an operator was first
+        if may_be_kept:
+            self._open_calls.drop(call)
+            return
+        token = call.token
+        # Forward recovery keeps a late result. Without the reason code, it would take the Timeout for a cancellation.
+        reason_code = ReasonCode.LATE_RESULT.value if call.recovers_forward else ""
+        await self._send_timeout(call, Cause.OPERATOR, reason_code)
+        if call.token == token:  # the new epoch has not been read yet, so keep the next sweep from asking again
+            call.has_unhandled_result = False  # only now, so that an outage merely delays the request
+
+    async def _send_timeout(self, call: UnfinishedCall, cause: Cause, reason_code: str = "") -> None:
+        self._open_calls.adopted_ids.add(call.call_id)
+        incarnation, epoch = call.token
+        source = self._call_log.source
+        event = Timeout(new_id(reason_code), call.call_id, epoch, incarnation, cause, source, self._connection.now_ms())
+        with self._connection.watch(call.call_id) as watch:
+            await submit_event(self._connection, watch, event, self._call_log.answer_timeout_ms)
+
+
+async def _gather_best_effort(coroutines: list[Coroutine[Any, Any, None]]) -> None:
+    """Run the coroutines concurrently, ignoring log errors: the watchdog eventually times out every call."""
+    for result in await asyncio.gather(*coroutines, return_exceptions=True):
+        if isinstance(result, BaseException) and not isinstance(result, EpochfenceError):
+            raise result

@@ -1,0 +1,90 @@
+"""Stop an undo attempt that has become obsolete.
+
+The processor orders an undo with a *dispatch*, which is valid for one *epoch* (a per-call counter). Every replica
+starts an attempt, which may wait for minutes. Meanwhile another replica may complete the undo, an operator may close
+the call, or a late result may start a new epoch. So the attempt checks with its guard after each wait.
+
+A failed check raises `NoAnswer`, which abandons the attempt without reporting success or failure.
+"""
+
+import math
+from contextlib import suppress
+from typing import NoReturn
+
+from epochfence.calls.recovery import CallRecovery
+from epochfence.calls.unfinished_call import UnfinishedCall
+from epochfence.clients.compensator import CompensationRun, NoAnswer
+from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.vocabulary import Cause
+from epochfence.system.asyncio_compat import timeout
+
+_TIMER_SLACK_MS = 100
+
+
+class UndoGuard:
+    def __init__(self, recovery: CallRecovery, dispatch: CompensationRun) -> None:
+        self.recovery = recovery
+        self.dispatch = dispatch
+        self.call_ref = CallRef(dispatch.call_id, dispatch.token.incarnation)
+        self._open_calls = recovery.open_calls
+
+    @property
+    def is_caused_by_late_result(self) -> bool:
+        """A dispatch's initial idempotency key ends in ":compensate", and only a late result replaces it."""
+        return not self.dispatch.idempotency_key.endswith(":compensate")
+
+    def require_live_call(self) -> UnfinishedCall:
+        """Return the undo attempt's call. Raise NoAnswer if it has finished or moved to a newer epoch."""
+        call = self._open_calls.calls.get(self.dispatch.call_id)
+        if call is None or call.token != self.dispatch.token:
+            raise NoAnswer
+        return call
+
+    async def catch_up_and_require_live_call(self) -> None:
+        await self.recovery.wait_until_current()
+        self.require_live_call()
+
+    def require_backoff_elapsed(self) -> UnfinishedCall:
+        """Like `require_live_call`, but also reschedule and abandon the attempt if it comes too early.
+
+        Once a call is escalated to an operator, a failed undo no longer starts a new epoch. This attempt thus stays
+        valid when another replica's fails, but must respect the backoff that follows.
+        """
+        call = self.require_live_call()
+        is_retrying = call.is_escalated and not call.is_undo_refused and not self.recovery.shutdown.has_started
+        if is_retrying and self.recovery.remaining_backoff_ms(call) > _TIMER_SLACK_MS:
+            self.recovery.compensator.postpone(self.dispatch)
+            raise NoAnswer
+        return call
+
+    def require_undo_needed(self) -> None:
+        """Like `require_live_call`, but accept a newer epoch in which the watchdog only repeats an overdue undo."""
+        call = self._open_calls.calls.get(self.dispatch.call_id)
+        undo_decision = None if call is None else call.undo_decision
+        if undo_decision is None or undo_decision.decision.incarnation != self.dispatch.token.incarnation:
+            raise NoAnswer  # the call has ended, or a new call reuses its id
+        if undo_decision.decision.cause is not Cause.WATCHDOG:
+            self.require_live_call()
+
+    def leave_to_operator(self) -> NoReturn:
+        """Stop retrying an undo that has failed permanently, since callers may now rely on the effect."""
+        call = self.require_live_call()
+        if not call.wants_extra_epoch:  # otherwise a late result still has to be handled
+            self._open_calls.drop(call)
+        self.recovery.compensator.abandon(self.dispatch)
+        raise NoAnswer
+
+    async def wait_for_change(self, until_ms: float, needed_until_ms: float = 0) -> None:
+        """Wait until `until_ms` (log time) or the next decision about the call.
+
+        `needed_until_ms` is the earliest time at which the whole undo can end. Raise NoAnswer if the attempt is
+        obsolete, or if this process shuts down before either time.
+        """
+        call = self.require_live_call()
+        self.recovery.shutdown.defer_if_too_late(self.dispatch.call_id, max(until_ms, needed_until_ms))
+        call.changed.clear()
+        timeout_s = None if until_ms == math.inf else (until_ms - self.recovery.call_log.now_ms() + 1) / 1000
+        with suppress(TimeoutError):
+            async with timeout(timeout_s):
+                await call.changed.wait()
+        self.require_live_call()

@@ -1,0 +1,97 @@
+"""Work out how far a tool got, and until when its requests can still take effect (*land*) at the backend.
+
+The result, `UndoInputs`, determines when the tool's undo runs. For a tool that has not returned, typically:
+
+    opened ..... aborted ........ deadline ............. deadline + settle_ms
+                 first undo       latest time to send    final undo: that request has
+                                  a request              landed, or never will
+
+An idempotent tool may have been started several times. So may a tool with *forward recovery*, which is retried after a
+timeout. An *attempt* here is one such start. Times use the log's clock.
+"""
+
+from dataclasses import replace
+
+from epochfence.calls.finishing.attempt_state import settled_at_ms
+from epochfence.calls.run_state import ExecutionPhase
+from epochfence.calls.tools import Tool
+from epochfence.calls.undoing.effect_lookup import EffectLookup
+from epochfence.calls.undoing.guard import UndoGuard
+from epochfence.calls.undoing.rules import UndoInputs
+from epochfence.calls.undoing.undo_target import UndoTarget
+from epochfence.calls.unfinished_call import UnfinishedCall
+from epochfence.clients.compensator import OWNER_HEAD_START_MS
+from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
+
+
+class ToolProgress:
+    """What is known about the tool of `target`, the call to undo. `attempts` is None if the tool is never retried."""
+
+    def __init__(self, guard: UndoGuard, tool: Tool, target: UndoTarget, attempts: Attempts | None) -> None:
+        self._guard = guard
+        self._call_log = guard.recovery.call_log
+        self._open_calls = guard.recovery.open_calls
+        self._tool = tool
+        self._target = target
+        self.attempts = attempts
+        self.deadline_extension_ms = 0
+        """The time that the tool spent waiting for the undos of calls that it made."""
+
+    @property
+    def local_phase(self) -> ExecutionPhase | None:
+        """The tool's phase if this process ran its only attempt, otherwise None."""
+        execution = self._open_calls.executions.get(self._guard.dispatch.call_id)
+        has_several_attempts = self.attempts is not None and self.attempts.started_count > 1
+        return None if execution is None or has_several_attempts else execution.phase
+
+    def build_undo_inputs(self, lookup: EffectLookup, completed_stage: int) -> UndoInputs:
+        """Take a snapshot. `lookup` (the search of the backend) and `completed_stage` give the undo's own progress."""
+        call = self._guard.require_live_call()
+        tool = self._tool
+        aborted_ms = call.aborted_at_ms or 0
+        timeout_ms, max_timeout_ms = call.timeouts_ms
+        # Until the abort, each heartbeat restarted the timeout, up to `max_timeout_ms` in total.
+        hard_deadline_ms = self._target.get_opened_ms(call) + max_timeout_ms + self.deadline_extension_ms
+        deadline_ms = min(hard_deadline_ms, aborted_ms + timeout_ms)
+        inputs = UndoInputs(
+            now_ms=self._call_log.now_ms(),
+            has_undo=tool.undo is not None,
+            has_lookup=tool.lookup is not None,
+            settle_ms=tool.settle_ms,
+            deadline_ms=deadline_ms,
+            # A tool that is still running gets `linger_ms` to return before the first undo.
+            linger_until_ms=min(deadline_ms, aborted_ms) + tool.linger_ms if tool.linger_ms else 0,
+            tool_ended_ms=call.last_result_at_ms,
+            has_result=self._target.effect.result is not None,
+            # Some backends apply a request after responding to it, as with HTTP 202.
+            settles_after_result=tool.settles_after_answer and not self._target.has_succeeded,
+            had_no_effect=call.had_no_effect or self.local_phase is ExecutionPhase.NO_EFFECT,
+            is_effect_found=lookup.is_effect_found,
+            next_lookup_ms=lookup.next_poll_ms,
+            completed_stage=completed_stage,
+            head_start_ms=self._get_head_start_ms(call),
+        )
+        return inputs if self.attempts is None else self._adjust_for_attempts(inputs, self.attempts)
+
+    def _get_head_start_ms(self, call: UnfinishedCall) -> int:
+        """Return how long to delay the undo, so that the call's own process gets to run it first."""
+        return 0 if self._open_calls.is_local(call.call_id) else min(OWNER_HEAD_START_MS, call.timeout_in_log_ms // 2)
+
+    def _adjust_for_attempts(self, inputs: UndoInputs, attempts: Attempts) -> UndoInputs:
+        """Allow for retries: one attempt's result or failure does not stop another's request from taking effect."""
+        if self._have_all_attempts_failed(attempts):
+            inputs = replace(inputs, had_no_effect=True)
+        lands_until_ms = attempts.lands_until_ms
+        if self._target.recovers_forward:
+            # Each attempt had its own deadline. These replace the deadline of the call.
+            inputs = replace(inputs, deadline_ms=0)
+            lands_until_ms = settled_at_ms(attempts, inputs.settle_ms)
+        may_be_in_flight = not inputs.has_result or (attempts.started_count > 1 and self._tool.idempotent)
+        return replace(inputs, other_attempts_land_ms=lands_until_ms if may_be_in_flight else 0)
+
+    def _have_all_attempts_failed(self, attempts: Attempts) -> bool:
+        is_one_failure_enough = not self._target.recovers_forward and attempts.started_count == 1
+        if is_one_failure_enough and self._guard.require_live_call().has_failed_late:
+            return True  # after the abort, the only attempt reported that it had no effect
+        # A late result that triggered this undo overrides a recorded NO_EFFECT.
+        return attempts.outcome is AttemptOutcome.NO_EFFECT and not self._guard.is_caused_by_late_result
