@@ -126,6 +126,6 @@ async def load_call(
     if state is None or isinstance(state, Cancelled):
         return None
     call = await call_log.fetch_tool_call(state.call_id, state.incarnation)
-    if not to_listed_call(request, conversation).is_owned(call):
+    if not to_listed_call(request, conversation).was_opened_here(call):
         return None
     return LoggedCall(request.entry.to_fields(), call, state, undo, request.number)

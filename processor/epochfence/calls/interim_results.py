@@ -13,7 +13,7 @@ from epochfence.calls.conversation_calls import load_call
 from epochfence.calls.conversation_scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
 from epochfence.calls.conversations import LoggedCall
 from epochfence.calls.repetition_rules import is_final
-from epochfence.calls.rollback.holding import record_reuse
+from epochfence.calls.rollback.holds_ledger import record_reuse
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Failed, Running
 from epochfence.protocol.conventions import ledgers

@@ -27,6 +27,7 @@ from epochfence.calls.registration import Registration
 from epochfence.calls.repetition_rules import TAKEN_BACK, RunAction, RunOutcome
 from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.request_wait import RequestWait
+from epochfence.calls.rollback.pointers import record_nested_outcome
 from epochfence.calls.run_opener import OpenResponse, RunOpener
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.calls.run_state import ToolExecution
@@ -193,7 +194,7 @@ class Call:
             self._wait.restart_timeout()
         may_still_change = recovers_forward and not repetition_rules.is_final(state)
         if self.request.parent is not None and not may_still_change:
-            await self._services.rollback.record_nested_outcome(self.request.parent, self.request.tool.name, state)
+            await record_nested_outcome(self._call_log, self.request.parent, self.request.tool.name, state)
         if self._prerequisites.error is not None:  # it kept the tool from starting, in the runner's task
             raise self._prerequisites.error
         # A request that joined may have taken over from a dead process.

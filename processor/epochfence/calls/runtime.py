@@ -40,6 +40,7 @@ from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.request_tasks import RequestTasks
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor, Rollbacks
+from epochfence.calls.rollback.range_selection import report_empty_conversation, select_after_call, select_after_turn
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Effect, Tool
@@ -333,13 +334,17 @@ class Calls:
         if bookmark is not None:
             head = await self.log.ledger(ledgers.conversation(conversation)).require_head("a rollback")
             entries_seen = conversation_calls.count_seen_entries(bookmark, head)
-        return await self._rollbacks.run(await self._rollbacks.select(conversation, after, entries_seen, asking))
+        entry_range = await select_after_call(self.log, self._services.agent, conversation, after, entries_seen, asking)
+        return await self._rollbacks.run(entry_range)
 
     async def rollback_after_turn(
         self, conversation: str, turn: TurnId | None, asking: Iterable[str]
     ) -> RollbackReport:
         """Roll back the calls made after a chat turn. See `rollback`."""
-        return await self._rollbacks.run_after_turn(conversation, turn, asking)
+        entry_range = await select_after_turn(self.log, self._services.agent, conversation, turn, asking)
+        if entry_range is None:
+            return await report_empty_conversation(self.log, conversation)
+        return await self._rollbacks.run(entry_range, supersedes=True)
 
     async def fetch_calls(self, conversation: str) -> list[conversations.LoggedCall]:
         """Return this agent's calls in a conversation, oldest first."""

@@ -14,17 +14,17 @@ import typer
 from rich.text import Text
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback.operator_rollback import (
+from epochfence.calls.rollback.operator_rollback import OperatorRollback
+from epochfence.calls.rollback.reports import NotUndoneReason, format_complete_since
+from epochfence.calls.rollback.undo_status import (
     CANNOT_UNDO,
     ESCALATED,
     NO_PROCESS,
     TO_UNDO,
     UNDONE,
     UNFINISHED,
-    OperatorRollback,
     UndoStatusLine,
 )
-from epochfence.calls.rollback.reports import NotUndoneReason, format_complete_since
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.cli._line_printer import Cell, LinePrinter
 from epochfence.cli._log_options import format_current_options
@@ -127,7 +127,7 @@ async def _run_rollback(
             )
             if sys.stdout.isatty() and not as_json and not apply:
                 return False
-        if (complete_since := await rollback.complete_since()) is not None:
+        if (complete_since := await rollback.fetch_history_cutoff()) is not None:
             notify(format_complete_since(complete_since))
         if not apply:
             _print_preview(printer, statuses, as_json)

@@ -20,7 +20,7 @@ DAY_S = 24 * 3600
 def planner_of(replica, *noted):
     planning = PlanLoader(replica.calls.log, RollbackScope(ScopeKind.ONE_CALL), is_preview=True)
     for success in noted:
-        planning.retention.add_pointer(success.call_id, success.seq)
+        planning.pointers.add(success.call_id, success.seq)
     return planning
 
 
@@ -47,7 +47,7 @@ async def test_a_noted_success_whose_decision_is_archived_is_forgotten_and_not_a
     replica = await fleet.replica()
     success = await replica.book("a")
     await pass_time(replica, 120)
-    assert await planner_of(replica, success).retention.fetch_state("a") == success
+    assert await planner_of(replica, success).pointers.fetch_state("a") == success
     replica.connection.decision = AsyncMock(side_effect=LogError("deleted"))
     assert await planner_of(replica, success).read_call(CallListing("a")) is MissingCall.EXPIRED
 
@@ -70,7 +70,7 @@ async def test_an_undo_that_opens_between_two_questions_is_not_taken_for_a_forgo
     success = await replica.book("a")
     fleet.undo.replies = [Reply(8)]
     other.delay(lambda event: "undo-opened/" in event.call_id, 2)
-    reading = asyncio.create_task(planner_of(other, success).retention.fetch_state("a"))
+    reading = asyncio.create_task(planner_of(other, success).pointers.fetch_state("a"))
     await asyncio.sleep(1)
     await replica.calls.undo("a", wait=False)
     assert (await reading, fleet.seats) == (success, ["a"])

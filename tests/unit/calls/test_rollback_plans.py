@@ -4,7 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.calls.rollback.plan import build_plan, build_replaced_steps, find_retained_shared_calls
+from epochfence.calls.rollback.expired_calls import build_reused_id_steps
+from epochfence.calls.rollback.plan import build_plan
+from epochfence.calls.rollback.plan_holds import find_retained_shared_calls
 from epochfence.calls.rollback.plan_types import (
     CallListing,
     LoadedCall,
@@ -59,15 +61,15 @@ def entries(**times_ms):
 
 
 def repetition(call_id):
-    return CallListing(call_id, is_owned=lambda _: False)
+    return CallListing(call_id, was_opened_here=lambda _: False)
 
 
 def rollback(**times_ms):
-    return RollbackScope(ScopeKind.ROLLBACK, "rollback", entries(**times_ms))
+    return RollbackScope(ScopeKind.CONVERSATION, "rollback", entries(**times_ms))
 
 
 def one_call(call_id):
-    return RollbackScope(ScopeKind.ONE_CALL, listed=[CallListing(call_id)])
+    return RollbackScope(ScopeKind.ONE_CALL, selected=[CallListing(call_id)])
 
 
 def released(holder=OPENER, group="rollback", **fields):
@@ -77,7 +79,7 @@ def released(holder=OPENER, group="rollback", **fields):
 def steps_of(scope, facts):
     plan = build_plan(scope, facts)
     assert plan.pending == PendingIO()
-    return {step.listed.call_id: step for step in plan.steps}
+    return {step.call_id: step for step in plan.steps}
 
 
 def obstacles_of(scope, facts):
@@ -101,7 +103,7 @@ def test_an_inner_call_is_placed_by_its_time_but_always_goes_before_its_outer_ca
         (rollback(o=1, i=2), (1, 2, "rollback")),
         (rollback(i=1, o=2), (1, 1, "rollback")),
         (rollback(o=1), (1, 1, "o@1")),
-        (rollback()._replace(listed=[CallListing("o"), repetition("i")]), (1, 1, "o@1")),
+        (rollback()._replace(selected=[CallListing("o"), repetition("i")]), (1, 1, "o@1")),
         (one_call("o"), (1, 1, "o@1")),
         (RollbackScope(ScopeKind.NESTED_CALLS, "o@1"), (1, 1, "o@1")),
     ],
@@ -192,7 +194,7 @@ def test_a_keyed_call_keeps_the_calls_within_it_while_it_stands(scope, facts, ex
             PendingIO(calls={"k": CallListing("k", "book", 2, entry_number=2)}),
         ),
         (rollback()._replace(requester_ids=["tool"]), {}, PendingIO(calls={"tool": CallListing("tool")})),
-        (rollback(), {"last_released": None}, PendingIO(needs_last_released=True)),
+        (rollback(), {"must_read_last_released": True}, PendingIO(needs_last_released=True)),
         (one_call("k"), {"holds": {"k": HoldState()}}, PendingIO(override_call_id="k")),
         (rollback(k=1), {"holds": {"k": HoldState({OPENER, HOLDER})}}, PendingIO(releases={"k": [OPENER]})),
     ],
@@ -271,9 +273,9 @@ def test_a_repeated_call_that_stays_is_reported_once(found, holds, reasons):
 
 
 def test_replaced_calls_are_reported_once_and_newest_first():
-    scope = rollback()._replace(replaced=entries(a=1, b=2, c=3))
-    steps = build_replaced_steps(scope, [step_of(call("a")), UndoStep(CallListing("b"), None, FORGOTTEN)])
-    assert [(step.listed.call_id, step.blocker) for step in steps] == [("c", FORGOTTEN), ("a", FORGOTTEN)]
+    scope = rollback()._replace(expired_with_reused_id=entries(a=1, b=2, c=3))
+    steps = build_reused_id_steps(scope, [step_of(call("a")), UndoStep(CallListing("b"), None, FORGOTTEN)])
+    assert [(step.call_id, step.blocker) for step in steps] == [("c", FORGOTTEN), ("a", FORGOTTEN)]
 
 
 OUTER_CALL = RollbackParent(CallRef("o", 1), "o@1", is_resumed=False)

@@ -8,8 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls import UnknownConversationError
+from epochfence.calls.rollback.range_selection import select_after_call
+from epochfence.calls.rollback.ranges import RollbackRange, find_first_requests, load_scope, to_listed_call
 from epochfence.calls.rollback.reused_ids import find_opening_record
-from epochfence.calls.rollback.rollbacks import RollbackRange, find_first_requests, to_listed_call
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
@@ -30,7 +31,6 @@ def request(call_id, agent="", **fields):
 async def enter(replica, *entries):
     for entry in entries:
         await replica.calls.log.ledger(ledgers.conversation("trip")).append(entry)
-    return replica.calls._rollbacks
 
 
 def test_another_replica_reads_the_whole_range():
@@ -51,7 +51,7 @@ def test_another_replica_reads_the_whole_range():
 )
 def test_an_entry_covers_only_a_call_that_its_conversation_has_opened(call_id, tool, labels, belongs):
     listed = to_listed_call(LedgerRecord(1, 0, request(call_id)), "trip")
-    assert listed.is_owned(SimpleNamespace(call_id=call_id, tool=tool, labels=labels)) is belongs
+    assert listed.was_opened_here(SimpleNamespace(call_id=call_id, tool=tool, labels=labels)) is belongs
 
 
 def test_a_repeated_call_is_placed_by_the_entry_of_its_opening():
@@ -64,11 +64,11 @@ def test_a_repeated_call_is_placed_by_the_entry_of_its_opening():
 async def test_a_kept_call_keeps_its_reruns_and_all_their_inner_calls(fleet):
     replica = await fleet.replica()
     kept = request("a"), request("rerun", rerun_of="a"), request("i", parent_id="rerun"), request("j", parent_id="i")
-    rollbacks = await enter(replica, *kept, request("b"), request("foreign", "other/"), request("c"))
-    chosen = await rollbacks.select("trip", "a")
+    await enter(replica, *kept, request("b"), request("foreign", "other/"), request("c"))
+    chosen = await select_after_call(replica.calls.log, "", "trip", "a")
     await enter(replica, request("later"), CallRolledBack("c", "book", ""))
-    scope = await rollbacks.load_scope(chosen)
-    assert [(listed.call_id, listed.may_have_undo_call) for listed in scope.listed] == [("b", False), ("c", True)]
+    scope = await load_scope(replica.calls.log, "", chosen)
+    assert [(listed.call_id, listed.may_have_undo_call) for listed in scope.selected] == [("b", False), ("c", True)]
 
 
 @scenario
@@ -85,8 +85,11 @@ async def test_the_conversation_of_another_agent_is_unknown(fleet):
 @scenario
 async def test_the_notes_of_a_rollback_count_until_one_of_its_calls_is_repeated(fleet, between, earlier):
     first, *later = (RollbackStarted(call_id, "") for call_id in ("first", "second", "own"))
-    rollbacks = await enter(await fleet.replica(), request("a"), first, *map(request, between), *later)
-    assert (await rollbacks.load_scope(await rollbacks.select("trip", None), "own")).earlier_rollbacks == earlier
+    replica = await fleet.replica()
+    await enter(replica, request("a"), first, *map(request, between), *later)
+    assert (
+        await load_scope(replica.calls.log, "", await select_after_call(replica.calls.log, "", "trip", None), "own")
+    ).earlier_rollbacks == earlier
 
 
 @pytest.mark.parametrize(
@@ -108,7 +111,7 @@ async def test_an_open_rollback_is_joined_only_if_it_does_all_that_is_asked(
     await replica.book("a")
     fleet.undo.replies = [HANGS]
     rollbacks = replica.calls._rollbacks
-    chosen = await rollbacks.select("trip", None)
+    chosen = await select_after_call(replica.calls.log, "", "trip", None)
     begun = await rollbacks.open(chosen, "rollback/1", supersedes=first_supersedes)
     await enter(replica, *between)
     assert await rollbacks.find_matching_rollback(chosen, supersedes=supersedes) == (begun if joins else None)
@@ -119,7 +122,7 @@ async def test_an_open_rollback_is_joined_only_if_it_does_all_that_is_asked(
 async def test_a_call_between_the_choice_and_the_rollback_is_undone_too(fleet):
     replica = await fleet.replica()
     await replica.book("a")
-    chosen = await replica.calls._rollbacks.select("trip", None)
+    chosen = await select_after_call(replica.calls.log, "", "trip", None)
     await replica.book("b")
     await replica.calls._rollbacks.run(chosen)
     assert fleet.released == ["b", "a"]

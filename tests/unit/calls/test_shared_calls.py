@@ -10,8 +10,9 @@ import pytest
 from epochfence.agents import NotDone, fenced
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback import RollbackExecutor
-from epochfence.calls.rollback.holding import HoldsLedger
+from epochfence.calls.rollback.holds_ledger import HoldsLedger
+from epochfence.calls.rollback.step_executor import StepExecutor
+from epochfence.calls.rollback.undo_announcer import UndoAnnouncer
 from epochfence.clients import Planner
 from tests.support.logs.raw_ledgers import read_raw_entries
 from tests.support.logs.shared_calls import book, by_row, give_up, previewed
@@ -173,7 +174,7 @@ async def test_a_transaction_that_asks_just_as_the_undo_begins_has_the_effect(sh
     """It asks when the rollback has found no other holder, or at the last step before the undo opens."""
     fence, add = await shop.replica(key=by_row)
     await shop.ask(fence, add, "a")
-    owner, name = (HoldsLedger, "_read") if moment == "before" else (RollbackExecutor, "_notify_conversations")
+    owner, name = (HoldsLedger, "_read") if moment == "before" else (UndoAnnouncer, "_announce")
     step, asked = getattr(owner, name), []
 
     async def then_ask(*arguments):
@@ -351,7 +352,7 @@ async def test_a_repetition_finishes_an_undo_by_id_whose_process_has_died_after_
     fence, add = await shop.replica(key=by_row)
     await shop.ask(fence, add, "a")
     with monkeypatch.context() as patch:
-        patch.setattr(RollbackExecutor, "_execute_step", lambda *_: give_up())
+        patch.setattr(StepExecutor, "execute", lambda *_: give_up())
         with pytest.raises(LookupError):
             await fence.undo(shop.ids[0])
     assert (await add("a"), shop.undone, shop.started) == (1, ["a"], ["a", "a"])

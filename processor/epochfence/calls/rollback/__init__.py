@@ -3,20 +3,19 @@
 If a conversation called `book_flight` and then `book_hotel`, its rollback undoes the hotel and then the flight. The
 request is stored in the log first, so any replica can complete it after a crash.
 
-- `rollbacks`: selects a conversation's calls and stores the request.
-- `plan`: pure rules for which calls are undone, and in which order. `plan_types` has their inputs and outputs.
-- `plan_loader`: performs the log reads and writes that planning needs. `call_reader` reads each call for it.
-- `execution`: undoes the planned calls, newest first. It uses `undo_targets`, `undo_progress` and `nested_failures`.
-- `holding`: reference counting for calls that are shared through a key.
-- `retention`: keeps calls reachable beyond `retention_ms` while a rollback needs them.
-- `reports`: the result types.
-- `operator_rollback`: the implementation of `epochfence undo`, with its preview in `undo_forecast`.
+- Choosing a conversation's calls: `range_selection`, `ranges`. `rollbacks` stores the request.
+- Planning, without I/O: `plan`, `plan_holds`, `keyed_ancestors`. `plan_loader` does their reads and writes.
+- Undoing: `execution` has the entry points, `step_executor` undoes each call, and `reports` has the result types.
+- Reference counting for calls that are shared through a key: `holds_ledger`, `released_calls`.
+- Calls that expire during a rollback: `retention`, `pointers`, `undo_markers`, `expired_calls`.
+- `epochfence undo`: `operator_rollback`, `undo_forecast`, `undo_watcher`, `undo_status`.
 """
 
 from epochfence.calls.rollback.execution import NestedRollbackResult, RollbackExecutor
 from epochfence.calls.rollback.holding import TakenBackInPartError
+from epochfence.calls.rollback.ranges import find_first_requests, to_listed_call
 from epochfence.calls.rollback.reports import NotUndone, NotUndoneReason, TakenBack, Undone
-from epochfence.calls.rollback.rollbacks import Rollbacks, UnknownConversationError, find_first_requests, to_listed_call
+from epochfence.calls.rollback.rollbacks import Rollbacks, UnknownConversationError
 from epochfence.calls.rollback.undo_targets import SuccessfulCall
 
 __all__ = [

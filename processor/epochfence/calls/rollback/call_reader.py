@@ -1,7 +1,7 @@
 """Reads one call for a rollback's `PlanLoader`, and decides whether it is still safe to undo.
 
 A slow rollback can reach a call after the log's `retention_ms`. It may still find the call through a *pointer*, the
-position of its result, which `PlanRetention` has saved. But the records that would forbid an undo expire too:
+position of its result, which `PointerStore` has saved. But the records that would forbid an undo expire too:
 
     record                                              lifetime beyond `retention_ms`
     the call, and its undo                              none
@@ -14,7 +14,7 @@ If such a record may be lost, the call is reported as EXPIRED, rather than undon
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, require_known, to_call_ref
 from epochfence.calls.rollback.plan_types import CallListing, LoadedCall, MissingCall
-from epochfence.calls.rollback.retention import PlanRetention
+from epochfence.calls.rollback.pointers import PointerStore
 from epochfence.calls.run_numbers import build_run_id
 from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.errors import LogError
@@ -25,14 +25,14 @@ from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL, 
 
 
 class CallReader:
-    def __init__(self, call_log: CallLog, retention: PlanRetention, *, is_preview: bool) -> None:
+    def __init__(self, call_log: CallLog, pointers: PointerStore, *, is_preview: bool) -> None:
         self._call_log = call_log
-        self._retention = retention
+        self._pointers = pointers
         self._is_preview = is_preview
 
     async def read_call(self, listed: CallListing) -> LoadedCall | MissingCall:
         """Read a call, or return why it will not be undone."""
-        state = await self._retention.fetch_state(listed.call_id)
+        state = await self._pointers.fetch_state(listed.call_id)
         if state is None and self._call_log.is_within_retention(listed.at_ms):
             # The call was listed too recently to have expired, so the event that opens it has not arrived yet. Cancel
             # it, or it could start after the rollback. If it wins that race, `cancel` returns its state.
@@ -65,8 +65,8 @@ class CallReader:
         """
         if self._call_log.is_within_retention(success.call.occurred_at_ms):
             return False
-        if success.call.call_id in self._retention.pointers:
-            # `PlanRetention.fetch_state` has already checked the undo marker, which leaves only the holds.
+        if success.call.call_id in self._pointers.by_call_id:
+            # `PointerStore.fetch_state` has already checked the undo marker, which leaves only the holds.
             return await self._may_have_expired_holds(success)
         # A partition expires calls only when it processes an event, so the first read may have returned a call that
         # was due to expire. `fetch_with_undo` reads it again if it finds no undo.
@@ -103,6 +103,19 @@ class CallReader:
         while _failed_before_start(await self._call_log.fetch_state(build_run_id(base_id, run_number))):
             run_number += 1
         return await self.read_call(CallListing(build_run_id(base_id, run_number)))
+
+
+async def fetch_latest_call_id(call_log: CallLog, call_id: str) -> str:
+    """Return the call_id of the latest run. A call that failed without an effect may rerun under a derived id."""
+    base_id = call_id
+    run_number = 1
+    state = await call_log.fetch_state(call_id)
+    while isinstance(state, Failed):
+        state = await call_log.fetch_state(build_run_id(base_id, run_number))
+        if state is not None:
+            call_id = state.call_id
+        run_number += 1
+    return call_id
 
 
 def _is_suspended(state: CallState) -> bool:

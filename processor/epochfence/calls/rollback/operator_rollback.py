@@ -4,101 +4,44 @@ Suppose an agent booked a flight and then a hotel, and an operator wants both un
 tools' undo functions. It can only store the request in the log, and watch while a running agent or proxy undoes the
 hotel and then the flight. The command calls these methods of `OperatorRollback`, in order:
 
-1. `select_call` or `select_conversation` chooses what to undo.
-2. `preview` plans the undos, newest call first, and predicts from the log how each will go (a `Forecast`).
-3. `apply` stores the request (`_submit`), and then polls one undo after the other (`_watch`).
+1. `select_call` or `select_conversation` chooses the calls (`RollbackScope`).
+2. `preview` plans their undos, newest call first, and predicts from the log how each will go.
+3. `apply` stores the request, and then polls one undo after the other.
 
-Both `preview` and `apply` produce an `UndoStatusLine` per call, whose `UndoProgress` is what the operator reads.
+For each call, the plan has a *step*. A *row* is that step plus its predicted outcome (`Forecast`), and a *line* is what
+the operator reads about it.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Collection
 from datetime import datetime
-from enum import StrEnum
-from typing import NamedTuple
 
-from epochfence.calls import undo_refusals
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import CallState, has_no_effect, is_settled, to_call_ref
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resource_conflicts import RESOURCE_CHANGED_REASON
-from epochfence.calls.rollback import plan
+from epochfence.calls.rollback.call_reader import fetch_latest_call_id
 from epochfence.calls.rollback.execution import RollbackExecutor
+from epochfence.calls.rollback.expired_calls import build_reused_id_steps, fetch_history_cutoff
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.plan_types import CallListing, MissingCall, PlanInputs, RollbackScope, ScopeKind
-from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
-from epochfence.calls.rollback.rollbacks import RollbackRange, Rollbacks, new_rollback_id
+from epochfence.calls.rollback.range_selection import select_after_call
+from epochfence.calls.rollback.ranges import RollbackRange, load_scope
+from epochfence.calls.rollback.rollbacks import Rollbacks, new_rollback_id
 from epochfence.calls.rollback.undo_forecast import Forecast, PreviewRow, UndoForecaster
-from epochfence.clients.cluster_retries import retry_delays_s
-from epochfence.clients.outcomes import Cancelled, Escalated, Kept
+from epochfence.calls.rollback.undo_status import (
+    CANNOT_UNDO,
+    NO_PROCESS,
+    UNFINISHED,
+    UndoProgress,
+    UndoStatusLine,
+    build_line,
+    describe_forecast,
+    describe_single_call,
+)
+from epochfence.calls.rollback.undo_watcher import UndoWatcher
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.holds import OPENER
 from epochfence.protocol.conventions.ledgers import CallRequested
 from epochfence.protocol.conventions.relations import is_undo
-
-_PICKUP_TIMEOUT_S = 10.0
-"""If no undo starts within this time, assume that no running process has the tool."""
-
-
-class UndoProgress(StrEnum):
-    TO_UNDO = "to undo"
-    UNDONE = "undone"
-    BEING_UNDONE = "being undone"
-    WAITING = "waits"
-    ESCALATED = "needs a person"
-    CANNOT_UNDO = "cannot be undone"
-
-
-TO_UNDO = UndoProgress.TO_UNDO
-UNDONE = UndoProgress.UNDONE
-CANNOT_UNDO = UndoProgress.CANNOT_UNDO
-ESCALATED = UndoProgress.ESCALATED
-UNFINISHED = (UndoProgress.WAITING, UndoProgress.BEING_UNDONE, UndoProgress.ESCALATED)
-"""States in which an undo has been requested and still blocks the undos of older calls."""
-
-NO_PROCESS = "no process has begun the undo. It is on record for the next agent or proxy that starts"
-LEFT_OUT = "the rollback has left it out. Its agent may lack the tool. Try `epochfence undo` with its call_id"
-NO_TOOL = "no running agent has its tool. The undo is on record for the next one that has"
-_UNDO_NOT_SUCCEEDED = "its undo has not succeeded"
-_RESOLVE_HINT = "It needs a person: `epochfence resolve` with --done or --keep closes it"
-_PARTIAL_UNDO_HINT = "The rest is undone, and then it needs a person"
-
-
-class UndoStatusLine(NamedTuple):
-    """One line of the command's output. The field names are also its JSON keys."""
-
-    call_id: str
-    tool: str
-    arguments: bytes | None
-    state: str
-    reason: str = ""
-
-
-_STATUS_BY_FORECAST = {
-    Forecast.WILL_UNDO: (TO_UNDO, ""),
-    Forecast.UNDONE: (UNDONE, ""),
-    Forecast.BEING_UNDONE: (TO_UNDO, "it is being undone already"),
-    Forecast.UNDO_FAILING: (TO_UNDO, f"it needs a person: {_UNDO_NOT_SUCCEEDED}"),
-    Forecast.NEEDS_RESOLVE: (CANNOT_UNDO, f"no undo. {_RESOLVE_HINT}"),
-    Forecast.RESOURCE_CHANGED: (CANNOT_UNDO, RESOURCE_CHANGED_REASON),
-    Forecast.NESTED_CALL_BLOCKED: (CANNOT_UNDO, f"an inner call stays. {_PARTIAL_UNDO_HINT}"),
-    Forecast.BEHIND_NEWER_UNDO: (TO_UNDO, "it waits for the undo of a later call"),
-}
-
-
-def _build_line(row: PreviewRow, progress: UndoProgress, reason: str) -> UndoStatusLine:
-    listed, loaded = row.step.listed, row.step.loaded
-    if loaded is None:  # the call has expired from the log
-        return UndoStatusLine(listed.call_id, listed.tool, arguments=None, state=progress, reason=reason)
-    return UndoStatusLine(listed.call_id, loaded.call.tool, loaded.call.arguments, progress, reason)
-
-
-def _describe_forecast(row: PreviewRow) -> UndoStatusLine:
-    progress, reason = _STATUS_BY_FORECAST.get(row.forecast, (CANNOT_UNDO, str(row.blocker)))
-    if row.is_held:  # a parent outside this rollback, a *holder*, shares the call and still needs it
-        reason += ". It is undone with its last holder. `epochfence undo` with its call_id undoes it at once"
-    return _build_line(row, progress, reason)
 
 
 class OperatorRollback:
@@ -107,14 +50,16 @@ class OperatorRollback:
         self._forecaster = UndoForecaster(call_log)
         self._set_agent("")
         # Set by `select_call` or `select_conversation`.
-        self._scope = RollbackScope(ScopeKind.ROLLBACK)
+        self._scope = RollbackScope(ScopeKind.CONVERSATION)
         self._conversation_range: RollbackRange | None = None  # None if a single call is selected
         # Set by `preview`.
         self._row_by_id: dict[str, PreviewRow] = {}
 
     def _set_agent(self, agent: str) -> None:
         """Act on behalf of the agent whose tool names have this prefix."""
+        self._agent = agent
         open_calls = OpenCalls({})
+        # `has_tool` lets the executor store an undo for any tool. It never runs one in this process.
         self._executor = RollbackExecutor(self._call_log, agent, open_calls, has_tool=lambda tool: True)
         self._rollbacks = Rollbacks(self._call_log, agent, open_calls, self._executor)
 
@@ -122,12 +67,12 @@ class OperatorRollback:
         """Select one call, including its nested calls."""
         if is_undo(call_id):
             raise UsageError(f"{call_id!r} is itself the undo of a call. `epochfence resolve` tries it again")
-        latest_id = await self._executor.find_latest_run_id(call_id)
-        self._scope = RollbackScope(ScopeKind.ONE_CALL, listed=[CallListing(latest_id)])
+        latest_id = await fetch_latest_call_id(self._call_log, call_id)  # a failed call may have been rerun
+        self._scope = RollbackScope(ScopeKind.ONE_CALL, selected=[CallListing(latest_id)])
 
     async def select_conversation(self, conversation: str, after: str | None, agent: str | None) -> None:
         """Select a conversation's calls. `agent` is required if several agents use this conversation id."""
-        ledger = self._call_log.ledger(ledgers.conversation(conversation))
+        ledger = self._call_log.ledger(ledgers.conversation(conversation))  # the list of its tool requests
         entries = await ledger.read_records(await ledger.require_head("a rollback"))
         prefixes = {record.entry.agent for record in entries if isinstance(record.entry, CallRequested)}
         if agent is not None:
@@ -136,47 +81,32 @@ class OperatorRollback:
             names = ", ".join(repr(prefix.removesuffix("/")) for prefix in sorted(prefixes))
             raise UsageError(f"several agents have a conversation {conversation!r}: pass --agent with one of {names}")
         self._set_agent(next(iter(prefixes), ""))
-        self._conversation_range = await self._rollbacks.select(conversation, after)
-        self._scope = await self._rollbacks.load_scope(self._conversation_range) or self._scope
+        self._conversation_range = await select_after_call(self._call_log, self._agent, conversation, after)
+        self._scope = await load_scope(self._call_log, self._agent, self._conversation_range) or self._scope
 
-    async def complete_since(self) -> datetime | None:
+    async def fetch_history_cutoff(self) -> datetime | None:
         """Return when the conversation's known history starts, if earlier calls may have expired."""
         if self._conversation_range is None:
             return None
-        return await self._rollbacks.complete_since(self._conversation_range)
+        return await fetch_history_cutoff(self._call_log, self._conversation_range)
 
     async def is_already_requested(self) -> bool:
         if self._conversation_range is None:
             return False
         return await self._rollbacks.find_matching_rollback(self._conversation_range) is not None
 
-    # ---- preview -----------------------------------------------------------------------------------------------------
-
     async def preview(self) -> list[UndoStatusLine]:
         """List the selected calls that have or had an effect, newest first, without changing them."""
         loader = PlanLoader(self._call_log, self._scope, is_preview=True)
         steps = await loader.load_steps()
         rows = await self._forecaster.build_rows(steps)
-        self._row_by_id = {row.step.listed.call_id: row for row in rows}
+        self._row_by_id = {row.step.call_id: row for row in rows}
         if self._conversation_range is None:
-            return self._preview_single_call(rows, loader.inputs)
+            selected = self._row_by_id.get(self._scope.selected[0].call_id)
+            return [] if selected is None else describe_single_call(selected, rows, loader.inputs)
         # Also list the calls that have expired, and whose ids now belong to newer calls.
-        rows += await self._forecaster.build_rows(plan.build_replaced_steps(self._scope, steps))
-        return [_describe_forecast(row) for row in rows]
-
-    def _preview_single_call(self, rows: list[PreviewRow], inputs: PlanInputs) -> list[UndoStatusLine]:
-        """Return one line for the selected call with its nested calls, and one for each exception among them."""
-        selected = self._row_by_id.get(self._scope.listed[0].call_id)
-        if selected is None:
-            return []
-        lines = [_build_single_call_line(selected, rows, inputs)]
-        for row in rows:
-            was_made_by_other_parent = row.step.parent_ledger_id is None
-            if row is not selected and (row.is_held or was_made_by_other_parent):
-                lines.append(_describe_forecast(row))
-        return lines
-
-    # ---- submitting and watching -------------------------------------------------------------------------------------
+        rows += await self._forecaster.build_rows(build_reused_id_steps(self._scope, steps))
+        return [describe_forecast(row) for row in rows]
 
     async def apply(self, lines: list[UndoStatusLine], wait_s: float) -> AsyncIterator[UndoStatusLine]:
         """Submit the previewed rollback and yield each call's status, waiting up to `wait_s` per call."""
@@ -187,17 +117,17 @@ class OperatorRollback:
         for row in rows:
             if row.forecast is Forecast.RESOURCE_CHANGED:
                 hint = "The request is on record. It succeeds if that call is undone first, and else needs a person"
-                yield _build_line(row, CANNOT_UNDO, f"{RESOURCE_CHANGED_REASON}. {hint}")
+                yield build_line(row, CANNOT_UNDO, f"{RESOURCE_CHANGED_REASON}. {hint}")
             elif row.forecast in (Forecast.UNDONE, Forecast.BLOCKED, Forecast.NEEDS_RESOLVE):
-                yield _describe_forecast(row)
+                yield describe_forecast(row)
             elif newer_undo_progress is not None:
                 reason = NO_PROCESS if newer_undo_progress is UndoProgress.WAITING else "a later call is first"
-                yield _build_line(row, UndoProgress.WAITING, reason)
+                yield build_line(row, UndoProgress.WAITING, reason)
             else:
-                progress, reason = await self._watch(row, rollback_id, wait_s)
+                progress, reason = await UndoWatcher(self._call_log, self._forecaster, row, rollback_id).watch(wait_s)
                 if progress in UNFINISHED:
                     newer_undo_progress = progress
-                yield _build_line(row, progress, reason)
+                yield build_line(row, progress, reason)
 
     async def _submit(self, previewed: list[PreviewRow]) -> tuple[str | None, list[PreviewRow]]:
         """Store the request. Return the rollback's id (None for a single call) and the rows to watch.
@@ -206,12 +136,12 @@ class OperatorRollback:
         time, so plan the rollback here and renew the retention of what it needs, which might otherwise expire.
         """
         if self._conversation_range is None:
-            await self._executor.undo(self._scope.listed[0].call_id, wait=False)
+            await self._executor.undo(self._scope.selected[0].call_id, wait=False)
             return None, previewed
         started = await self._rollbacks.find_matching_rollback(self._conversation_range)
         if started is None:
             started = await self._rollbacks.open(self._conversation_range, new_rollback_id())
-        scope = await self._rollbacks.load_scope(started.selection, started.call_id)
+        scope = await load_scope(self._call_log, self._agent, started.entry_range, started.call_id)
         if scope is None:  # the conversation has expired
             return started.call_id, previewed
         loader = PlanLoader(self._call_log, scope, is_preview=False)
@@ -219,106 +149,20 @@ class OperatorRollback:
         await loader.retention.renew(loader.inputs)
         rows = []
         for step in steps:
-            row = self._row_by_id.get(step.listed.call_id)
+            row = self._row_by_id.get(step.call_id)
             if row is None or row.step.blocker != step.blocker:  # the log has changed since the preview
                 row = await self._forecaster.build_row(step, self._row_by_id)
             rows.append(row)
-        planned_ids = {step.listed.call_id for step in steps}
+        planned_ids = {step.call_id for step in steps}
         already_undone = [
             row._replace(forecast=Forecast.UNDONE)
             for row in previewed
             if _was_undone_since_preview(row, planned_ids, loader.inputs)
         ]
-        expired = await self._forecaster.build_rows(plan.build_replaced_steps(scope, steps))
+        expired = await self._forecaster.build_rows(build_reused_id_steps(scope, steps))
         return started.call_id, already_undone + rows + expired
-
-    async def _watch(self, row: PreviewRow, rollback_id: str | None, wait_s: float) -> tuple[UndoProgress, str]:
-        """Poll a call's undo until it has ended, waiting cannot help, or `wait_s` is over. Return (progress, reason).
-
-        A process records a *lease* in the log before it attempts an undo, so the number of leases shows activity.
-        """
-        assert row.step.loaded is not None
-        clock = asyncio.get_running_loop().time
-        started_s = clock()
-        seen_lease_counts = set[int]()
-        for delay_s in retry_delays_s():
-            # Read the rollback first: if it has finished, a missing undo will never be opened.
-            is_rollback_finished = rollback_id is not None and is_settled(await self._call_log.fetch_state(rollback_id))
-            undo = await self._forecaster.fetch_undo_state(row.step.loaded)
-            if final_status := _describe_if_ended(undo, is_rollback_finished=is_rollback_finished):
-                return final_status
-
-            lease_count = await self._count_lease_entries(undo)
-            is_pickup_overdue = clock() - started_s >= min(_PICKUP_TIMEOUT_S, wait_s)
-            # An escalation from before this request proves nothing yet, because an agent may now retry the undo.
-            has_agent_had_time = is_rollback_finished or is_pickup_overdue
-            if isinstance(undo, Escalated) and (has_agent_had_time or undo != row.undo_at_forecast):
-                if (refusal := await undo_refusals.fetch_reason(self._call_log, undo)) is not None:
-                    return CANNOT_UNDO, f"{refusal}. It needs a person"
-                if not lease_count:
-                    return CANNOT_UNDO, NO_TOOL
-
-            seen_lease_counts.add(lease_count)
-            if is_pickup_overdue and not lease_count and not await self._has_agent_started(row, undo, rollback_id):
-                return UndoProgress.WAITING, NO_PROCESS
-            if clock() - started_s >= wait_s:
-                break
-            await asyncio.sleep(min(delay_s, 1))
-        return _describe_unfinished(is_escalated=isinstance(undo, Escalated), was_attempted=len(seen_lease_counts) > 1)
-
-    async def _count_lease_entries(self, undo: CallState | None) -> int:
-        if undo is None or isinstance(undo, Cancelled):
-            return 0
-        head = await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_head()
-        return 0 if head is None else head.count
-
-    async def _has_agent_started(self, row: PreviewRow, undo: CallState | None, rollback_id: str | None) -> bool:
-        """Whether an agent has taken its first step towards this undo, although it has no lease yet.
-
-        For a conversation, that step is to open the undo call. For a single call, `_submit` has already requested the
-        undo, and the agent's first step is to close the call's list of nested calls.
-        """
-        assert row.step.loaded is not None
-        if rollback_id is not None:
-            return undo is not None and row.undo_at_forecast is None
-        return await self._call_log.ledger(ledgers.nested_calls(row.step.loaded.nested_ledger_id)).is_closed()
 
 
 def _was_undone_since_preview(previewed: PreviewRow, planned_ids: Collection[str], inputs: PlanInputs) -> bool:
-    call_id = previewed.step.listed.call_id
+    call_id = previewed.step.call_id
     return call_id not in planned_ids and inputs.calls.get(call_id) is MissingCall.NO_EFFECT
-
-
-def _build_single_call_line(selected: PreviewRow, rows: list[PreviewRow], inputs: PlanInputs) -> UndoStatusLine:
-    """Build the selected call's line, warning if a nested call will stay or if others still need the call."""
-    if selected.forecast is Forecast.NESTED_CALL_BLOCKED:
-        nested = next(_describe_forecast(row) for row in rows if row.is_blocked and not row.is_held)
-        return _build_line(
-            selected, CANNOT_UNDO, f"its inner call {nested.call_id} stays: {nested.reason}. {_PARTIAL_UNDO_HINT}"
-        )
-    holds = inputs.holds.get(selected.step.listed.call_id)
-    # OPENER is the hold of the parent or conversation that first made the call.
-    if selected.forecast is Forecast.WILL_UNDO and holds is not None and (other_holders := holds.holders - {OPENER}):
-        held = Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in other_holders))
-        return _build_line(selected, TO_UNDO, f"{held}. This undo does not take back that call or transaction")
-    return _describe_forecast(selected)
-
-
-def _describe_if_ended(undo: CallState | None, *, is_rollback_finished: bool) -> tuple[UndoProgress, str] | None:
-    if has_no_effect(undo):
-        return UNDONE, ""
-    if isinstance(undo, Kept):
-        return CANNOT_UNDO, NotUndoneReason.KEPT_BY_OPERATOR.value
-    if undo is None and is_rollback_finished:
-        return CANNOT_UNDO, LEFT_OUT
-    return None
-
-
-def _describe_unfinished(*, is_escalated: bool, was_attempted: bool) -> tuple[UndoProgress, str]:
-    progress = ESCALATED if is_escalated else UndoProgress.BEING_UNDONE
-    if not was_attempted:
-        check = "check that an agent or proxy with this tool runs"
-        return progress, f"{_UNDO_NOT_SUCCEEDED}; no process has tried it while this command waited: {check}"
-    if is_escalated:
-        return progress, _UNDO_NOT_SUCCEEDED
-    return progress, "its undo fails, or waits for a request that may land"

@@ -1,55 +1,44 @@
-"""Chooses which tool calls a rollback undoes, and in which order. Does no I/O.
+"""Choose which tool calls a rollback undoes, and in which order. Does no I/O.
 
-Undoing everything that a conversation did would be wrong, because calls can be shared. Suppose that two `book_trip`
-calls, A and B, each call `buy_visa` with the same deduplication key. A buys the visa and B reuses the result. Rolling
-back A must keep the visa, which B still needs. Rolling back B as well must undo it.
-
-So a call with a key is reference-counted. Each reference is a *hold*. The conversation or parent call that made the
-call (A, its *opener*) has one, and so has each parent call that reused it (B, a *reuser*). The rules are:
+Calls can be shared. Suppose that two `book_trip` calls, A and B, each call `buy_visa` with the same deduplication key.
+A buys the visa (it is the *opener*) and B reuses the result. Rolling back A must keep the visa, which B still needs.
+So a keyed call is reference-counted: A and B each have a *hold* on it. The rules are:
 
 1. Rolling back a keyed call releases one hold, and the last release undoes it. A call without a key is undone at once.
-2. Undoing a parent rolls back every call nested in it, whether it opened or reused that call.
-3. A keyed call is undone entirely or not at all, or else B could reuse a result whose effect is partly gone. Its nested
-   calls are undone only with it, or at the request of its own running tool.
-4. Calls are undone newest first.
+2. Undoing a parent rolls back each call in its *ledger*: the list of the nested calls that it opened or reused.
+3. Calls are undone newest first.
 
-The log lists each parent's nested calls in a *ledger*. The ledger's id also identifies the parent's
-holds. Undoing a parent starts by closing that ledger.
+The planner walks down the call tree from a starting point that depends on `scope.kind`:
 
-`PlanLoader` drives the planning in a loop:
+    CONVERSATION  the selected calls of a conversation
+    NESTED_CALLS  the nested calls of a parent that is being undone
+    ONE_CALL      a call named by its id, which is undone even if others hold it
 
-- It calls `build_plan` with the user's selection (`RollbackScope`) and with what it has read so far (`PlanInputs`).
-- `_PlanBuilder.build` walks down from the selected calls. Where it needs a read or a write, it adds that to `PendingIO`
-  and skips the branch.
-- The loader performs this I/O and plans again from scratch. Once nothing is pending, the steps are final.
-
-Every write depends only on inputs that can no longer change, so planning is safe to repeat after a crash or to run in
-two processes at once.
+Where the walk needs a read or a write, it queues it in `pending` and skips the branch. The caller performs that I/O and
+plans again from scratch, until nothing is pending. Every write depends only on inputs that can no longer change, so
+planning is safe to repeat after a crash or to run in two processes at once.
 """
 
 from collections import deque
 from collections.abc import Iterator, Sequence
-from enum import Enum, auto
-from itertools import chain, takewhile
 from typing import NamedTuple
 
+from epochfence.calls.rollback.keyed_ancestors import AncestorCheck, check_keyed_ancestor
+from epochfence.calls.rollback.plan_holds import find_hold_blocker, find_permanent_blocker, plan_release
+from epochfence.calls.rollback.plan_reads import DeferredReader
 from epochfence.calls.rollback.plan_types import (
     UNORDERED,
     CallListing,
     LoadedCall,
     MissingCall,
-    PendingIO,
     PlanInputs,
     RollbackScope,
     ScopeKind,
     UndoPlan,
     UndoStep,
 )
-from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
-from epochfence.clients.outcomes import Committed, Kept
-from epochfence.protocol.conventions.failed_undos import has_no_undo
-from epochfence.protocol.conventions.holds import OPENER, Holder, HoldState
-from epochfence.protocol.conventions.relations import PARENT_LABEL
+from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
+from epochfence.protocol.conventions.holds import OPENER
 
 _NO_REUSER = ""
 """A nested_ledger_id that matches no holder. None would match the holders whose nested_ledger_id is unknown."""
@@ -60,49 +49,20 @@ def build_plan(scope: RollbackScope, inputs: PlanInputs) -> UndoPlan:
     return _PlanBuilder(scope, inputs).build()
 
 
-def build_replaced_steps(scope: RollbackScope, steps: Sequence[UndoStep]) -> list[UndoStep]:
-    """Return a blocked step for each replaced call that `steps` does not already list as expired, newest first."""
-    expired_ids = {step.listed.call_id for step in steps if step.loaded is None}
-    expired = Blocker(NotUndoneReason.EXPIRED)
-    return [UndoStep(listed, None, expired) for listed in reversed(scope.replaced) if listed.call_id not in expired_ids]
-
-
-def find_retained_shared_calls(steps: Sequence[UndoStep], inputs: PlanInputs) -> list[UndoResult]:
-    """Return the keyed calls that remain in effect and have no step, because the undone calls only reused them."""
-    seen = {step.listed.call_id for step in steps}
-    retained = []
-    for listed in chain.from_iterable(inputs.nested_calls.values()):
-        loaded = inputs.calls.get(listed.call_id)
-        if listed.call_id in seen or not isinstance(loaded, LoadedCall) or not loaded.is_keyed or loaded.is_suspended:
-            continue
-        seen.add(listed.call_id)
-        blocker = _find_permanent_blocker(loaded) or _find_hold_blocker(inputs.holds.get(listed.call_id))
-        if blocker is not None:
-            retained.append(UndoResult(listed.call_id, loaded.call.tool, blocker))
-    return retained
-
-
-class _EntryOrder(NamedTuple):
+class _Position(NamedTuple):
     """A sort key across ledgers: the timestamp, then the entry numbers from the outermost call inwards."""
 
     at_ms: int = 0
     numbers: tuple[int, ...] = ()
 
 
-class _AncestorCheck(Enum):
-    """The result of `_check_keyed_ancestor` when it has found no blocker."""
-
-    UNBLOCKED = auto()
-    PENDING = auto()
-
-
 class _Candidate(NamedTuple):
     """A call that the walk has reached, and that may become an `UndoStep` with these fields."""
 
     listed: CallListing
-    position: _EntryOrder
+    position: _Position
     order_group: str
-    """The rollback or parent within which rule 4 is promised, or UNORDERED."""
+    """Calls with the same value are guaranteed to be undone newest first, unless it is UNORDERED."""
     parent_ledger_id: str | None = None
 
     @property
@@ -111,56 +71,61 @@ class _Candidate(NamedTuple):
 
 
 def _to_candidates(
-    calls: Sequence[CallListing], parent_position: _EntryOrder, order_group: str, parent_ledger_id: str | None
+    calls: Sequence[CallListing], parent_position: _Position, order_group: str, parent_ledger_id: str | None
 ) -> Iterator[_Candidate]:
     at_ms = parent_position.at_ms
     for listed in calls:
         # Broker clocks differ, so force the timestamps to follow ledger order.
         at_ms = max(at_ms, listed.at_ms or 0)
-        position = _EntryOrder(at_ms, (*parent_position.numbers, listed.entry_number))
+        position = _Position(at_ms, (*parent_position.numbers, listed.entry_number))
         yield _Candidate(listed, position, order_group, parent_ledger_id)
 
 
 class _PlanBuilder:
-    """One pass over the inputs. A method with `request` in its name returns None if it had to add pending I/O."""
+    """One pass over the inputs."""
 
     def __init__(self, scope: RollbackScope, inputs: PlanInputs) -> None:
         self._scope = scope
-        self._plan_id = scope.plan_id
         self._inputs = inputs
-        self._pending = PendingIO()
+        self._reader = DeferredReader(inputs)
+        self._pending = self._reader.pending
         self._steps: dict[str, UndoStep] = {}
-        self._positions: dict[str, _EntryOrder] = {}
+        self._positions: dict[str, _Position] = {}
         self._ids_to_undo: set[str] = set()
         self._reused_calls: deque[tuple[LoadedCall, str]] = deque()
         """Queue of (keyed call, nested_ledger_id of a parent that reused it and is being undone)."""
-        selected = _to_candidates(scope.listed, _EntryOrder(), order_group=self._plan_id, parent_ledger_id=None)
+        selected = _to_candidates(scope.selected, _Position(), order_group=self._scope.plan_id, parent_ledger_id=None)
         self._selected = {candidate.listed.call_id: candidate for candidate in selected}
 
     def build(self) -> UndoPlan:
         for call_id in self._scope.requester_ids:
-            # Loading a requester adds it to `resumed_by` if it resumed a suspended call. Rule 3 needs to know that.
-            self._get_or_request_call(CallListing(call_id))
+            # Load the running calls that asked for this rollback, for `check_keyed_ancestor`.
+            self._reader.get_call(CallListing(call_id))
         if self._scope.kind is ScopeKind.NESTED_CALLS:
-            parent_ledger_id = self._plan_id
-            self._roll_back_nested_calls(parent_ledger_id, _EntryOrder(), is_ordered=True)
+            parent_ledger_id = self._scope.plan_id  # such a plan is named after the ledger that it rolls back
+            self._roll_back_nested_calls(parent_ledger_id, _Position(), is_ordered=True)
         for candidate in self._selected.values():
             self._roll_back_selected(candidate)
         self._queue_last_released()
         # Undoing a reused call rolls back its own nested calls, which can add to the queue.
         while self._reused_calls:
             self._release_reuser_hold(*self._reused_calls.popleft())
-        newest_first = sorted(self._steps.values(), key=lambda step: self._positions[step.listed.call_id], reverse=True)
+        newest_first = sorted(self._steps.values(), key=lambda step: self._positions[step.call_id], reverse=True)
         return UndoPlan(newest_first, self._pending)
 
     # ---- rule 1: the last release undoes a keyed call ----------------------------------------------------------------
 
     def _roll_back_selected(self, candidate: _Candidate) -> None:
-        loaded = self._resolve_candidate(candidate)
-        if loaded is None or loaded.call.call_id in self._ids_to_undo or not candidate.listed.is_owned(loaded.call):
+        loaded = self._load_or_report_expired(candidate)
+        if (
+            loaded is None
+            or loaded.call.call_id in self._ids_to_undo
+            or not candidate.listed.was_opened_here(loaded.call)
+        ):
             return
-        ancestor_check = self._check_keyed_ancestor(loaded)
-        if ancestor_check is _AncestorCheck.UNBLOCKED:
+        # A call nested in a keyed call may not be undone alone, since others could still reuse the keyed result.
+        ancestor_check = check_keyed_ancestor(self._reader, self._scope, loaded)
+        if ancestor_check is AncestorCheck.UNBLOCKED:
             self._roll_back_as_opener(candidate, loaded)
         elif isinstance(ancestor_check, Blocker) and not loaded.is_suspended:
             self._set_step(candidate, loaded, ancestor_check)
@@ -173,7 +138,7 @@ class _PlanBuilder:
                 self._roll_back_nested_calls(
                     loaded.nested_ledger_id, candidate.position, is_ordered=candidate.is_ordered
                 )
-        elif (blocker := _find_permanent_blocker(loaded)) is not None:
+        elif (blocker := find_permanent_blocker(loaded)) is not None:
             self._set_step(candidate, loaded, blocker)
         elif not loaded.is_keyed:
             self._schedule_undo(candidate, loaded)
@@ -184,18 +149,19 @@ class _PlanBuilder:
 
     def _release_opener_hold(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         """Undo a keyed call if no hold remains or its undo has started anyway. Otherwise report who still holds it."""
-        holds = self._request_release(loaded, opener=OPENER)
+        holds = plan_release(self._reader, loaded, lambda holder: holder == OPENER)
         if holds is None:
             return
         if holds.was_shared:
             # Another holder's rollback may undo the call at any time, so this plan cannot promise an order.
             candidate = candidate._replace(order_group=UNORDERED)
-        if holds.should_undo or self._get_or_request_undo_started(loaded.nested_ledger_id):
+        if holds.should_undo or self._reader.has_undo_started(loaded.nested_ledger_id):
             self._schedule_undo(candidate, loaded)
         else:
-            self._set_step(candidate, loaded, _find_hold_blocker(holds))
+            self._set_step(candidate, loaded, find_hold_blocker(holds))
 
     def _override_holds(self, candidate: _Candidate, loaded: LoadedCall) -> None:
+        """End all holds in this pass, and undo the call in the next."""
         holds = self._inputs.holds.get(loaded.call.call_id)
         if holds is None or not holds.should_undo:
             self._pending.override_call_id = loaded.call.call_id
@@ -208,105 +174,56 @@ class _PlanBuilder:
         Suppose that it released B's hold on the visa, undid B and crashed. It must still undo the visa. But B now has
         no effect, so the walk stops at B and never reaches the visa.
         """
-        if self._inputs.last_released is None:
+        if self._inputs.must_read_last_released:
             self._pending.needs_last_released = True
             return
         for listed in self._inputs.last_released:
-            loaded = self._resolve_candidate(_Candidate(listed, _EntryOrder(), UNORDERED))
+            loaded = self._load_or_report_expired(_Candidate(listed, _Position(), UNORDERED))
             if loaded is not None:
                 self._reused_calls.append((loaded, _NO_REUSER))  # no hold is left to release
 
     def _release_reuser_hold(self, loaded: LoadedCall, nested_ledger_id: str) -> None:
-        """Release the hold of the parent `nested_ledger_id` on a call that it reused.
-
-        Whether this plan then undoes the call depends on who released the last hold:
-
-        - Nobody yet: no.
-        - This plan: yes.
-        - Another plan, for another holder: no, that plan undoes it.
-        - Another plan, for this same parent: yes if this is a repeated request to roll back the parent, which covers
-          the same calls as the first. No if this is the parent's own undo (NESTED_CALLS).
-        """
+        """Release a parent's hold on a call that it reused. Of all plans, the one with the last release undoes it."""
         call = loaded.call
-        if call.call_id in self._ids_to_undo or loaded.is_suspended or _find_permanent_blocker(loaded) is not None:
+        if call.call_id in self._ids_to_undo or loaded.is_suspended or find_permanent_blocker(loaded) is not None:
             return
-        holds = self._request_release(loaded, reuser=nested_ledger_id)
+        holds = plan_release(self._reader, loaded, lambda holder: holder.nested_ledger_id == nested_ledger_id)
         if holds is None or holds.last_release is None:
             return
         release = holds.last_release
-        is_released_by_this_plan = release.plan_id == self._plan_id
+        is_released_by_this_plan = release.plan_id == self._scope.plan_id
+        # If the user rolls back B twice, the first plan made the release, but the second must cover the visa too.
+        # A NESTED_CALLS plan is not such a repeat: it is only a part of undoing B.
         is_repeated_request = (
             self._scope.kind is not ScopeKind.NESTED_CALLS and release.holder.nested_ledger_id == nested_ledger_id
         )
         if is_released_by_this_plan or is_repeated_request:
             listed = CallListing(call.call_id, call.tool, call.occurred_at_ms)
             # Sort it by when it was opened, not by when it was reused. Its entry number at the opener is unknown.
-            position = _EntryOrder(call.occurred_at_ms, numbers=(0,))
+            position = _Position(call.occurred_at_ms, numbers=(0,))
             self._schedule_undo(_Candidate(listed, position, UNORDERED), loaded)
-
-    def _request_release(
-        self, loaded: LoadedCall, *, opener: Holder | None = None, reuser: str = _NO_REUSER
-    ) -> HoldState | None:
-        """Release the hold of either the `opener` or a `reuser` (its ledger id), and return the holds that remain.
-
-        This takes several passes: one reads the holds, the next releases this hold, and later ones release stale holds,
-        which would otherwise keep the call forever.
-        """
-        call_id = loaded.call.call_id
-        holds = self._inputs.holds.get(call_id)
-        if holds is None:
-            self._pending.releases.setdefault(call_id, [])
-            return None
-        if holds.should_undo:
-            return holds
-        holders = sorted(holds.holders, key=str)
-        to_release = [holder for holder in holders if holder == opener or holder.nested_ledger_id == reuser]
-        to_release = to_release or self._find_stale_holders(holders)
-        if not to_release:
-            return holds
-        self._pending.releases.setdefault(call_id, []).extend(to_release)
-        return None
-
-    def _find_stale_holders(self, holders: Sequence[Holder]) -> list[Holder]:
-        """One live hold is enough to keep the call, and there may be thousands. So stop at the first live one."""
-        if OPENER in holders:
-            return []
-        return list(takewhile(self._check_holder_is_stale, holders))
-
-    def _check_holder_is_stale(self, holder: Holder) -> bool:
-        """Whether the holder has no effect or its undo has started. An expired holder may still be live.
-
-        Any plan may release a stale hold. This cleans up holds that arrived after their holder's undo started, and
-        holds that version 0.3.0 never released.
-        """
-        loaded = self._get_or_request_call(CallListing(holder.call_id))
-        if loaded is MissingCall.NO_EFFECT:
-            return True
-        nested_ledger_id = holder.nested_ledger_id
-        if nested_ledger_id is None and isinstance(loaded, LoadedCall):
-            nested_ledger_id = loaded.nested_ledger_id
-        return nested_ledger_id is not None and self._get_or_request_undo_started(nested_ledger_id) is True
 
     # ---- rule 2: undoing a parent rolls back its nested calls --------------------------------------------------------
 
     def _schedule_undo(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         self._ids_to_undo.add(loaded.call.call_id)
         self._set_step(candidate, loaded, blocker=None)
+        # A single call has no siblings to be ordered with, but its nested calls do.
         is_ordered = candidate.is_ordered or self._scope.kind is ScopeKind.ONE_CALL
         self._roll_back_nested_calls(loaded.nested_ledger_id, candidate.position, is_ordered=is_ordered)
 
-    def _roll_back_nested_calls(self, nested_ledger_id: str, position: _EntryOrder, *, is_ordered: bool) -> None:
+    def _roll_back_nested_calls(self, nested_ledger_id: str, position: _Position, *, is_ordered: bool) -> None:
         nested_calls = self._inputs.nested_calls.get(nested_ledger_id)
         if nested_calls is None:
-            self._pending.ledgers_to_close[nested_ledger_id] = None
+            self._pending.ledgers_to_close[nested_ledger_id] = None  # bar new nested calls, and read the existing ones
             return
         for candidate in _to_candidates(
             nested_calls, position, order_group=nested_ledger_id, parent_ledger_id=nested_ledger_id
         ):
-            loaded = self._resolve_candidate(candidate)
+            loaded = self._load_or_report_expired(candidate)
             if loaded is None:
                 continue
-            if candidate.listed.is_owned(loaded.call):
+            if candidate.listed.was_opened_here(loaded.call):
                 self._roll_back_nested_call(candidate, loaded, is_ordered=is_ordered)
             elif loaded.is_keyed:
                 self._reused_calls.append((loaded, nested_ledger_id))
@@ -320,59 +237,17 @@ class _PlanBuilder:
             return
         # If the scope also lists this call directly, it keeps the position and group that it has there.
         selected = self._selected.get(call_id)
-        if selected is not None and selected.listed.is_owned(loaded.call):
+        if selected is not None and selected.listed.was_opened_here(loaded.call):
             candidate = selected._replace(parent_ledger_id=candidate.parent_ledger_id)
         if not is_ordered:
             candidate = candidate._replace(order_group=UNORDERED)
         self._roll_back_as_opener(candidate, loaded)
 
-    # ---- rule 3: keyed calls are all or nothing ----------------------------------------------------------------------
-
-    def _check_keyed_ancestor(self, loaded: LoadedCall) -> Blocker | _AncestorCheck:
-        """Return a blocker if undoing this call alone would remove a part of a keyed call (rule 3)."""
-        path = [loaded]
-        while (parent_id := _get_next_parent_id(path)) is not None:
-            parent = self._get_or_request_call(CallListing(parent_id))
-            if parent is None:
-                return _AncestorCheck.PENDING
-            if parent is MissingCall.EXPIRED and self._scope.kind is ScopeKind.ROLLBACK:  # it may have had a key
-                return self._block_if_intact(path, Blocker(NotUndoneReason.EXPIRED))
-            if not isinstance(parent, LoadedCall):
-                break
-            parent = self._inputs.resumed_by.get(parent.nested_ledger_id, parent)
-            if parent.call.call_id in self._scope.requester_ids:
-                break  # a running tool may undo its own nested calls
-            path.append(parent)
-            if parent.is_keyed and not parent.is_suspended:
-                return self._block_if_intact(path, Blocker(NotUndoneReason.PART_OF_KEYED_CALL, parent.call.call_id))
-        return _AncestorCheck.UNBLOCKED
-
-    def _block_if_intact(self, path: Sequence[LoadedCall], blocker: Blocker) -> Blocker | _AncestorCheck:
-        """Once the undo of any call on the path has started, blocking can no longer keep the keyed call intact."""
-        undos_started = [self._get_or_request_undo_started(link.nested_ledger_id) for link in path]
-        if any(undos_started):
-            return _AncestorCheck.UNBLOCKED
-        return _AncestorCheck.PENDING if None in undos_started else blocker
-
     # ---- helpers -----------------------------------------------------------------------------------------------------
 
-    def _get_or_request_call(self, listed: CallListing) -> LoadedCall | MissingCall | None:
-        loaded = self._inputs.calls.get(listed.call_id)
-        # Prefer a listing with a timestamp, which lets the loader tell a call in flight from an expired one.
-        if loaded is None and (listed.at_ms is not None or listed.call_id not in self._pending.calls):
-            self._pending.calls[listed.call_id] = listed
-        return loaded
-
-    def _get_or_request_undo_started(self, nested_ledger_id: str) -> bool | None:
-        """Return whether a call's undo has started, which shows in its ledger being closed."""
-        has_undo_started = self._inputs.has_undo_started.get(nested_ledger_id)
-        if has_undo_started is None:
-            self._pending.ledgers_to_read[nested_ledger_id] = None
-        return has_undo_started
-
-    def _resolve_candidate(self, candidate: _Candidate) -> LoadedCall | None:
+    def _load_or_report_expired(self, candidate: _Candidate) -> LoadedCall | None:
         """Return the call if it is loaded and may have an effect. Add a blocked step if it has expired."""
-        loaded = self._get_or_request_call(candidate.listed)
+        loaded = self._reader.get_call(candidate.listed)
         if loaded is MissingCall.EXPIRED:
             self._set_step(candidate, None, Blocker(NotUndoneReason.EXPIRED))
         return loaded if isinstance(loaded, LoadedCall) else None
@@ -384,26 +259,3 @@ class _PlanBuilder:
             parent_ledger_id = self._steps[call_id].parent_ledger_id
         self._steps[call_id] = UndoStep(candidate.listed, loaded, blocker, parent_ledger_id, candidate.order_group)
         self._positions[call_id] = candidate.position
-
-
-def _get_next_parent_id(path: Sequence[LoadedCall]) -> str | None:
-    parent_id = path[-1].call.labels.get(PARENT_LABEL)
-    is_cycle = any(link.call.call_id == parent_id for link in path)
-    return None if is_cycle else parent_id
-
-
-def _find_hold_blocker(holds: HoldState | None) -> Blocker | None:
-    if holds is None or holds.should_undo:
-        return None
-    if OPENER in holds.holders:
-        return Blocker(NotUndoneReason.HELD_BY_OPENER)
-    return Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in holds.holders))
-
-
-def _find_permanent_blocker(loaded: LoadedCall) -> Blocker | None:
-    """Return the reason why no request can undo the call, if there is one. Such a call keeps its holds."""
-    if isinstance(loaded.state, Kept):
-        return Blocker(NotUndoneReason.KEPT_BY_OPERATOR)
-    if isinstance(loaded.state, Committed) and has_no_undo(loaded.call):
-        return Blocker(NotUndoneReason.NO_UNDO)
-    return None

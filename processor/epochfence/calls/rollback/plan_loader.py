@@ -11,17 +11,17 @@ The writes keep the plan valid. For example, the trip's list is closed, so that 
 read. Such append-only lists in the log are called *ledgers*. A preview only simulates the writes.
 
 The log expires a finished call after `retention_ms`, possibly before a slow rollback reaches it. The record with its
-result can still be read by position, so `PlanRetention` keeps these positions, called *pointers*.
+result can still be read by position, so `PointerStore` keeps these positions, called *pointers*.
 """
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback import holding, plan
+from epochfence.calls.rollback import plan
+from epochfence.calls.rollback.batches import run_in_batches
 from epochfence.calls.rollback.call_reader import CallReader
-from epochfence.calls.rollback.holding import HoldsLedger, HoldsUpdate
+from epochfence.calls.rollback.holds_ledger import HoldsLedger, HoldsUpdate, override_holds
 from epochfence.calls.rollback.plan_types import (
     CallListing,
     LoadedCall,
@@ -31,13 +31,12 @@ from epochfence.calls.rollback.plan_types import (
     RollbackScope,
     UndoStep,
 )
-from epochfence.calls.rollback.retention import PlanRetention, run_in_batches
+from epochfence.calls.rollback.pointers import PointerStore
+from epochfence.calls.rollback.retention import PlanRetention
 from epochfence.protocol.conventions import holds, ledgers
 from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS
 from epochfence.protocol.conventions.relations import PARENT_LABEL
 from epochfence.protocol.events import ToolCall
-
-_MUST_BE_READ: Final = None
 
 
 class PlanLoader:
@@ -52,8 +51,9 @@ class PlanLoader:
         self._holds_ledgers: dict[str, HoldsLedger] = {}
         self.scope = scope
         self.inputs = PlanInputs()
-        self.retention = PlanRetention(call_log, scope)
-        self._reader = CallReader(call_log, self.retention, is_preview=is_preview)
+        self.pointers = PointerStore(call_log, scope)
+        self.retention = PlanRetention(call_log, scope, self.pointers)
+        self._reader = CallReader(call_log, self.pointers, is_preview=is_preview)
 
     @property
     def _plan_id(self) -> str:
@@ -62,7 +62,7 @@ class PlanLoader:
 
     async def load_steps(self) -> list[UndoStep]:
         """Return the final steps of the plan, newest call first."""
-        await self.retention.load()
+        await self.pointers.load()
         while True:
             steps, pending = plan.build_plan(self.scope, self.inputs)
             if not pending:
@@ -78,7 +78,7 @@ class PlanLoader:
             await self._read_last_released()
         if pending.override_call_id is not None:
             # A call that is rolled back by its id is undone even if others still share it.
-            await self._update_holds(pending.override_call_id, holding.override_holds)
+            await self._update_holds(pending.override_call_id, override_holds)
 
     # ---- calls -------------------------------------------------------------------------------------------------------
 
@@ -106,8 +106,8 @@ class PlanLoader:
 
     def _add_pointer(self, call_id: str, pointer: int) -> None:
         """Save the pointer of a call that is unread or appeared to have expired, and make the plan read it again."""
-        if call_id not in self.retention.pointers and self.inputs.calls.get(call_id) in (None, MissingCall.EXPIRED):
-            self.retention.add_pointer(call_id, pointer)
+        if call_id not in self.pointers.by_call_id and self.inputs.calls.get(call_id) in (None, MissingCall.EXPIRED):
+            self.pointers.add(call_id, pointer)
             self.inputs.calls.pop(call_id, None)
 
     # ---- nested calls ------------------------------------------------------------------------------------------------
@@ -146,7 +146,7 @@ class PlanLoader:
         This plan may have released the visa, undone the trip and crashed. The trip then no longer leads it to the visa.
         """
         if self._plan_id:
-            self.inputs.last_released = _MUST_BE_READ
+            self.inputs.must_read_last_released = True
 
     async def _read_last_released(self) -> None:
         """Load the calls whose last hold this plan has released, and which it must therefore undo."""
@@ -158,6 +158,7 @@ class PlanLoader:
             if released.result_seq is not None:
                 self._add_pointer(released.call_id, released.result_seq)
         self.inputs.last_released = listed
+        self.inputs.must_read_last_released = False
 
     async def _update_holds(self, call_id: str, *updates: HoldsUpdate) -> None:
         if call_id not in self._holds_ledgers:

@@ -1,10 +1,13 @@
-"""The inputs and outputs of rollback planning. The rules are in `plan.py`.
+"""The inputs and outputs of rollback planning.
 
-`build_plan` takes the calls that the user selected (`RollbackScope`) and what has been read about them (`PlanInputs`).
-It returns the undos to run (`UndoStep`), and the I/O that `PlanLoader` must do before they are final (`PendingIO`).
+The planner takes the calls to roll back (`RollbackScope`) and what has been read about them (`PlanInputs`). It returns
+the undos to run (`UndoStep`), and the I/O that its caller must do before planning again (`PendingIO`).
 
-Calls form a tree: the *parent* `book_trip` makes the *nested* call `buy_visa`. If that call has a deduplication key,
-other parents can reuse its result. Each user then has a *hold* on it, and only releasing the last hold undoes it.
+Calls form a tree: the parent `book_trip` makes the nested call `buy_visa`. Each parent, and each conversation, lists
+its calls in a *ledger*, an append-only list in the log.
+
+If `buy_visa` has a deduplication key, a second trip can reuse its result. Such a keyed call is reference-counted: each
+trip has a *hold* on it, and only releasing the last hold undoes it.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -17,7 +20,7 @@ from epochfence.calls.rollback.reports import Blocker
 from epochfence.clients.outcomes import Failed
 from epochfence.protocol.conventions.holds import Holder, HoldState
 from epochfence.protocol.conventions.ledgers import to_label
-from epochfence.protocol.conventions.relations import KEY_LABEL, RESUMED_FROM_LABEL, TRANSACTION, Order
+from epochfence.protocol.conventions.relations import CLAIMS_LABEL, KEY_LABEL, RESUMED_FROM_LABEL, TRANSACTION, Order
 from epochfence.protocol.events import ToolCall
 
 UNORDERED = ""
@@ -25,16 +28,16 @@ UNORDERED = ""
 
 
 class CallListing(NamedTuple):
-    """An entry in a *ledger*: the append-only list, stored in the log, of a conversation's or a parent's calls."""
+    """A call as a ledger lists it. This outlives the call, which expires from the log some time after it ends."""
 
     call_id: str
     tool: str = ""
     at_ms: int | None = None
-    is_owned: Callable[[ToolCall], bool] = lambda _: True
-    """Tests whether that conversation or parent opened the call, as opposed to reusing its result."""
+    was_opened_here: Callable[[ToolCall], bool] = lambda _: True
+    """Tests whether the ledger's conversation or parent made the call itself, as opposed to reusing its result."""
     entry_number: int = 0
     may_have_undo_call: bool = True
-    """False if the conversation shows that no rollback of this call has started."""
+    """False if no rollback of this call has started, so that a query for its undo can be skipped."""
 
 
 class LoadedCall(NamedTuple):
@@ -45,24 +48,24 @@ class LoadedCall(NamedTuple):
 
     @property
     def nested_ledger_id(self) -> str:
-        """The id of the ledger that lists this call's nested calls. Parents and holders go by this id.
-
-        Undoing the call begins by closing that ledger, so that no nested call can be added behind the plan's back.
-        """
+        """The id of the ledger of this call's nested calls. A call that resumes a suspended one inherits it."""
         return self.call.labels.get(RESUMED_FROM_LABEL) or to_label(str(to_call_ref(self.state)))
 
     @property
     def is_suspended(self) -> bool:
         """Whether the tool stopped to ask for user input. It has no effect itself, but its nested calls may.
 
-        A later call resumes it and inherits its ledger. The log records a suspension as a failure. The loader turns
-        every other failure into NO_EFFECT, unless it is `unsettled`, which means that a late effect awaits its undo.
+        Only two kinds of `Failed` call are ever loaded: suspended ones, and `unsettled` ones, which took effect late.
         """
         return isinstance(self.state, Failed) and not self.state.unsettled
 
     @property
+    def locks_resources(self) -> bool:
+        return CLAIMS_LABEL in self.call.labels
+
+    @property
     def is_keyed(self) -> bool:
-        # A keyed transaction is not shared: a repeat reruns its block, and each nested call is deduplicated separately.
+        # A transaction (a block of calls that roll back together) is logged as a call too, but is never shared.
         return KEY_LABEL in self.call.labels and parse_call_kind(self.call.call_id) != TRANSACTION
 
 
@@ -81,37 +84,33 @@ class PlanInputs:
     resumed_by: dict[str, LoadedCall] = field(default_factory=dict)
     """By nested_ledger_id: the call that resumed a suspended one."""
     nested_calls: dict[str, Sequence[CallListing]] = field(default_factory=dict)
-    """By nested_ledger_id: the calls in a closed ledger, oldest first."""
+    """By nested_ledger_id: a parent's nested calls, oldest first."""
     has_undo_started: dict[str, bool] = field(default_factory=dict)
-    """By nested_ledger_id: whether the call's ledger is closed."""
+    """By nested_ledger_id: whether the undo of that ledger's parent call has started."""
     holds: dict[str, HoldState] = field(default_factory=dict)
-    """The holds of each keyed call, by call_id. `should_undo` means that all were released or overridden."""
-    last_released: Sequence[CallListing] | None = ()
-    """Calls whose last hold this plan has released, or None if that list must be read from the log.
-
-    It matters only if a holder is already undone, so it starts empty. The loader sets None when a call is missing.
-    """
+    """The holds of each keyed call, by call_id."""
+    last_released: Sequence[CallListing] = ()
+    """Keyed calls whose last hold this plan has released, perhaps before a crash, and which it must therefore undo."""
+    must_read_last_released: bool = False
 
 
 class ScopeKind(Enum):
-    ROLLBACK = auto()  # of a conversation's calls
-    NESTED_CALLS = auto()  # of one parent
-    ONE_CALL = auto()
-    """Undo a call by id, overriding any holds on it."""
+    CONVERSATION = auto()  # undo some or all of a conversation's calls
+    NESTED_CALLS = auto()  # undo the nested calls of one parent
+    ONE_CALL = auto()  # undo a call by id, even if others hold it
 
 
 class RollbackScope(NamedTuple):
     kind: ScopeKind
     plan_id: str = ""
-    """The plan's id, stored with its releases: the rollback's call_id, the parent's ledger id, or "" for ONE_CALL."""
-    listed: Sequence[CallListing] = ()
-    """The selected calls, oldest first."""
+    """Identifies the plan across restarts. By kind: the rollback's id, the parent's nested_ledger_id, or empty."""
+    selected: Sequence[CallListing] = ()  # oldest first
     requester_ids: Collection[str] = ()
     """The running calls whose tools requested the rollback."""
     earlier_rollbacks: Sequence[str] = ()
-    """For the loader: earlier rollbacks of the conversation, which saved where to find calls that expired since."""
-    replaced: Sequence[CallListing] = ()
-    """Selected calls that have expired, and whose ids now belong to newer calls."""
+    """The ids of the conversation's earlier rollbacks, which saved the log positions of calls that may have expired."""
+    expired_with_reused_id: Sequence[CallListing] = ()
+    """Selected calls that have expired, and whose ids now belong to newer calls. They can only be reported."""
 
 
 class UndoStep(NamedTuple):
@@ -123,11 +122,19 @@ class UndoStep(NamedTuple):
     parent_ledger_id: str | None = None
     """Set if the parent call is being undone too."""
     order_group: str = UNORDERED
-    """The rollback (call_id) or parent (nested_ledger_id) whose calls the audit expects to be undone newest first."""
+    """Steps with the same value, such as the nested calls of one parent, are guaranteed to be undone newest first."""
+
+    @property
+    def call_id(self) -> str:
+        return self.listed.call_id
+
+    @property
+    def tool(self) -> str:
+        return self.listed.tool if self.loaded is None else self.loaded.call.tool
 
     @property
     def order(self) -> Order:
-        """The value of the undo call's ORDER label."""
+        """The position that is logged with the undo, so that an audit can verify the order."""
         assert self.loaded is not None, "a forgotten call is not undone"
         return Order(
             self.loaded.state.incarnation, self.listed.entry_number if self.order_group else 0, self.order_group
@@ -141,10 +148,10 @@ class PendingIO:
     calls: dict[str, CallListing] = field(default_factory=dict)
     ledgers_to_read: dict[str, None] = field(default_factory=dict)
     ledgers_to_close: dict[str, None] = field(default_factory=dict)
-    """Both are ordered sets of nested_ledger_ids."""
+    """Both are ordered sets of nested_ledger_ids. Closing a ledger keeps its parent from making more calls."""
     releases: dict[str, list[Holder]] = field(default_factory=dict)
     """By call_id: the holders to release. An empty list only reads the holds."""
-    override_call_id: str | None = None
+    override_call_id: str | None = None  # the call whose holds must all be ended
     needs_last_released: bool = False
 
     def __bool__(self) -> bool:
@@ -156,3 +163,7 @@ class UndoPlan(NamedTuple):
 
     steps: list[UndoStep]
     pending: PendingIO
+
+
+def select_calls_to_undo(steps: Sequence[UndoStep]) -> list[LoadedCall]:
+    return [step.loaded for step in steps if step.loaded is not None and step.blocker is None]

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback.retention import run_in_batches
+from epochfence.calls.rollback.batches import run_in_batches
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.outcomes import Cancelled
 from epochfence.errors import LogError
@@ -79,7 +79,7 @@ async def _fetch_opened_ms(call_log: CallLog, call_id: str) -> int | None:
         return None
 
 
-def find_rollbacks_with_reusable_outcomes(entries: Iterable[LedgerRecord[ConversationEntry]]) -> list[str]:
+def find_rollbacks_with_valid_positions(entries: Iterable[LedgerRecord[ConversationEntry]]) -> list[str]:
     """Return the ids of the rollbacks after which none of the preceding calls was requested again.
 
     A rollback saves, by call id, where each call's outcome is in the log, so that it can undo the call even after it

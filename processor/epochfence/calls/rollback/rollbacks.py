@@ -4,17 +4,9 @@ An agent has booked a flight, a hotel and a car, and the user withdraws everythi
 after cancelling the car, the hotel must still be cancelled. The log already ensures that some replica runs the undo
 (the *compensation*) of a cancelled call. So a rollback is stored as a dummy call, whose compensation does the work.
 
-The call runtime drives `Rollbacks` in this order:
-
-1. `select` or `select_after_turn` picks a range in the conversation's *ledger*, the numbered list of its requests.
-2. `run` stores the rollback with `open`, which opens the dummy call and cancels it at once. A retry reuses the one that
-   `find_matching_rollback` finds.
-3. `_execute` resolves the range to calls (`load_scope`), and has `RollbackExecutor` undo them, newest first. It is
-   reached both from `run` and from `compensate`, which is called in the process that picks up the compensation.
-4. `run` returns a report of what was and was not undone.
-
-Finished calls expire from the log, usually before the ledger does. An entry may therefore name a call that no longer
-exists, or whose id a newer call has reused. An *opening* is the entry that created a call, as opposed to a retry of it.
+The calls to undo are given as a range of entries in the conversation's *ledger*, the numbered list of its requests.
+`run` stores that range with `open`, which opens the dummy call and cancels it at once. Then `_execute` undoes the
+calls. It is reached both from `run` and from `compensate`, in whichever process picks up the compensation.
 
 An application can allow only a conversation's newest agent run to start calls. A rollback that *supersedes* takes that
 run's place, so that it cannot go on making calls for a message that the user has withdrawn.
@@ -22,33 +14,33 @@ run's place, so that it cannot go on making calls for a message that the user ha
 
 import asyncio
 import json
-from collections.abc import Iterable
-from dataclasses import asdict, dataclass, replace
-from datetime import UTC, datetime
+from dataclasses import asdict, replace
 from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.exclusive_runs import drop_superseded_requests, find_new_owner
+from epochfence.calls.exclusive_runs import find_new_owner
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.rollback.execution import RollbackExecutor
-from epochfence.calls.rollback.plan import build_replaced_steps
+from epochfence.calls.rollback.expired_calls import (
+    EXPIRED_BLOCKER,
+    build_reused_id_steps,
+    fetch_history_cutoff,
+    find_expired_meanwhile,
+)
 from epochfence.calls.rollback.plan_loader import PlanLoader
-from epochfence.calls.rollback.plan_types import CallListing, RollbackScope, ScopeKind, UndoStep
-from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, RollbackReport, UndoResult, build_report
-from epochfence.calls.rollback.reused_ids import find_rollbacks_with_reusable_outcomes, read_opening_records
+from epochfence.calls.rollback.ranges import RollbackRange, is_call_entry, load_scope
+from epochfence.calls.rollback.reports import RollbackReport, UndoResult, build_report
+from epochfence.calls.rollback.undo_requests import cancel_dummy_call, open_dummy_call
 from epochfence.calls.tools import PersonNeeded
-from epochfence.calls.turn_order import TurnId, TurnOrder, hash_turn_id, validate_turn_id
-from epochfence.calls.typed_ledger import LedgerRecord, parse_json_object
 from epochfence.clients import call_ids
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Compensating
 from epochfence.clients.round_trip import cancel_and_wait
-from epochfence.errors import LogError, UsageError, require_type
+from epochfence.errors import UsageError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, to_label
+from epochfence.protocol.conventions.ledgers import to_label
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, ROLLBACK
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
@@ -57,105 +49,21 @@ log = Logger()
 
 _ROLLBACK_CALL_TIMEOUT_MS = 3_600_000
 _RENEWAL_INTERVAL_S = 24 * 3600
-_EXPIRED = Blocker(NotUndoneReason.EXPIRED)
-_TURN_HINT = (
-    "Nothing was undone. Pass an id that was given as `turn`, or name the last call to keep: `after=call_id`, with a "
-    "call_id from `fence.calls_of(conversation)`"
-)
-_CALLS_PREDATE_TURN_IDS = (
-    "after_turn is None, but the conversation has calls from before its turns had ids, which the user may have kept. "
-    f"{_TURN_HINT}. To undo every call, leave after_turn out"
-)
 
 
 class UnknownConversationError(UsageError):
     """The log has no calls for this conversation. Its name may be wrong, or it may have expired."""
 
 
-@dataclass(frozen=True)
-class RollbackRange:
-    """A range of entries in a conversation's ledger. The fields are stored as the rollback call's arguments."""
-
-    conversation: str
-    after: str | None
-    """The id of the last call to keep. Its reruns and nested calls are kept too."""
-    incarnation: int | None  # of the ledger; changes if it expires and is created again
-    after_entry: int  # exclusive; entries are numbered from 1
-    until_entry: int  # inclusive
-    asking: tuple[str, ...] = ()
-    """The ids of the running calls whose tools requested the rollback and are waiting for it."""
-    earlier_entries: tuple[int, ...] = ()
-    """Entries before the range that are also rolled back, because chat turns overlapped. See `select_after_turn`."""
-
-    def covers(self, number: int) -> bool:
-        """Whether this entry is selected, assuming that it was written before the rollback."""
-        return number > self.after_entry or number in self.earlier_entries
-
-    @classmethod
-    def from_arguments(cls, arguments: bytes | None) -> "RollbackRange":
-        fields = parse_json_object(arguments)
-        return cls(
-            fields["conversation"],
-            fields["after"],
-            fields["incarnation"],
-            fields["after_entry"],
-            fields["until_entry"],
-            tuple(fields.get("asking", ())),
-            tuple(fields.get("earlier_entries", ())),
-        )
-
-
 class StoredRollback(NamedTuple):
     call_id: str
-    selection: RollbackRange
+    entry_range: RollbackRange
 
 
 class _RollbackResults(NamedTuple):
     results: list[UndoResult]
     expired_meanwhile: list[UndoResult]
     """The subset whose calls still existed when the rollback started, but expired before it could undo them."""
-
-
-def find_first_requests(
-    entries: Iterable[LedgerRecord[ConversationEntry]], agent: str
-) -> list[LedgerRecord[CallRequested]]:
-    first_by_id: dict[str, LedgerRecord[CallRequested]] = {}
-    for record in entries:
-        entry = record.entry
-        if isinstance(entry, CallRequested) and entry.agent == agent:
-            first_by_id.setdefault(entry.call_id, LedgerRecord(record.number, record.at_ms, entry))
-    return list(first_by_id.values())
-
-
-def to_listed_call(requested: LedgerRecord[CallRequested], conversation: str) -> CallListing:
-    label = to_label(conversation)
-    entry = requested.entry
-
-    def is_owned(call: ToolCall) -> bool:
-        """Whether this conversation opened the call, rather than repeating another's request and sharing its result."""
-        if call.tool != entry.tool:
-            return False
-        if CONVERSATION_LABEL in call.labels:
-            return call.labels[CONVERSATION_LABEL] == label
-        return _legacy_is_owned(call)
-
-    return CallListing(entry.call_id, entry.tool, requested.at_ms, is_owned, requested.number)
-
-
-def _split_selected_and_kept(
-    openings: Iterable[LedgerRecord[CallRequested]], selection: RollbackRange
-) -> tuple[list[CallListing], set[str]]:
-    selected = []
-    kept_ids = set() if selection.after is None else {selection.after}
-    for opening in openings:
-        requested = opening.entry
-        is_nested_in_kept_call = requested.parent_id in kept_ids
-        is_rerun_of_kept_call = requested.rerun_of in kept_ids
-        if is_nested_in_kept_call or is_rerun_of_kept_call:
-            kept_ids.add(requested.call_id)
-        elif selection.covers(opening.number) and requested.call_id not in selection.asking:
-            selected.append(to_listed_call(opening, selection.conversation))
-    return selected, kept_ids
 
 
 class Rollbacks:
@@ -172,134 +80,26 @@ class Rollbacks:
     def tasks(self) -> list["asyncio.Task[_RollbackResults]"]:
         return list(self._tasks_by_id.values())
 
-    # ---- selecting calls ---------------------------------------------------------------------------------------------
-
-    async def select(
-        self, conversation: str, after: str | None, after_entry: int = 0, requester_ids: Iterable[str] = ()
-    ) -> RollbackRange:
-        """Select all calls, or those after a given call or entry. Raises UnknownConversationError."""
-        require_type(str, conversation=conversation)
-        ledger = self._call_log.ledger(ledgers.conversation(conversation))
-        head = await ledger.require_head("a rollback")
-        entries = await ledger.read_records(head)
-        if not any(self._is_call_entry(record.entry) for record in entries):
-            raise UnknownConversationError(
-                f"no calls found in the conversation {conversation!r:.300}: its id is wrong, another agent "
-                "has made its calls, or they have expired. Nothing was undone. Pass the thread or session id "
-                "(the first argument of fence.step), not the id of a call or the name of a transaction"
-            )
-        if after is not None:
-            openings = await read_opening_records(self._call_log, entries, self._agent, head.now_ms)
-            entry_number_by_id = {opening.entry.call_id: opening.number for opening in openings.current}
-            if after not in entry_number_by_id:
-                raise UsageError(
-                    f"{after!r:.300} is not a call of the conversation {conversation!r:.300}. See fence.calls_of, "
-                    "and pass the call_id of the last call to keep, not its tool_call_id or step"
-                )
-            after_entry = entry_number_by_id[after]
-        return RollbackRange(conversation, after, head.incarnation, after_entry, head.count, tuple(requester_ids))
-
-    async def select_after_turn(
-        self, conversation: str, turn: TurnId | None, requester_ids: Iterable[str]
-    ) -> RollbackRange | None:
-        """Select the calls after a chat turn, or those of all turns if `turn` is None. Raises UsageError.
-
-        Return None if `turn` is None and the agent has no entries, as when a chat's first message never arrived.
-        """
-        require_type(str, conversation=conversation)
-        last_kept_turn = None if turn is None else hash_turn_id(conversation, validate_turn_id("after_turn", turn))
-        ledger = self._call_log.ledger(ledgers.conversation(conversation))
-        head = await ledger.require_head("a rollback")
-        entries = await ledger.read_records(head)
-        if last_kept_turn is None and not any(record.entry.agent == self._agent for record in entries):
-            return None
-        # An agent run that was already replaced may still have logged requests, but they never ran.
-        entries = list(drop_superseded_requests(entries, self._agent))
-        order = TurnOrder(entries, self._agent)
-        if last_kept_turn is None and not order.has_ids_from_start:
-            raise UsageError(_CALLS_PREDATE_TURN_IDS)
-        later_numbers = order.find_requests_after(last_kept_turn)
-        if later_numbers is None:
-            error_class = UsageError if entries else UnknownConversationError
-            turn_name = "turn" if turn is None else f"turn {turn!r:.100}"
-            raise error_class(f"no {turn_name} found in the conversation {conversation!r:.300}. {_TURN_HINT}")
-        request_numbers = {record.number for record in entries if isinstance(record.entry, CallRequested)}
-        # Turns can overlap. If the kept turn wrote entries 1 and 3, and a later turn 2 and 4, the range starts after 3,
-        # and 2 is listed separately.
-        after_entry = max(request_numbers - later_numbers, default=0)
-        earlier = tuple(sorted(number for number in later_numbers if number < after_entry))
-        return RollbackRange(  # no `after` call: the entry numbers alone select
-            conversation, None, head.incarnation, after_entry, head.count, tuple(requester_ids), earlier
-        )
-
-    def _is_call_entry(self, entry: ConversationEntry) -> bool:
-        return isinstance(entry, CallRequested | ledgers.CallWaiting) and entry.agent == self._agent
-
-    async def load_scope(self, selection: RollbackRange, rollback_id: str = "") -> RollbackScope | None:
-        """Resolve a range to the calls whose openings it covers. Return None if the conversation has expired."""
-        ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
-        head = await ledger.require_head("a rollback")
-        if head.incarnation != selection.incarnation:
-            return None
-        entries = await ledger.read_records(head)
-        rolled_back_ids = {record.entry.call_id for record in entries if isinstance(record.entry, CallRolledBack)}
-        entries_before_rollback = [record for record in entries if record.number <= selection.until_entry]
-        openings = await read_opening_records(self._call_log, entries_before_rollback, self._agent, head.now_ms)
-        selected, kept_ids = _split_selected_and_kept(openings.current, selection)
-        to_undo = [call._replace(may_have_undo_call=call.call_id in rolled_back_ids) for call in selected]
-        other_rollbacks = [other for other in find_rollbacks_with_reusable_outcomes(entries) if other != rollback_id]
-        expired_with_reused_id = [
-            to_listed_call(opening, selection.conversation)
-            for opening in openings.replaced
-            if selection.covers(opening.number) and opening.entry.call_id not in kept_ids
-        ]
-        return RollbackScope(
-            ScopeKind.ROLLBACK, rollback_id, to_undo, selection.asking, other_rollbacks, expired_with_reused_id
-        )
-
-    async def complete_since(self, selection: RollbackRange) -> datetime | None:
-        """Return the time from which the range's calls are all known, or None if none can have been lost."""
-        ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
-        head = await ledger.require_head("a rollback")
-        append_times_ms = await ledger.read_append_times_ms(head, selection.after_entry)
-        first_entry_ms = min(append_times_ms, default=head.now_ms)
-        has_archived_entries = len(append_times_ms) < head.count - selection.after_entry
-        selects_all = not selection.after_entry
-        if has_archived_entries or (selects_all and await self._may_follow_expired_ledger(head, first_entry_ms)):
-            return datetime.fromtimestamp(first_entry_ms / 1000, UTC)
-        return None
-
-    async def _may_follow_expired_ledger(self, head: LedgerHead, first_entry_ms: int) -> bool:
-        """A ledger expires without a trace, so an earlier one is ruled out only if the log was too young for that."""
-        try:
-            oldest = await self._call_log.connection.decision(head.partition, 1)  # seq 1
-        except LogError:  # the beginning of the log is archived
-            return True
-        log_age_ms = first_entry_ms - oldest.decision.input.timestamp_ms
-        return log_age_ms >= (self._call_log.info.retention_ms or 0)
-
-    # ---- storing the request -----------------------------------------------------------------------------------------
-
     async def find_matching_rollback(
-        self, selection: RollbackRange, *, supersedes: bool = False
+        self, entry_range: RollbackRange, *, supersedes: bool = False
     ) -> StoredRollback | None:
         """Find an open rollback of the same calls, so that a retry after a crash does not duplicate its work.
 
         Only the agent's newest rollback is considered.
         """
-        ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
+        ledger = self._call_log.ledger(ledgers.conversation(entry_range.conversation))
         async for record in ledger.iter_newest_first(await ledger.fetch_head()):
             entry = record.entry
-            if self._is_call_entry(entry):
+            if is_call_entry(entry, self._agent):
                 return None  # an older rollback would not cover this call
             if isinstance(entry, ledgers.RollbackStarted) and entry.agent == self._agent:
-                return await self._fetch_if_matching(entry, record.number, selection, supersedes=supersedes)
+                return await self._fetch_if_matching(entry, record.number, entry_range, supersedes=supersedes)
             if supersedes and find_new_owner(entry, self._agent):
                 return None  # an agent run took the conversation over here, and an older rollback would not stop it
         return None
 
     async def _fetch_if_matching(
-        self, entry: ledgers.RollbackStarted, entry_number: int, selection: RollbackRange, *, supersedes: bool
+        self, entry: ledgers.RollbackStarted, entry_number: int, entry_range: RollbackRange, *, supersedes: bool
     ) -> StoredRollback | None:
         """Return the entry's rollback if it is still in progress and does everything that is now requested."""
         state = await self._call_log.fetch_state(entry.call_id)
@@ -308,28 +108,29 @@ class Rollbacks:
         call = await self._call_log.fetch_tool_call(entry.call_id, state.incarnation)
         existing_range = RollbackRange.from_arguments(call.arguments)
         # A stored range always ends at its rollback's own entry.
-        is_same_range = existing_range == replace(selection, until_entry=entry_number)
+        is_same_range = existing_range == replace(entry_range, until_entry=entry_number)
         return StoredRollback(entry.call_id, existing_range) if is_same_range else None
 
-    async def open(self, selection: RollbackRange, call_id: str, *, supersedes: bool = False) -> StoredRollback:
+    async def open(self, entry_range: RollbackRange, call_id: str, *, supersedes: bool = False) -> StoredRollback:
         """Store a rollback in the log and trigger its compensation."""
         # This entry is the cutoff: earlier calls are rolled back, and queued calls see it and do not start.
-        ledger = self._call_log.ledger(ledgers.conversation(selection.conversation))
+        ledger = self._call_log.ledger(ledgers.conversation(entry_range.conversation))
         keep_ms = ledgers.UNDO_KEEP_MS if self._call_log.info.expires_by_time else 0
         head = await ledger.append(ledgers.RollbackStarted(call_id, self._agent, supersedes), keep_ms=keep_ms)
-        if head is not None:  # None during an upgrade, until the processor has ledgers enabled
-            selection = replace(selection, until_entry=head.count)
-        call = self._build_dummy_call(call_id, selection)
+        if head is not None:  # None during an upgrade, until the log supports ledgers
+            entry_range = replace(entry_range, until_entry=head.count)
+        call = self._build_dummy_call(call_id, entry_range)
         with CallHistory(self._call_log.connection, call_id) as history:
-            await self._executor.cancel(await self._executor.open_without_runner(call, history), history)
-        return StoredRollback(call_id, selection)
+            state = await open_dummy_call(self._call_log, call, history)
+            await cancel_dummy_call(self._call_log, state, history)
+        return StoredRollback(call_id, entry_range)
 
-    def _build_dummy_call(self, call_id: str, selection: RollbackRange) -> ToolCall:
-        return ToolCall(  # `open_without_runner` sets the event id, the policies, the sender and the time
+    def _build_dummy_call(self, call_id: str, entry_range: RollbackRange) -> ToolCall:
+        return ToolCall(  # `open_dummy_call` sets the event id, the policies, the sender and the time
             event_id="",
             call_id=call_id,
             tool=self._agent + ROLLBACK,
-            arguments=json.dumps(asdict(selection)).encode(),
+            arguments=json.dumps(asdict(entry_range)).encode(),
             idempotency_key="",
             timeout_ms=_ROLLBACK_CALL_TIMEOUT_MS,
             policy=Policy.COMPENSATE,
@@ -338,38 +139,22 @@ class Rollbacks:
             runner="",
             source="",
             occurred_at_ms=0,
-            labels={CONVERSATION_LABEL: to_label(selection.conversation)},
+            labels={CONVERSATION_LABEL: to_label(entry_range.conversation)},
         )
 
-    # ---- execution ---------------------------------------------------------------------------------------------------
-
-    async def run_after_turn(
-        self, conversation: str, turn: TurnId | None, requester_ids: Iterable[str]
-    ) -> RollbackReport:
-        """Roll back the calls after a chat turn, superseding the current agent run."""
-        selection = await self.select_after_turn(conversation, turn, requester_ids)
-        if selection is not None:
-            return await self.run(selection, supersedes=True)
-        log.warning(
-            "a rollback has undone nothing, because the log knows no turn of its conversation",
-            what_to_do="nothing, if its first message never arrived. Otherwise check the conversation's id",
-        )
-        empty_range = RollbackRange(conversation, after=None, incarnation=None, after_entry=0, until_entry=0)
-        return RollbackReport(complete_since=await self.complete_since(empty_range))
-
-    async def run(self, selection: RollbackRange, *, supersedes: bool = False) -> RollbackReport:
+    async def run(self, entry_range: RollbackRange, *, supersedes: bool = False) -> RollbackReport:
         """Roll back the selected calls. Cancelling this coroutine does not stop the rollback."""
-        existing = await self.find_matching_rollback(selection, supersedes=supersedes)
+        existing = await self.find_matching_rollback(entry_range, supersedes=supersedes)
         rollback_id = new_rollback_id() if existing is None else existing.call_id
         self._open_calls.follow(rollback_id)  # so that crash recovery does not time it out
         try:
-            rollback = existing or await self.open(selection, rollback_id, supersedes=supersedes)
+            rollback = existing or await self.open(entry_range, rollback_id, supersedes=supersedes)
             joins_running_task = existing is not None and rollback_id in self._tasks_by_id
             report = build_report((await self._execute_or_join(rollback)).results)
             # That task started before this request, so what kept it from undoing a call may have been resolved since.
             if joins_running_task and report.not_undone:
                 report = build_report((await self._execute_or_join(rollback)).results)
-            report.complete_since = await retry(lambda: self.complete_since(selection))
+            report.complete_since = await retry(lambda: fetch_history_cutoff(self._call_log, entry_range))
             return report
         finally:
             self._open_calls.unfollow(rollback_id)
@@ -390,34 +175,23 @@ class Rollbacks:
         return await asyncio.shield(self._tasks_by_id[rollback.call_id])
 
     async def _execute(self, rollback: StoredRollback) -> _RollbackResults:
-        scope = await retry(lambda: self.load_scope(rollback.selection, rollback.call_id))
-        if scope is None:
-            all_expired = [UndoResult(f"conversation {rollback.selection.conversation}", "", _EXPIRED)]
+        scope = await retry(lambda: load_scope(self._call_log, self._agent, rollback.entry_range, rollback.call_id))
+        if scope is None:  # the whole conversation has expired
+            all_expired = [UndoResult(f"conversation {rollback.entry_range.conversation}", "", EXPIRED_BLOCKER)]
             return _RollbackResults(all_expired, all_expired)
-        renewal_task = asyncio.create_task(self._keep_ledger_alive(rollback.selection.conversation))
+        renewal_task = asyncio.create_task(self._keep_ledger_alive(rollback.entry_range.conversation))
         try:
             step_results = await self._executor.execute_plan(PlanLoader(self._call_log, scope, is_preview=False))
         finally:
             await cancel_and_wait([renewal_task])
-        expired_meanwhile = await self._find_expired_meanwhile(rollback, step_results)
+        expired_meanwhile = await find_expired_meanwhile(self._call_log, rollback.entry_range, step_results)
         # The plan finds calls by id, so it misses an expired call whose id now belongs to a newer one. Report it too.
-        for step in build_replaced_steps(scope, [step for step, _ in step_results]):
-            step_results.append((step, UndoResult(step.listed.call_id, step.listed.tool, step.blocker)))
+        for step in build_reused_id_steps(scope, [step for step, _ in step_results]):
+            step_results.append((step, UndoResult(step.call_id, step.tool, step.blocker)))
         results = [result for _, result in step_results]
         for call_id, _, reason in build_report(results).not_undone:
             log.warning("a rollback has left an effect", rollback=rollback.call_id, call_id=call_id, why=reason)
         return _RollbackResults(results, expired_meanwhile)
-
-    async def _find_expired_meanwhile(
-        self, rollback: StoredRollback, step_results: Iterable[tuple[UndoStep, UndoResult]]
-    ) -> list[UndoResult]:
-        """A call requested less than one retention period before the rollback started must still have existed then."""
-        expired = [(step, result) for step, result in step_results if result.blocker == _EXPIRED]
-        if not expired:
-            return []
-        started_ms = await retry(lambda: self._fetch_started_ms(rollback))
-        retained_since_ms = started_ms - self._call_log.info.guaranteed_retention_ms
-        return [result for step, result in expired if (step.listed.at_ms or 0) > retained_since_ms]
 
     async def _keep_ledger_alive(self, conversation: str) -> None:
         ledger = self._call_log.ledger(ledgers.conversation(conversation))
@@ -425,17 +199,6 @@ class Rollbacks:
             await asyncio.sleep(_RENEWAL_INTERVAL_S)
             await retry(lambda: ledger.fetch_head(keep_ms=ledgers.UNDO_KEEP_MS))
 
-    async def _fetch_started_ms(self, rollback: StoredRollback) -> int:
-        """Fetch the time of the range's last entry, the rollback's own."""
-        ledger = self._call_log.ledger(ledgers.conversation(rollback.selection.conversation))
-        entries = await ledger.read_records(await ledger.fetch_head(), rollback.selection.until_entry - 1)
-        return entries[0].at_ms if entries else 0
-
 
 def new_rollback_id() -> str:
     return f"{ROLLBACK}/{call_ids.mint()}"
-
-
-def _legacy_is_owned(call: ToolCall) -> bool:
-    """Judge a call of version 0.2.0, which has no labels, by the kind of its id."""
-    return call.call_id.startswith("step")

@@ -77,7 +77,7 @@ class UndoForecaster:
                 row = row._replace(forecast=Forecast.BEHIND_NEWER_UNDO)
             is_newer_undo_pending |= row.forecast in (Forecast.BEING_UNDONE, Forecast.UNDO_FAILING)
             if not row.is_blocked:
-                ids_to_undo.add(step.listed.call_id)
+                ids_to_undo.add(step.call_id)
             elif not row.is_held:
                 blocked_parents.add(step.parent_ledger_id)
             rows.append(row)

@@ -16,6 +16,9 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.events import ToolCall
 
+PICKUP_TIMEOUT_S = 10.0
+"""If no undo starts within this time, assume that no running process has the tool."""
+
 
 async def wait_for_undo(
     call_log: CallLog, states: AsyncGenerator[CallState | None, None], call: ToolCall

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from epochfence.calls.rollback.plan_types import LoadedCall, UndoStep
 from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL, RESUMED_FROM_LABEL
+from epochfence.protocol.conventions.relations import RESUMED_FROM_LABEL
 
 WAIT_FOR_OLDER_S = 5.0
 """Long enough for a healthy undo, so that undos normally stay in order even across different resources."""
@@ -41,7 +41,7 @@ def find_possibly_older_calls(parent: RollbackParent, steps: Sequence[UndoStep])
         path = _path_to_root(step, by_ledger_id)
         is_descendant = path[-1].parent_ledger_id == parent.nested_ledger_id
         has_resumed_ancestor = parent.is_resumed or any(map(_is_resumed, path[1:]))
-        if not is_descendant or (has_resumed_ancestor and CLAIMS_LABEL in step.loaded.call.labels):  # it has resources
+        if not is_descendant or (has_resumed_ancestor and step.loaded.locks_resources):
             older.append(step.loaded)
     return older
 
@@ -59,14 +59,14 @@ def compute_wait_limits_s(
     by_ledger_id = _index_by_ledger_id(steps)
     limits_s: dict[str, float] = {}
     for step in steps:
-        claims = claims_by_call_id.get(step.listed.call_id)
+        claims = claims_by_call_id.get(step.call_id)
         # A call that claimed a resource underneath the parent's own claim is younger after all.
         if claims is None or any(parent.ref in position.ancestors for position in claims.values()):
             continue
         is_blocked = any(name in held_resources for name in claims)  # so its undo waits for the parent's
         limit_s = 0 if is_blocked else WAIT_FOR_OLDER_S
         for path_step in _path_to_root(step, by_ledger_id):
-            call_id = path_step.listed.call_id
+            call_id = path_step.call_id
             limits_s[call_id] = min(limit_s, limits_s.get(call_id, limit_s))
     return limits_s
 
@@ -76,9 +76,7 @@ def _index_by_ledger_id(steps: Sequence[UndoStep]) -> dict[str | None, UndoStep]
 
 
 def _is_resumed(step: UndoStep) -> bool:
-    return (
-        step.loaded is not None and RESUMED_FROM_LABEL in step.loaded.call.labels
-    )  # the label names an inherited nested_ledger_id
+    return step.loaded is not None and RESUMED_FROM_LABEL in step.loaded.call.labels
 
 
 def _path_to_root(step: UndoStep, by_ledger_id: Mapping[str | None, UndoStep]) -> list[UndoStep]:

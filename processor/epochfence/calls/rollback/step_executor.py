@@ -1,0 +1,250 @@
+"""Undo the calls of a rollback plan one after the other, as in a saga. Each call is one `UndoStep`.
+
+Undo functions are not called here, because a crash would lose them. Instead, aborting a call makes the log dispatch a
+durable *compensation*, which any process with the tool can run. What a step does depends on the call's state:
+
+    Running            abort it
+    Committed          a success is final, so open a separate *undo call* and abort that, to get a compensation
+    Compensating       it is aborted: wait for the compensation
+    Escalated          the compensation was handed to an operator: retry it if that may help
+    Kept               an operator chose to keep the effect: report a `Blocker`, the reason why a call is not undone
+    Failed, Cancelled  it failed or never started: normally there is nothing to undo
+"""
+
+import asyncio
+import math
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, has_no_effect, to_call_ref
+from epochfence.calls.cancellation import abort_call
+from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.resource_conflicts import ResourceConflicts
+from epochfence.calls.rollback.nested_failures import is_failure
+from epochfence.calls.rollback.plan_loader import PlanLoader
+from epochfence.calls.rollback.plan_types import UNORDERED, CallListing, LoadedCall, MissingCall, ScopeKind, UndoStep
+from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
+from epochfence.calls.rollback.undo_announcer import UndoAnnouncer
+from epochfence.calls.rollback.undo_markers import mark_undo_opened
+from epochfence.calls.rollback.undo_progress import PICKUP_TIMEOUT_S, fetch_undo_lease, wait_for_pickup, wait_for_undo
+from epochfence.calls.rollback.undo_requests import (
+    ReusedIdError,
+    cancel_dummy_call,
+    escalate_undo,
+    open_dummy_call,
+    retry_escalated_undo,
+)
+from epochfence.calls.rollback.undo_targets import SuccessfulCall, build_undo_call
+from epochfence.calls.rollback.wait_limits import RollbackParent
+from epochfence.clients.call_state import CallHistory
+from epochfence.clients.cluster_retries import retry
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Running
+from epochfence.protocol.conventions.failed_undos import has_no_undo
+from epochfence.protocol.conventions.relations import to_undo_id
+
+_ANNOUNCE_BATCH_SIZE = 32
+
+
+class UndoContext(NamedTuple):
+    """What all rollbacks of one agent in this process share."""
+
+    call_log: CallLog
+    agent: str  # the prefix of its tool names
+    open_calls: OpenCalls
+    has_tool: Callable[[str], bool]
+    conflicts: ResourceConflicts
+    targets_by_undo_id: dict[str, SuccessfulCall]  # a cache for the compensations that this process is waiting for
+
+
+class StepExecutor:
+    """Executes the steps that `loader` has planned.
+
+    If they are the nested calls of a `parent`, an undo may need a resource that the parent has locked. `wait_limits_s`
+    has a timeout, by call_id, for each undo that could deadlock in this way.
+    """
+
+    def __init__(
+        self,
+        context: UndoContext,
+        loader: PlanLoader,
+        parent: RollbackParent | None = None,
+        wait_limits_s: Mapping[str, float] | None = None,
+        *,
+        wait: bool = True,
+        retry_escalated: bool = True,
+    ) -> None:
+        self._context = context
+        self._call_log = context.call_log
+        self._loader = loader
+        self._parent = parent
+        self._wait_limits_s = wait_limits_s or {}
+        self._wait = wait
+        self._retry_escalated = retry_escalated
+        self._announcer = UndoAnnouncer(context.call_log, context.agent, loader.inputs.holds)
+        self._unavailable_tools: set[str] = set()
+        self._blocked_parents: set[str | None] = set()
+        """Parents with a nested call that was not undone, by the id of their list (*ledger*) of nested calls."""
+
+    async def execute_all(self, steps: Sequence[UndoStep]) -> list[tuple[UndoStep, UndoResult]]:
+        step_results = []
+        for index, step in enumerate(steps):
+            if index % _ANNOUNCE_BATCH_SIZE == 0:
+                await retry(partial(self._announcer.announce_batch, steps[index : index + _ANNOUNCE_BATCH_SIZE]))
+            result = await retry(partial(self.execute, step))
+            if result is None:
+                continue
+            step_results.append((step, result))
+            if is_failure(result):
+                self._blocked_parents.add(step.parent_ledger_id)
+        return step_results
+
+    async def execute(self, step: UndoStep) -> UndoResult | None:
+        """Undo one call, and return its entry for the report:
+
+        - None if the call never had an effect, so the report omits it;
+        - a result with a blocker if the call cannot be undone;
+        - a result without one if it is undone, or if its undo is stored and is not awaited any longer.
+        """
+        if step.loaded is None or step.blocker is not None:  # an expired call cannot be loaded
+            return UndoResult(step.call_id, step.tool, step.blocker)
+        call_id = step.call_id
+        for tracked_id in (call_id, to_undo_id(call_id)):
+            self._context.open_calls.follow(tracked_id)  # so that background recovery does not time it out
+        try:
+            return await self._abort_and_undo(step, step.loaded)
+        finally:
+            self._context.targets_by_undo_id.pop(to_undo_id(call_id), None)
+            for tracked_id in (call_id, to_undo_id(call_id)):
+                self._context.open_calls.unfollow(tracked_id)
+
+    async def _abort_and_undo(self, step: UndoStep, planned: LoadedCall) -> UndoResult | None:
+        """Act on the call's current state, which may differ from `planned` because the earlier steps took time."""
+        call_id = step.call_id
+        tool = planned.call.tool
+        current = await self._refresh_call(planned)
+        if current is MissingCall.EXPIRED:
+            return UndoResult(call_id, tool, Blocker(NotUndoneReason.EXPIRED))
+        if current is MissingCall.NO_EFFECT:
+            was_undone_meanwhile = isinstance(planned.state, Committed | Compensating | Escalated)
+            return UndoResult(call_id, tool) if was_undone_meanwhile else None
+        if current.is_suspended:
+            return None  # the tool only asked for user input
+
+        # The abort races the tool's result, so the call can still turn out to have succeeded or failed.
+        state = await abort_call(self._call_log, current.state, current.call)
+        if isinstance(state, Compensating | Escalated):  # record the abort, in case the call expires before a restart
+            await self._loader.pointers.record_aborted(call_id, step.parent_ledger_id)
+        if isinstance(state, Failed | Cancelled) and has_no_effect(state):
+            return None
+        assert not isinstance(state, Cancelled)
+        blocker = await self._undo_and_wait(step._replace(loaded=LoadedCall(state, current.call)))
+        return UndoResult(call_id, tool, blocker)
+
+    async def _refresh_call(self, loaded: LoadedCall) -> LoadedCall | MissingCall:
+        if isinstance(loaded.state, Committed) and self._call_log.is_within_retention(loaded.call.occurred_at_ms):
+            return loaded
+        return await self._loader.read_call(CallListing(loaded.call.call_id))
+
+    async def _undo_and_wait(self, step: UndoStep) -> Blocker | None:
+        """Start the undo, and return its blocker, if any. The first case that applies decides how long to wait:
+
+        `wait` is False              not at all
+        the wait could deadlock      up to its limit, after which the undo continues in the background
+        this process lacks the tool  up to PICKUP_TIMEOUT_S for another process to start it, and then as below
+        otherwise                    until the call is undone or blocked
+        """
+        assert step.loaded is not None
+        loaded = step.loaded
+        if isinstance(loaded.state, Committed) and has_no_undo(loaded.call):
+            return Blocker(NotUndoneReason.NO_UNDO)
+        limit_s = self._wait_limits_s.get(loaded.call.call_id, math.inf)
+        could_deadlock = limit_s < math.inf
+        if could_deadlock:
+            # The next undo may start before this one ends, which an audit must not report as a wrong order.
+            step = step._replace(order_group=UNORDERED)
+        with CallHistory(self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False) as history:
+            try:
+                undo_state = await self._ensure_compensation(step, history)
+            except ReusedIdError:
+                return Blocker(NotUndoneReason.UNDO_ID_IN_USE)
+
+            if not self._wait:
+                return None
+            if could_deadlock:
+                until_s = asyncio.get_running_loop().time() + limit_s
+                states = self._call_log.watch_states(undo_state.call_id, until_s)
+                return await wait_for_undo(self._call_log, states, loaded.call)
+            tool = loaded.call.tool
+            if not self._context.has_tool(tool) and not await self._wait_for_other_process(undo_state, tool):
+                self._context.open_calls.missing_tools.add(tool)
+                await escalate_undo(self._call_log, undo_state.call_id)
+                return Blocker(NotUndoneReason.NO_PROCESS_HAS_TOOL)
+            if isinstance(loaded.state, Committed) and isinstance(undo_state, Compensating):
+                # `history` already follows the undo call, which saves a query.
+                return await wait_for_undo(self._call_log, self._call_log.watch_changes(history), loaded.call)
+        return await wait_for_undo(self._call_log, self._call_log.watch_states(undo_state.call_id), loaded.call)
+
+    async def _wait_for_other_process(self, undo_state: CallState, tool: str) -> bool:
+        """Return whether another process starts this compensation in time. A plan times out only once per tool."""
+        timeout_s = 0 if tool in self._unavailable_tools else PICKUP_TIMEOUT_S
+        if await wait_for_pickup(self._call_log, undo_state, timeout_s):
+            return True
+        self._unavailable_tools.add(tool)
+        return False
+
+    async def _ensure_compensation(self, step: UndoStep, history: CallHistory) -> CallState:
+        """Return the state of the call that has the compensation: the aborted call itself, or a success's undo call."""
+        assert step.loaded is not None
+        state: CallState = step.loaded.state
+        if isinstance(state, Committed):
+            state = await self._open_undo(step, state, history)
+        if isinstance(state, Escalated) and await self._should_retry_undo(step.loaded, state):
+            await retry_escalated_undo(self._call_log, state)
+        return state
+
+    async def _open_undo(self, step: UndoStep, success: Committed, history: CallHistory) -> CallState:
+        """Open and cancel the undo call. Its id derives from the call's, so all retries and processes share it."""
+        assert step.loaded is not None
+        call_log, call = self._call_log, step.loaded.call
+        await self._announcer.ensure_announced(call)
+        undo = build_undo_call(call, success, step.order)
+        is_leaf = self._is_proven_leaf(step.loaded)
+        self._context.targets_by_undo_id[undo.call_id] = SuccessfulCall(
+            success, call, may_have_nested_calls=not is_leaf
+        )
+        state = await open_dummy_call(call_log, undo, history)
+        if not isinstance(state, Running | Cancelled) and not await call_log.is_undo_of(state, success):
+            raise ReusedIdError(undo.call_id)
+        if not call_log.info.expires_by_time:
+            return await cancel_dummy_call(call_log, state, history)
+        # The undo call will expire. Without a longer-lived marker, a later rollback could undo the success again.
+        state, _ = await asyncio.gather(
+            cancel_dummy_call(call_log, state, history), mark_undo_opened(call_log, to_call_ref(success))
+        )
+        return state
+
+    def _is_proven_leaf(self, loaded: LoadedCall) -> bool:
+        """Whether planning found no nested calls and barred new ones. The plan for a single call bars none."""
+        is_list_final = self._call_log.info.has_ledgers and self._loader.scope.kind is not ScopeKind.ONE_CALL
+        return is_list_final and self._loader.inputs.nested_calls.get(loaded.nested_ledger_id) == []
+
+    async def _should_retry_undo(self, loaded: LoadedCall, undo: Escalated) -> bool:
+        """Whether to retry an escalated undo. Each failure can alert an operator, so only if the cause may be gone."""
+        if isinstance(undo, Kept) or not self._retry_escalated or not self._context.has_tool(loaded.call.tool):
+            return False
+        lease = await fetch_undo_lease(self._call_log, undo)
+        if lease is None:  # no process has ever started the undo, but this one has the tool
+            return not has_no_undo(loaded.call)
+        if lease.refusal_reason is None:  # the undo function failed, and nothing here changes that
+            return False
+        # The undo was refused as unsafe. Retry unless a nested call still remains, or a later write is in the way.
+        if loaded.nested_ledger_id in self._blocked_parents:
+            return False
+        if not loaded.locks_resources:
+            return True
+        to_undo = []
+        if self._parent is not None and loaded.call.call_id in self._wait_limits_s:
+            to_undo = [self._parent.ref.call_id, *self._wait_limits_s]  # the undo will wait for these
+        return not await self._context.conflicts.has_undo_conflict(to_call_ref(loaded.state), to_undo)
