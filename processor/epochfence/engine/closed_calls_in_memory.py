@@ -103,7 +103,7 @@ class _SlotIndex:
 
 
 class MemoryTable:
-    """An in-memory ClosedStore.
+    """An in-memory TransactionalCallStore.
 
     Every allocated slot is in exactly one expiry queue: `_slots_by_period`, `_expiring_soon` or `_expiring_now`. A slot
     is not moved when its call closes again or its ledger is extended, so it may come up early and be rescheduled.

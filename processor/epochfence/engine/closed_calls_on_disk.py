@@ -42,8 +42,8 @@ class KeyValueStore(Protocol):
         """Delete the keys in [start, end)."""
 
 
-class ClosedStore(ClosedCallStore, Protocol):
-    """Transactional storage for a partition's closed calls: a MemoryTable or a TableStore. Not thread-safe."""
+class TransactionalCallStore(ClosedCallStore, Protocol):
+    """Adds writes to the read-only ClosedCallStore of one partition. In memory or on disk. Not thread-safe."""
 
     @property
     def closed_count(self) -> int:
@@ -65,8 +65,8 @@ class ClosedStore(ClosedCallStore, Protocol):
         """Drop the staged changes."""
 
 
-class TableStore(ClosedStore, Protocol):
-    """A persistent store, which also holds the open calls: a StoredTable or a FileTable."""
+class TableStore(TransactionalCallStore, Protocol):
+    """Adds the open calls and the checkpoint (the log position reached), so that a restart can resume from disk."""
 
     def read_checkpoint(self) -> Checkpoint | None:
         """Return the checkpoint that the store has reached, if any. Raises DecodeError."""
@@ -103,10 +103,10 @@ class StoredTable:
         self._state_key = self._prefix + b"s"
         self._staged: list[KeyValueRow] = []
         # What `get_record` saw in this transaction: calls included in `closed_count`, `l` marks and ledgers' `t` keys.
-        self._counted_ids: set[str] = set()
-        self._marked_lingering: set[bytes] = set()
+        self._was_closed_ids: set[str] = set()
+        self._lingering_keys: set[bytes] = set()
         self._ledger_expiry_keys: dict[bytes, bytes] = {}
-        self._oldest_ms = 0
+        self._scan_from_ms = 0
         """A lower bound on all closing times, where expiry scans start."""
         state = store.get(self._state_key)
         self._closed_count = 0 if state is None else int.from_bytes(state[:8], "big")
@@ -178,17 +178,17 @@ class StoredTable:
             key = call_id.encode()
             self._ledger_expiry_keys[key] = self._expiry_prefix + _encode_sortable_time(record.closed_at_ms or 0) + key
             return record
-        self._counted_ids.add(call_id)
+        self._was_closed_ids.add(call_id)
         if has_lingering_effect(record):
-            self._marked_lingering.add(call_id.encode())
+            self._lingering_keys.add(call_id.encode())
         return record
 
     def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
         """Return (closed_at_ms, call_id) pairs, oldest first, and stage the deletion of their index entries."""
         expired: list[tuple[int, str]] = []
-        if before_ms <= self._oldest_ms:
+        if before_ms <= self._scan_from_ms:
             return expired
-        start, prefix_len = self._expiry_prefix + _encode_sortable_time(self._oldest_ms), len(self._expiry_prefix)
+        start, prefix_len = self._expiry_prefix + _encode_sortable_time(self._scan_from_ms), len(self._expiry_prefix)
         oldest_ms = before_ms
         for key, _ in self._store.scan(start, _get_prefix_end(self._expiry_prefix)):
             closed_at_ms = int.from_bytes(key[prefix_len : prefix_len + 8], "big")
@@ -197,11 +197,11 @@ class StoredTable:
                 break
             expired.append((closed_at_ms, key[prefix_len + 8 :].decode()))
             self._staged.append((key, None))
-        self._oldest_ms = oldest_ms
+        self._scan_from_ms = oldest_ms
         return expired
 
     def stage(self, table_changes: TableChanges, rows: list[KeyValueRow]) -> None:
-        for record, (key, value) in zip(table_changes.changed.values(), rows[1:], strict=False):
+        for record, (key, value) in zip(table_changes.changed.values(), rows[1:], strict=False):  # skip the tombstone
             assert value is not None
             if key in self._ledger_expiry_keys:
                 # Delete the ledger's old index entry now, as it may not expire for years.
@@ -209,11 +209,11 @@ class StoredTable:
             self._stage_record(record, key, value)
             if not is_ledger_key(record.call_id):
                 # +1 if the call has just closed, -1 if it was reopened, otherwise 0.
-                self._closed_delta += (record.closed_at_ms is not None) - (record.call_id in self._counted_ids)
+                self._closed_delta += (record.closed_at_ms is not None) - (record.call_id in self._was_closed_ids)
         for call_id in table_changes.expired:
             self._stage_delete(call_id.encode())
-            self._closed_delta -= call_id in self._counted_ids
-        self._stage_state(self._closed_count + self._closed_delta, rows[-1][1] or b"")
+            self._closed_delta -= call_id in self._was_closed_ids
+        self._stage_state(self._closed_count + self._closed_delta, rows[-1][1] or b"")  # the encoded checkpoint
 
     def _stage_record(self, record: CallRecord, key: bytes, value: bytes) -> None:
         if record.closed_at_ms is None:
@@ -221,16 +221,16 @@ class StoredTable:
         else:
             expiry_key = self._expiry_prefix + _encode_sortable_time(record.closed_at_ms) + key
             self._staged += ((self._open_prefix + key, None), (self._closed_prefix + key, value), (expiry_key, b""))
-            # A ledger postpones its expiry with a closing time in the future, and the last scan may have stopped there.
-            self._oldest_ms = min(self._oldest_ms, record.closed_at_ms)
+            # The scan start can lie in the future, at a ledger with extended retention. Do not skip this record.
+            self._scan_from_ms = min(self._scan_from_ms, record.closed_at_ms)
         if record.closed_at_ms is not None and has_lingering_effect(record):
             self._staged.append((self._lingering_prefix + key, b""))
-        elif key in self._marked_lingering:
+        elif key in self._lingering_keys:
             self._staged.append((self._lingering_prefix + key, None))
 
     def _stage_delete(self, key: bytes) -> None:
         self._staged += ((self._open_prefix + key, None), (self._closed_prefix + key, None))
-        if key in self._marked_lingering:
+        if key in self._lingering_keys:
             self._staged.append((self._lingering_prefix + key, None))
 
     def _stage_state(self, closed_count: int, checkpoint: bytes) -> None:
@@ -243,11 +243,11 @@ class StoredTable:
 
     def abort(self) -> None:
         self._staged = []
-        self._oldest_ms = 0  # the scanned index entries were not deleted after all
+        self._scan_from_ms = 0  # the scanned index entries were not deleted after all
         self._reset_transaction()
 
     def _reset_transaction(self) -> None:
-        self._counted_ids, self._marked_lingering, self._ledger_expiry_keys = set(), set(), {}
+        self._was_closed_ids, self._lingering_keys, self._ledger_expiry_keys = set(), set(), {}
         self._closed_delta = 0
 
     def _flush(self) -> None:
@@ -256,7 +256,7 @@ class StoredTable:
             self._store.write(staged)
 
 
-def write_to_store(table: ClosedStore, table_changes: TableChanges, checkpoint: Checkpoint) -> None:
+def write_to_store(table: TransactionalCallStore, table_changes: TableChanges, checkpoint: Checkpoint) -> None:
     """Stage and commit changes that the log already contains. Used by recovery."""
     table.stage(table_changes, list(iter_table_rows(to_changed_calls(table_changes), checkpoint)))
     table.commit()

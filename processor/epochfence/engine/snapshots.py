@@ -1,7 +1,8 @@
 """Writes a partition's snapshots, which let a new client find the unfinished calls without reading the whole log.
 
 A snapshot is a Kafka header on a decision. It has an entry for each unfinished call, with the sequence numbers (`seq`)
-of that call's decisions, its *marks*: `[7, 9]` for a booking that opened and timed out.
+of that call's decisions, its *marks*: `[7, 9]` for a booking that opened and timed out. A failed undo that needs
+an operator has a negated seq. In a long streak of those, some are only counted, in the entry's `omitted`.
 
 The processor keeps these entries in memory. After a restart or an aborted transaction, it knows which calls are
 unfinished, but must restore their marks from the log. That can be slow, so the partition keeps deciding meanwhile:
@@ -38,7 +39,7 @@ _ENTRIES_PER_INTERVAL = 50
 _CLOCK_SKEW_MS = 600_000
 
 
-class PartialEntry(NamedTuple):
+class CallToRestore(NamedTuple):
     """A call whose earlier marks must still be restored. `entry` collects the new ones meanwhile."""
 
     call_id: str
@@ -48,7 +49,7 @@ class PartialEntry(NamedTuple):
 
 EntriesByIncarnation = dict[int, SnapshotEntry]
 """Keyed by the offset of the event that opened the call, because a call_id can be reused."""
-StartRestore = Callable[[list[PartialEntry], int], Future[EntriesByIncarnation]]
+StartRestore = Callable[[list[CallToRestore], int], Future[EntriesByIncarnation]]
 """Starts `read_entries` in the background for the given calls, up to the given seq."""
 
 
@@ -61,14 +62,14 @@ class SnapshotWriter:
         self._interval = interval
         self._interval_start_seq = 0
         self._interval_bytes = 0
-        self._partial_entries: list[PartialEntry] = []
+        self._calls_to_restore: list[CallToRestore] = []
         self._restore_until_seq = 0
         self._restore_future: Future[EntriesByIncarnation] | None = None
 
     def reset(self, seq: int, unfinished: Iterable[CallRecord]) -> None:
         """Reset the index to the committed state after decision `seq`."""
         self.index.entries = {}
-        self._partial_entries = []
+        self._calls_to_restore = []
         self._restore_until_seq = seq
         self._restore_future = None
         self._interval_start_seq = 0
@@ -77,10 +78,10 @@ class SnapshotWriter:
             if record.call_seq == 1:  # the call has only one decision, so its marks are complete
                 entry.add(record.seq)
             else:
-                self._partial_entries.append(PartialEntry(record.call_id, record.opened_at_ms, entry))
+                self._calls_to_restore.append(CallToRestore(record.call_id, record.opened_at_ms, entry))
         is_snapshot_due_soon = seq >= self._interval  # otherwise `_finish_restore` starts the restore on demand
-        if self._partial_entries and is_snapshot_due_soon:
-            self._restore_future = self._start_restore(self._partial_entries, seq)
+        if self._calls_to_restore and is_snapshot_due_soon:
+            self._restore_future = self._start_restore(self._calls_to_restore, seq)
 
     def build_header_if_due(self, checkpoint: Checkpoint, transaction_bytes: int, available_bytes: int) -> bytes | None:
         """Return a snapshot header for the last decision, if one is due and fits."""
@@ -90,7 +91,7 @@ class SnapshotWriter:
         progress = checkpoint.seq - self._interval_start_seq + self._interval_bytes // 1024
         if progress < interval or available_bytes < MAX_HEADER_BYTES:
             return None
-        if self._partial_entries and not self._finish_restore(checkpoint.seq):
+        if self._calls_to_restore and not self._finish_restore(checkpoint.seq):
             return None
         self._begin_interval(checkpoint.seq)
         while True:
@@ -106,7 +107,7 @@ class SnapshotWriter:
     def _finish_restore(self, seq: int) -> bool:
         """Merge the restored marks into the index. Return False if the restore is running or must be retried."""
         if self._restore_future is None:
-            self._restore_future = self._start_restore(self._partial_entries, self._restore_until_seq)
+            self._restore_future = self._start_restore(self._calls_to_restore, self._restore_until_seq)
         if not self._restore_future.done():
             return False
         future = self._restore_future
@@ -116,31 +117,31 @@ class SnapshotWriter:
             self._begin_interval(seq)
             return False
         entries = self.index.entries
-        for call_id, _, later in self._partial_entries:
-            if entries.get(call_id) is later:  # the call is still unfinished
-                entries[call_id] = _merge_entries(future.result()[later.incarnation], later)
+        for call_id, _, since_reset in self._calls_to_restore:
+            if entries.get(call_id) is since_reset:  # the call is still unfinished
+                entries[call_id] = _merge_entries(future.result()[since_reset.incarnation], since_reset)
         # Drop calls whose decisions were all deleted: a full scan would not find them either.
         readable = [item for item in entries.items() if item[1].marks]
         self.index.entries = dict(sorted(readable, key=lambda item: item[1].first_seq))
-        self._partial_entries = []
+        self._calls_to_restore = []
         return True
 
 
-def _merge_entries(earlier: SnapshotEntry, later: SnapshotEntry) -> SnapshotEntry:
-    for mark in later.marks:
+def _merge_entries(earlier: SnapshotEntry, since_reset: SnapshotEntry) -> SnapshotEntry:
+    for mark in since_reset.marks:
         earlier.add(mark)
-    earlier.omitted += later.omitted
+    earlier.omitted += since_reset.omitted
     return earlier
 
 
 def read_entries(
-    history: PartitionHistory, topic: str, decoder: OutputDecoder, partial_entries: list[PartialEntry], until_seq: int
+    history: PartitionHistory, topic: str, decoder: OutputDecoder, calls: list[CallToRestore], until_seq: int
 ) -> EntriesByIncarnation:
     """Read the snapshot entries of these calls as of decision `until_seq`."""
     earliest, end = history.bounds(topic)
 
-    def read_decisions(calls: list[PartialEntry], start: int) -> Iterator[Decision]:
-        keys = {call.call_id.encode() for call in calls}
+    def read_decisions(subset: list[CallToRestore], start: int) -> Iterator[Decision]:
+        keys = {call.call_id.encode() for call in subset}
         for record in SealedRange(history, topic, decoder, Bounds(start, end)):
             if record.key in keys and (decision := decoder.decode_decision(record.value)).seq <= until_seq:
                 yield decision
@@ -150,11 +151,12 @@ def read_entries(
     newest = find_newest_snapshot(history, topic, decoder, Bounds(earliest, end))
     if newest is not None and newest.snapshot.seq <= until_seq:
         lists_all_calls = newest.snapshot.read_from_seq == newest.snapshot.seq  # lower if some calls did not fit
-        restored = _make_empty_entries(partial_entries) if lists_all_calls else {}
+        # A call that is absent from a complete snapshot became unfinished after it, so it starts with no marks.
+        restored = _make_empty_entries(calls) if lists_all_calls else {}
         restored |= {entry.incarnation: entry for entry in newest.snapshot.entries}
-        _add_marks(restored, read_decisions(partial_entries, newest.offset))
+        _add_marks(restored, read_decisions(calls, newest.offset))
     # 2. For calls that no snapshot covers, seek to the time when they were opened.
-    remaining = [call for call in partial_entries if call.entry.incarnation not in restored]
+    remaining = [call for call in calls if call.entry.incarnation not in restored]
     if remaining and isinstance(history, TimedHistory):
         since_ms = max(0, min(call.opened_at_ms for call in remaining) - _CLOCK_SKEW_MS)
         restored |= _make_empty_entries(remaining)
@@ -167,8 +169,8 @@ def read_entries(
     return restored
 
 
-def _make_empty_entries(partial_entries: list[PartialEntry]) -> EntriesByIncarnation:
-    entries = (call.entry for call in partial_entries)
+def _make_empty_entries(calls: list[CallToRestore]) -> EntriesByIncarnation:
+    entries = (call.entry for call in calls)
     return {entry.incarnation: SnapshotEntry(entry.tool, entry.incarnation, marks=[]) for entry in entries}
 
 
@@ -199,9 +201,7 @@ class BackgroundRestores:
         self._make_decoder = make_decoder
         self._stop_events: dict[int, threading.Event] = {}
 
-    def start(
-        self, partition: int, partial_entries: list[PartialEntry], until_seq: int
-    ) -> Future[EntriesByIncarnation]:
+    def start(self, partition: int, calls: list[CallToRestore], until_seq: int) -> Future[EntriesByIncarnation]:
         """Start a restore, cancelling the partition's previous one."""
         if partition in self._stop_events:
             self._stop_events[partition].set()
@@ -211,7 +211,7 @@ class BackgroundRestores:
         def run() -> None:
             try:
                 history = self._open_history(partition, stop.is_set)
-                future.set_result(read_entries(history, self._topic, self._make_decoder(), partial_entries, until_seq))
+                future.set_result(read_entries(history, self._topic, self._make_decoder(), calls, until_seq))
             except Exception as error:  # noqa: BLE001 - a missing snapshot must not stop the partition
                 future.set_exception(error.with_traceback(None))
 

@@ -6,10 +6,10 @@ input offsets and hash reached so far. After a crash, `decisions` may be at seq 
 `Recovery.run` then works as follows:
 
 1. `DecisionsTopic.scan_tail` finds the checkpoint to resume from, at seq 1000.
-2. The table is loaded, from its topic or from an optional copy on local disk (`_restore_from_store`).
+2. The table is loaded, from its topic or from an optional copy on local disk (`_restore_from_disk`).
 3. `_validate_and_restore` checks for lost records and recreated topics. Clients may have acted on a lost decision,
    so deciding its input again would be unsafe.
-4. `_restore_from_table` replays 901 to 1000, and returns the state and the table rows that the caller must write.
+4. `_advance_table` replays 901 to 1000, and returns the state and the table rows that the caller must write.
 
 Not every inconsistency is a loss. A delayed commit or abort request can leave a Kafka transaction *torn*, only partly
 visible. Readers ignore a transaction's decisions (a *run*) until a valid checkpoint *seals* them, so the inputs of a
@@ -125,7 +125,7 @@ class Recovery:
             table = self._table_topic.load(trust_records=self._trust_table)
             recovered = self._validate_and_restore(bounds, target, table)
         else:
-            recovered = self._restore_from_store(self._store, bounds, target)
+            recovered = self._restore_from_disk(self._store, bounds, target)
         logged_rules_version = 0 if last_sealed is None else last_sealed.rules_version
         recovered.state.partition.rules_version = max(logged_rules_version, self._parameters.rules_version)
         return recovered
@@ -137,11 +137,9 @@ class Recovery:
         self._decisions.require_no_lost_start(bounds)
         self._require_same_topics(target)
         self._require_inputs([position.next_offset for position in target.inputs])
-        return self._restore_from_table(table, target, bounds)
+        return self._advance_table(table, target, bounds)
 
-    # ---- restoring from a local store --------------------------------------------------------------------------------
-
-    def _restore_from_store(self, store: TableStore, bounds: Bounds, target: Checkpoint | None) -> RecoveryResult:
+    def _restore_from_disk(self, store: TableStore, bounds: Bounds, target: Checkpoint | None) -> RecoveryResult:
         """Restore with the table's copy on local disk, which saves reading most of `epoch-table`.
 
         The copy is used only if `epoch-table` needs no replay. If it is too old or invalid, it is refilled.
@@ -151,6 +149,7 @@ class Recovery:
         table = self._table_topic.load_from_store(store, target)
         if table is not None:
             try:
+                # Only the disk copy can be behind here, so `epoch-table` needs no rewrite.
                 return RecoveryResult(self._validate_and_restore(bounds, target, table).state, rewrite=None)
             except GapError:
                 raise  # not a fault of the store
@@ -168,8 +167,6 @@ class Recovery:
         state.partition.attach_closed_store(store)
         state.store = store
         return recovered
-
-    # ---- restoring from epoch-table ----------------------------------------------------------------------------------
 
     def _restore_empty(self, bounds: Bounds, table: LoadedTable) -> RecoveryResult:
         """Restore a partition without sealed decisions, discarding any table rows from a torn first transaction."""
@@ -192,7 +189,7 @@ class Recovery:
             name, topic_id = self._decisions_topic, self._topic_metadata.decisions_topic_id
             is_same_topic = table_checkpoint.topic_ids(name)[name] == topic_id
         has_prior_state = table_checkpoint is not None or has_records or max_offset > 0
-        may_be_torn = self._may_be_torn()
+        may_be_torn = self._can_assume_no_loss()
         if bounds.earliest == 0 and is_same_topic and (may_be_torn or not has_prior_state):
             return
         table_end = f"seq {table_checkpoint.seq}" if table_checkpoint is not None else "an unknown seq"
@@ -201,20 +198,26 @@ class Recovery:
             f"{max_offset}: decisions were lost, or the topic was created again"
         )
 
-    def _may_be_torn(self) -> bool:
-        """Whether a torn transaction, rather than a loss, may explain a table or offsets ahead of `decisions`.
+    def _can_assume_no_loss(self) -> bool:
+        """Whether a table or offsets ahead of `decisions` can be put down to a torn transaction rather than a loss.
 
-        With a group seq, `_require_no_lost_tail` has already checked for a loss. Without one, assume a loss unless
+        With a group seq, `_require_no_lost_tail` has already ruled out a loss. Without one, assume a loss unless
         part of the torn transaction is visible.
         """
         return self._has_torn_tail or self._group_seq is not None
 
-    def _restore_from_table(self, table: LoadedTable, target: Checkpoint, bounds: Bounds) -> RecoveryResult:
-        """Bring the table to `target`. Without a sealed checkpoint, its records are of unknown age, so rebuild it."""
+    def _advance_table(self, table: LoadedTable, target: Checkpoint, bounds: Bounds) -> RecoveryResult:
+        """Bring the table to `target`, depending on the table's own checkpoint.
+
+        - Equal to `target`: use the table as it is.
+        - Behind: replay the decisions in between.
+        - Ahead: rebuild the table if a torn transaction explains that. Otherwise decisions were lost.
+        - Missing, or not in `decisions`: rebuild the table, since there is no known point to replay from.
+        """
         table_checkpoint = table.checkpoint
         if table_checkpoint == target and self._trust_table:
             return RecoveryResult(self._build_state(target, table), rewrite=None)
-        if table_checkpoint is not None and table_checkpoint.seq > target.seq and not self._may_be_torn():
+        if table_checkpoint is not None and table_checkpoint.seq > target.seq and not self._can_assume_no_loss():
             raise self._decisions.build_error(
                 f"epoch-table ends at seq {table_checkpoint.seq}, and the last decision has seq {target.seq}, before "
                 f"offset {bounds.high_watermark}: decisions were lost"

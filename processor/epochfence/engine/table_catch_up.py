@@ -61,7 +61,7 @@ class TableReplayer:
         self._decisions_topic = topic_metadata.decisions_topic
         self._output_decoder = output_decoder
         self._state = state
-        state.partition.attach_closed_store(state.store)
+        state.partition.attach_closed_store(state.store)  # the store of finished calls
         ends = [position.next_offset for position in target.inputs]
         bounds = [Bounds(*pair) for pair in zip(state.next_offsets, ends, strict=True)]
         inputs = InputCursors(history, topic_metadata.input_topics, bounds)
@@ -76,26 +76,26 @@ class TableReplayer:
         return touched
 
     def _replay_transaction(self, records: Sequence[LoggedDecision]) -> set[str]:
-        partition, last = self._state.partition, records[-1].decision
+        call_table, last = self._state.partition, records[-1].decision
         assert last is not None
         checkpoint = last.checkpoint
         assert checkpoint is not None
         parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
-        if partition.seq == 0:
+        if call_table.seq == 0:
             # No earlier checkpoint exists, so the first transaction uses the parameters in its own.
-            partition.parameters = parameters
+            call_table.parameters = parameters
         for record in records:
             assert record.decision is not None
             self._replay_decision(record.decision, checkpoint)
             self._state.chain.add_decision(self._output_decoder.extract_chain_bytes(record.value, record.decision))
         # A decision that was skipped for lack of its row may have advanced the stream time.
         if self._archive_end is not None:
-            partition.stream_time_ms = max(partition.stream_time_ms, checkpoint.stream_time_ms)
+            call_table.stream_time_ms = max(call_table.stream_time_ms, checkpoint.stream_time_ms)
         # The processor capped the stream time at its wall clock. The checkpoint stands in for that clock here.
-        table_changes = partition.end_transaction(checkpoint.stream_time_ms, parameters)
+        table_changes = call_table.end_transaction(checkpoint.stream_time_ms, parameters)
         head = self._state.chain.compute_next_head()
-        if partition.stream_time_ms != checkpoint.stream_time_ms:
-            reason = f"its stream time is {checkpoint.stream_time_ms}, the fold's is {partition.stream_time_ms}"
+        if call_table.stream_time_ms != checkpoint.stream_time_ms:
+            reason = f"its stream time is {checkpoint.stream_time_ms}, the fold's is {call_table.stream_time_ms}"
             raise self._divergence_error(last, reason)
         if head != checkpoint.chain:
             chain_name = "decisions" if head.decisions != checkpoint.chain.decisions else "inputs"
@@ -103,22 +103,22 @@ class TableReplayer:
         if self._state.next_offsets != [position.next_offset for position in checkpoint.inputs]:
             raise self._divergence_error(last, "its checkpoint states other offsets than its decisions name")
         write_to_store(self._state.store, table_changes, checkpoint)
-        partition.commit()
+        call_table.commit()
         self._state.chain.commit(head)
         return {*table_changes.changed, *table_changes.expired}
 
     def _replay_decision(self, logged: Decision, checkpoint: Checkpoint) -> None:
-        partition = self._state.partition
-        if logged.seq != partition.seq + 1:
-            raise self._divergence_error(logged, f"seq {partition.seq + 1} is missing before it")
+        call_table = self._state.partition
+        if logged.seq != call_table.seq + 1:
+            raise self._divergence_error(logged, f"seq {call_table.seq + 1} is missing before it")
         if logged.reason is Reason.REPAIRED:
             self._replay_repair(logged, checkpoint)
             return
         fold_input = self._read_input(logged)
         if self._archive_end is not None and self._restore_row_or_skip(logged, fold_input, self._archive_end):
-            partition.seq = logged.seq
+            call_table.seq = logged.seq  # skip it
         else:
-            self._require_equal(fold_input.replay(partition, logged), logged)
+            self._require_equal(fold_input.replay(call_table, logged), logged)
         record = fold_input.record
         self._state.chain.add_input(logged.input.topic.encode(), record.offset, record.key, record.value)
 
@@ -128,15 +128,15 @@ class TableReplayer:
         - A call from the archived part has expired since, so all of its decisions are skipped.
         - A ledger (a client's append-only list) may still be in use. Its next append holds enough to restore the row.
         """
-        partition, ledger_response = self._state.partition, parse_ledger_response(logged)
-        if ledger_response is None:  # a call, whose first decision creates its row
-            return logged.call_seq > 1 and partition.get_record(logged.call_id) is None
+        call_table, ledger_response = self._state.partition, parse_ledger_response(logged)
+        if ledger_response is None:  # a call: only its first decision (`call_seq` 1) can create its row
+            return logged.call_seq > 1 and call_table.get_record(logged.call_id) is None
         key, created_offset = to_table_key(logged.call_id), ledger_response.state.incarnation
-        if created_offset is None or created_offset >= archive_end or partition.get_record(key) is not None:
-            return False  # no row is missing
+        if created_offset is None or created_offset >= archive_end or call_table.get_record(key) is not None:
+            return False  # the ledger does not exist, is newer than the archive, or was already restored
         if ledger_response.body is None or fold_input.event is None:  # nothing was appended
             return True
-        partition.restore_ledger(reconstruct_ledger_record(ledger_response, fold_input.event, logged.input))
+        call_table.restore_ledger(reconstruct_ledger_record(ledger_response, fold_input.event, logged.input))
         return False
 
     def _replay_repair(self, logged: Decision, checkpoint: Checkpoint) -> None:

@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Final
 
 from epochfence.engine.closed_calls_in_memory import MemoryTable
-from epochfence.engine.closed_calls_on_disk import ClosedStore, TableStore
+from epochfence.engine.closed_calls_on_disk import TableStore, TransactionalCallStore
 from epochfence.engine.fused.reading import AvroReader
 from epochfence.engine.fused.rows import peek_closed_at_ms
 from epochfence.engine.hot_path import is_compiled
@@ -38,7 +38,7 @@ _MAX_REPLAY_DECISIONS: Final = 100_000
 class LoadedTable:
     checkpoint: Checkpoint | None
     open_records: dict[str, CallRecord]
-    store: ClosedStore
+    store: TransactionalCallStore
 
     def collect_records(self) -> dict[str, CallRecord]:
         """Return the open calls, plus the closed ones if they are in memory."""

@@ -22,7 +22,7 @@ from itertools import chain
 from typing import Final, NamedTuple
 
 from epochfence.engine.closed_calls_in_memory import MemoryTable
-from epochfence.engine.closed_calls_on_disk import ClosedStore
+from epochfence.engine.closed_calls_on_disk import TransactionalCallStore
 from epochfence.engine.fused.path import SUPPORTED_RULES_VERSIONS, DecisionCountKey, FusedPath
 from epochfence.engine.hot_path import is_compiled
 from epochfence.engine.merge import InputRecord, Merge
@@ -84,7 +84,7 @@ class TaskState:
     chain: RunningChain
     next_offsets: list[int]
     """For each input, in the order of INPUT_TOPICS, the first offset without a decision."""
-    store: ClosedStore = field(default_factory=MemoryTable)
+    store: TransactionalCallStore = field(default_factory=MemoryTable)
     """The closed (finished) calls, in memory (`MemoryTable`) or on disk. The open ones are in `partition`."""
 
     @property
@@ -119,7 +119,7 @@ class PartitionTask:
     ) -> None:
         self.partition_id = partition_id
         self.merge = Merge(state.next_offsets)
-        self.timeout_gate = TimeoutGate(self.merge, decoders[TIMEOUTS_INDEX])
+        self.timeout_gate = TimeoutGate(self.merge, decoders[TIMEOUTS_INDEX])  # keeps timeouts behind earlier results
         self._topic_metadata = topic_metadata
         self._parameters = parameters
         self._decoders = decoders
@@ -151,7 +151,7 @@ class PartitionTask:
         self._table_seq = state.partition.seq
         self._bytes_since_table = 0
         """The size of the decisions written after `_table_seq`, including aborted ones."""
-        self._seal_writes_table = False
+        self._should_write_table = False
         self._table_changes = TableChanges({}, [])
         """The calls that this transaction changed or expired. Set by `seal`."""
         self._changed_calls: list[ChangedCall] = []
@@ -272,7 +272,7 @@ class PartitionTask:
         call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
         decision = self._partition.decide(event, record.key, call_id, is_routed_correctly, source)
         self._fallback_count += 1
-        if self._snapshot_index is not None and (mark := to_snapshot_mark(decision)):
+        if self._snapshot_index is not None and (mark := to_snapshot_mark(decision)):  # 0 if nothing changed
             self._snapshot_index.record_decision(self._partition.calls[decision.call_id], mark)
         if is_sender_fault(decision):
             count_rejections(self._rejection_counts, classify_rejection(decision.reason, source.topic, event))
@@ -337,19 +337,19 @@ class PartitionTask:
             self._seal_decisions(now_ms, sink)  # sets `_new_checkpoint`
         has_new_decisions = self._new_checkpoint is not None
 
-        self._seal_writes_table = with_table or not isinstance(self._closed_store, MemoryTable)
+        self._should_write_table = with_table or not isinstance(self._closed_store, MemoryTable)
         checkpoint = self._new_checkpoint or self._committed_checkpoint
         is_table_stale = has_new_decisions or self.is_table_behind
-        # The store applies staged changes on commit. One on disk is staged below, because it reuses the encoded rows.
+        # A store in memory needs the changes even if the table is not written.
         if has_new_decisions and isinstance(self._closed_store, MemoryTable):
             self._closed_store.stage_changes(self._changed_calls)
-        if not self._seal_writes_table or not is_table_stale or checkpoint is None:
+        if not self._should_write_table or not is_table_stale or checkpoint is None:
             return 0
 
         changes = self._table_buffer.with_changes(self._changed_calls)
         rows: Iterable[KeyValueRow] = iter_table_rows(changes, checkpoint)
         if has_new_decisions and not isinstance(self._closed_store, MemoryTable):
-            rows = list(rows)
+            rows = list(rows)  # a store on disk gets the same encoded rows as the table
             self._closed_store.stage(self._table_changes, rows)
         for key, value in rows:
             sink.write_table_row(self.partition_id, key, value)
@@ -400,7 +400,7 @@ class PartitionTask:
 
     def on_commit(self) -> CommitResult:
         """Apply the sealed transaction once the log has committed it."""
-        if self._seal_writes_table:
+        if self._should_write_table:
             self._table_buffer.clear()
             self._table_seq, self._bytes_since_table = self.seq, 0
         elif self._new_checkpoint is not None:

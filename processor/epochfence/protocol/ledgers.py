@@ -85,9 +85,6 @@ class LedgerResponse(NamedTuple):
     body: bytes | None
 
 
-# ---- Requests --------------------------------------------------------------------------------------------------------
-
-
 def shorten_ledger_name(name: str) -> str:
     encoded = name.encode(errors="surrogatepass")
     # A short name that looks hashed is hashed too, so that two names never share a ledger.
@@ -132,22 +129,19 @@ def is_ledger_request(event: Event | None) -> bool:
 
 
 def _check_request(event: ToolCall, origin: Input, parameters: Parameters) -> LedgerVerdict | None:
-    expected_count, body = event.idempotency_key, event.arguments
-    if event.tool == APPEND:
+    action, body, expected_count, keep_ms = event.tool, event.arguments, event.idempotency_key, event.timeout_ms
+    if action == APPEND:
         is_count = expected_count.isascii() and expected_count.isdecimal() and len(expected_count) <= _MAX_COUNT_DIGITS
         is_well_formed = body is not None and (is_count or not expected_count)
     else:
-        is_well_formed = event.tool in (HEAD, CLOSE) and body is None and not expected_count
-    if not is_well_formed or not 0 <= event.timeout_ms <= MAX_KEEP_MS:
+        is_well_formed = action in (HEAD, CLOSE) and body is None and not expected_count
+    if not is_well_formed or not 0 <= keep_ms <= MAX_KEEP_MS:
         return LedgerVerdict.MALFORMED
     if body is not None and len(body) > parameters.max_body_bytes:
         return LedgerVerdict.OVERSIZED
     if origin.timestamp_ms - event.occurred_at_ms > parameters.retention_ms:
         return LedgerVerdict.EXPIRED
     return None
-
-
-# ---- Stored state ----------------------------------------------------------------------------------------------------
 
 
 def to_table_key(call_id: str) -> str:
@@ -162,7 +156,12 @@ def is_ledger_key(key: str) -> bool:
 def to_ledger_state(record: CallRecord | None) -> LedgerState:
     if record is None:
         return NO_LEDGER
-    return LedgerState(record.incarnation, record.live_epoch, record.settled_epoch is not None, record.commit_seq or 0)
+    return LedgerState(
+        incarnation=record.incarnation,
+        entry_count=record.live_epoch,
+        closed=record.settled_epoch is not None,
+        newest_seq=record.commit_seq or 0,
+    )
 
 
 def _build_record(
@@ -191,9 +190,6 @@ def _build_record(
     return record
 
 
-# ---- Transitions -----------------------------------------------------------------------------------------------------
-
-
 class LedgerStep(NamedTuple):
     """The result of a request. `record` is None if the request changes nothing."""
 
@@ -216,12 +212,12 @@ def fold_ledger(
     incarnation = origin.offset if ledger.incarnation is None else ledger.incarnation
     new_state: LedgerState | None = None
     if verdict is LedgerVerdict.APPENDED:
-        new_state = LedgerState(incarnation, ledger.entry_count + 1, False, seq)  # still open
+        new_state = LedgerState(incarnation, ledger.entry_count + 1, closed=False, newest_seq=seq)
         newest_digest = request_digest
     elif verdict is LedgerVerdict.CLOSED:
-        new_state = LedgerState(incarnation, ledger.entry_count, True, ledger.newest_seq)  # closed
+        new_state = LedgerState(incarnation, ledger.entry_count, closed=True, newest_seq=ledger.newest_seq)
     elif verdict is LedgerVerdict.READ and old_record is not None and event.timeout_ms > 0:
-        # Unchanged, but returning a record makes the caller extend the retention.
+        # A read with `keep_ms` changes nothing, but returning a record makes the caller extend the retention.
         new_state = ledger
     # The rejection only serves as a blank decision.
     decision = build_stateless_rejection(None, event.call_id, origin, seq, Reason.NONE, False, rules_version)
@@ -233,24 +229,22 @@ def fold_ledger(
 
 
 def _choose_verdict(ledger: LedgerState, event: ToolCall, is_duplicate: bool) -> LedgerVerdict:
-    if event.tool == HEAD:
+    action, expected_count = event.tool, event.idempotency_key
+    if action == HEAD:
         return LedgerVerdict.READ
-    if event.tool == CLOSE:
+    if action == CLOSE:
         return LedgerVerdict.CLOSED
     if is_duplicate:
         return LedgerVerdict.REPEATED
     if ledger.closed:
         return LedgerVerdict.ALREADY_CLOSED
-    if event.idempotency_key and int(event.idempotency_key) != ledger.entry_count:
+    if expected_count and int(expected_count) != ledger.entry_count:
         return LedgerVerdict.COUNT_MISMATCH
     return LedgerVerdict.APPENDED
 
 
 def _hash_request(event: ToolCall) -> bytes:
     return sha256(digest(event.event_id) + body_digest(event.arguments)).digest()
-
-
-# ---- Responses -------------------------------------------------------------------------------------------------------
 
 
 def _format_header(verdict: LedgerVerdict, ledger: LedgerState, previous_seq: int, parameters: Parameters) -> bytes:

@@ -8,7 +8,7 @@ Writing a batch of decisions to the log can fail, and the state must then be as 
 
 A call *closes* once it is cancelled, or committed with no undo pending. A record expires `retention_ms` after its
 `closed_at_ms`, in *stream time* (the highest broker timestamp decided so far), so that a replay expires the same ones.
-A ledger has a `closed_at_ms` from the start. Each write moves it to at least the request's `keep_ms` in the future.
+For a ledger, `closed_at_ms` only times expiry: each write moves it at least the request's `keep_ms` into the future.
 
 By default, all records are in `calls`. To save memory, the processor keeps the closed ones in a `ClosedCallStore`:
 
@@ -71,7 +71,7 @@ class Partition:
         """The seq of the last decision."""
         self.stream_time_ms = stream_time_ms
         self.calls: dict[str, CallRecord] = {}
-        """All records or, if a store is attached, only open calls and records changed in this transaction."""
+        """All calls and ledgers or, if a store is attached, only open calls and records changed in this transaction."""
 
         self._closed_store: ClosedCallStore | None = None
         self._expiry_queue: deque[tuple[int, str]] = deque()
@@ -87,9 +87,9 @@ class Partition:
         self._original_records: dict[str, CallRecord | None] = {}
         """The previous value of each changed record. None means that `abort` removes it from `calls`."""
         self._committed_state = _CommittedState(seq, stream_time_ms, parameters)
-        self._popped_ledgers: list[tuple[int, str]] = []
-        self._dequeued_entries: list[tuple[int, str]] = []
-        self._enqueued_count = 0
+        self._removed_from_heap: list[tuple[int, str]] = []
+        self._removed_from_queue: list[tuple[int, str]] = []
+        self._appended_to_queue_count = 0
 
     def load(self, records: Iterable[CallRecord]) -> None:
         """Replace the records with those of a restored state table."""
@@ -102,7 +102,7 @@ class Partition:
         """Keep closed calls only in `store` from now on. It must already contain the current ones."""
         self._closed_store = store
         self._ledger_expiry_heap = []
-        self._leave_closed_to_store(list(self.calls))
+        self._evict_closed_records(list(self.calls))
 
     def get_record(self, call_id: str) -> CallRecord | None:
         record = self.calls.get(call_id)
@@ -225,7 +225,7 @@ class Partition:
                 record.closed_at_ms = self.stream_time_ms
                 if self._closed_store is None:
                     self._expiry_queue.append((self.stream_time_ms, call_id))
-                    self._enqueued_count += 1
+                    self._appended_to_queue_count += 1
         self._extend_ledger_retention()
         expired = self._expire_records()
         if parameters is not None:
@@ -250,7 +250,7 @@ class Partition:
             self._expiry_queue.extendleft(reversed(self._closed_store.list_closed_before(cutoff_ms)))
         while self._expiry_queue and self._expiry_queue[0][0] < cutoff_ms:
             entry = self._expiry_queue.popleft()
-            self._dequeued_entries.append(entry)
+            self._removed_from_queue.append(entry)
             closed_at_ms, call_id = entry
             record = self.get_record(call_id)
             # Skip stale entries: a call that was reopened gets a new entry when it closes again.
@@ -276,9 +276,9 @@ class Partition:
                 heapq.heappush(self._ledger_expiry_heap, (record.closed_at_ms, key))
                 # If this transaction extended it, an abort must restore the earlier entry.
                 if key in self._keep_ms_by_ledger:
-                    self._popped_ledgers.append(entry)
+                    self._removed_from_heap.append(entry)
             else:
-                self._popped_ledgers.append(entry)
+                self._removed_from_heap.append(entry)
                 self._original_records.setdefault(key, self.calls.pop(key))
                 expired.append(key)
         return expired
@@ -295,25 +295,25 @@ class Partition:
             else:
                 self.calls[call_id] = record
         # Restore before trimming: an entry may have been both enqueued and dequeued in this transaction.
-        self._expiry_queue.extendleft(reversed(self._dequeued_entries))
-        for _ in range(self._enqueued_count):
+        self._expiry_queue.extendleft(reversed(self._removed_from_queue))
+        for _ in range(self._appended_to_queue_count):
             self._expiry_queue.pop()
-        for entry in self._popped_ledgers:
+        for entry in self._removed_from_heap:
             heapq.heappush(self._ledger_expiry_heap, entry)
         self.seq, self.stream_time_ms, self.parameters = self._committed_state
         self._reset_transaction()
 
     def _reset_transaction(self) -> None:
         if self._closed_store is not None:
-            self._leave_closed_to_store(self._original_records)
+            self._evict_closed_records(self._original_records)
         self._original_records = {}
         self._max_timestamp_ms = None
-        self._dequeued_entries = []
-        self._enqueued_count = 0
-        if self._keep_ms_by_ledger or self._popped_ledgers:
-            self._keep_ms_by_ledger, self._popped_ledgers = {}, []
+        self._removed_from_queue = []
+        self._appended_to_queue_count = 0
+        if self._keep_ms_by_ledger or self._removed_from_heap:
+            self._keep_ms_by_ledger, self._removed_from_heap = {}, []
 
-    def _leave_closed_to_store(self, call_ids: Iterable[str]) -> None:
+    def _evict_closed_records(self, call_ids: Iterable[str]) -> None:
         for call_id in call_ids:
             record = self.calls.get(call_id)
             if record is not None and record.closed_at_ms is not None:

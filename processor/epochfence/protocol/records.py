@@ -26,7 +26,7 @@ MAX_REMEMBERED_ORPHANS: Final = 32
 
 
 class RememberedOrphan(NamedTuple):
-    """Deduplicates an orphan that was already flagged, by the SHA-256 of its execution_id."""
+    """Recognizes a redelivered orphan by the SHA-256 of its execution_id."""
 
     execution_digest: bytes
     outcome: Outcome
@@ -58,8 +58,8 @@ class CallRecord:
     tool: str
     arguments: bytes | None
     idempotency_key: str
-    policy: Policy
-    orphans: Orphans
+    policy: Policy  # after a timeout: undo or retry
+    orphans: Orphans  # the policy for orphans: undo or only report
     timeout_ms: int
     max_epochs: int
     runner: str
@@ -67,16 +67,16 @@ class CallRecord:
     suspected: bool
     """An orphan arrived while the call was INFLIGHT, so a later FAILURE does not prove that there is no effect."""
     evidence: bytes | None
-    """The newest payload that reported an effect. It is passed to the compensator."""
-    unsettled: bool
+    """The newest result payload that shows an effect, such as a booking id. It is passed to the undo."""
+    unsettled: bool  # an orphan's automatic undo has not succeeded yet
     orphan_epoch: int | None  # the live epoch when the newest orphan arrived
     remembered_orphans: tuple[RememberedOrphan, ...]
 
     key_number: int
     """The generation of `compensation_key`, or 0 before the first compensation."""
-    key_first_epoch: int | None
+    key_first_epoch: int | None  # the first epoch that used the current `compensation_key`
     first_ok_execution: bytes | None  # the hashed execution_id of the first successful undo under the current key
-    settled_epoch: int | None  # the newest clean-up that has settled
+    settled_epoch: int | None  # the epoch of the newest successful undo after the commit
     calls_sent: int
     compensations_sent: int
     closed_at_ms: int | None
@@ -160,17 +160,17 @@ class CallRecord:
 
     @property
     def live_epoch_is_done(self) -> bool:
-        """Whether the live epoch is the committed one, or a clean-up that has settled."""
+        """Whether the live epoch has produced the final outcome, or a successful undo after it."""
         return self.live_epoch == self.committed_epoch or self.live_epoch == self.settled_epoch
 
     @property
     def cleanup_in_flight(self) -> bool:
-        """Whether a clean-up has started and not yet settled."""
+        """Whether an undo has started after the commit and not yet succeeded."""
         return self.status is Status.COMMITTED and not self.live_epoch_is_done
 
     @property
     def has_reported_effect(self) -> bool:
-        """Whether an orphan was left to an operator, and no clean-up that started after it has settled.
+        """Whether a late effect was left to an operator, and no undo that started after it has succeeded.
 
         Under REPORT, `fold` sets `orphan_epoch` only for an orphan that arrives after the commit.
         """

@@ -1,7 +1,11 @@
 """The protocol's enums. Their members match the symbols in schemas/*.avsc, in the same order.
 
-Each ends with `UNRECOGNIZED`, which Avro substitutes when an old reader meets a newer symbol. An input event that
-contains it is rejected as undecodable. docs/protocol.md defines the members.
+A call *opens*, and the processor *dispatches* it: it tells a client to run the tool. Each attempt to run the tool or
+its undo (*compensation*) has a number, its *epoch*. A result in time *commits* the call, which fixes its outcome.
+A timeout *fences* the epoch instead, so that its result is rejected, and dispatches an undo or a retry.
+
+Each enum ends with `UNRECOGNIZED`, which Avro substitutes when an old reader meets a newer symbol. An input event that
+contains it is rejected as undecodable.
 """
 
 from enum import StrEnum
@@ -23,7 +27,7 @@ class EventType(StrEnum):
 
 
 class Policy(StrEnum):
-    """The action after the deadline of a call has ended its epoch."""
+    """What to dispatch when a call times out."""
 
     COMPENSATE = "COMPENSATE"
     REPLAY = "REPLAY"  # run the tool again with the same idempotency key
@@ -31,7 +35,7 @@ class Policy(StrEnum):
 
 
 class Orphans(StrEnum):
-    """The action after a success that came too late."""
+    """What to do with an *orphan*, the effect of a tool whose result was rejected, usually for being late."""
 
     REPORT = "REPORT"
     COMPENSATE = "COMPENSATE"
@@ -43,7 +47,7 @@ class Cause(StrEnum):
 
     DEADLINE = "DEADLINE"
     CANCELLED = "CANCELLED"
-    WATCHDOG = "WATCHDOG"
+    WATCHDOG = "WATCHDOG"  # the processor noticed the missed deadline itself
     OPERATOR = "OPERATOR"
     UNRECOGNIZED = "UNRECOGNIZED"
 
@@ -52,8 +56,8 @@ class Outcome(StrEnum):
     """The outcomes of results (SUCCESS, FAILURE, UNKNOWN) and of compensations (OK, FAILED, UNKNOWN)."""
 
     SUCCESS = "SUCCESS"
-    FAILURE = "FAILURE"
-    UNKNOWN = "UNKNOWN"
+    FAILURE = "FAILURE"  # the tool definitely had no effect
+    UNKNOWN = "UNKNOWN"  # it may have had an effect
     OK = "OK"
     FAILED = "FAILED"
     UNRECOGNIZED = "UNRECOGNIZED"
@@ -80,18 +84,18 @@ class Reason(StrEnum):
     MALFORMED = "MALFORMED"
     UNKNOWN_CALL = "UNKNOWN_CALL"
     DUPLICATE = "DUPLICATE"
-    CONFLICT = "CONFLICT"
+    CONFLICT = "CONFLICT"  # a second ToolCall or Result, with different content
     ALREADY_COMMITTED = "ALREADY_COMMITTED"
     WRONG_SPEAKER = "WRONG_SPEAKER"  # a Result in a compensation's epoch, or the reverse
-    FENCED_BEFORE_OPEN = "FENCED_BEFORE_OPEN"
+    FENCED_BEFORE_OPEN = "FENCED_BEFORE_OPEN"  # the Timeout arrived before its ToolCall
     CLOSED = "CLOSED"  # a Timeout for a call that was cancelled before it opened
-    WRONG_INCARNATION = "WRONG_INCARNATION"
-    DOUBLE_COMPENSATION = "DOUBLE_COMPENSATION"
+    WRONG_INCARNATION = "WRONG_INCARNATION"  # meant for another call that had the same call_id
+    DOUBLE_COMPENSATION = "DOUBLE_COMPENSATION"  # an undo ran twice under one idempotency key
     OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
     COMPENSATION_FAILED = "COMPENSATION_FAILED"
     EPOCHS_EXHAUSTED = "EPOCHS_EXHAUSTED"
-    EXPIRED = "EXPIRED"
-    MISROUTED = "MISROUTED"
+    EXPIRED = "EXPIRED"  # a ToolCall older than the retention period
+    MISROUTED = "MISROUTED"  # the record has the wrong key or partition
     UNDECODABLE = "UNDECODABLE"
     OVERSIZED = "OVERSIZED"
     REPAIRED = "REPAIRED"  # acknowledges inputs that were deleted before they were decided
@@ -103,14 +107,14 @@ class Status(StrEnum):
 
     INFLIGHT = "INFLIGHT"
     COMPENSATING = "COMPENSATING"
-    COMMITTED = "COMMITTED"
-    CANCELLED = "CANCELLED"
+    COMMITTED = "COMMITTED"  # has a final outcome, from the tool or from its undo
+    CANCELLED = "CANCELLED"  # fenced before it opened, so nothing ran
     ESCALATED = "ESCALATED"
     UNRECOGNIZED = "UNRECOGNIZED"
 
 
 class Kind(StrEnum):
-    """The program whose answers count in an epoch: the tool (CALL) or the compensator (COMPENSATION)."""
+    """What an epoch runs: the tool (CALL) or its undo (COMPENSATION)."""
 
     CALL = "CALL"
     COMPENSATION = "COMPENSATION"

@@ -50,7 +50,7 @@ class MemoryPartition:
         self._decoder = OutputDecoder(NoLookup())
 
     def _restore_snapshot_entries(
-        self, lost_entries: list[snapshots.PartialEntry], until_seq: int
+        self, lost_entries: list[snapshots.CallToRestore], until_seq: int
     ) -> Future[snapshots.EntriesByIncarnation]:
         topic = self._topic_metadata.decisions_topic
         restored: Future[snapshots.EntriesByIncarnation] = Future()

@@ -161,15 +161,15 @@ class Decider:
     # ---- archiving --------------------------------------------------------------------------------------------------
 
     def run_archive_command(self, command: bytes, value: bytes) -> tuple[ArchiveCommandResult, list[DecisionRecord]]:
-        """Run a command of log/file/archive_commands.py. `value` has its JSON arguments."""
+        """Run a step of `epochfence archive`, which cannot write to the file itself. `value` has JSON arguments."""
         if not self.is_same_file:
             raise LogError(f"{self._path} was deleted or replaced while it was in use")
         if command == archive_commands.EXPIRE:
             return self._call_with_json(self._expire_calls, value)
         if command == archive_commands.DROP:
-            return self._call_with_json(self._run_drop, value), []
+            return self._call_with_json(self._delete_archived_records, value), []
         if command == archive_commands.SWEEP:
-            return self._call_with_json(self._run_sweep, value), []
+            return self._call_with_json(self._delete_unneeded_leftovers, value), []
         if command == archive_commands.SHRINK:
             return ArchiveCommandResult(has_more=self._log.shrink()), []
         if command == archive_commands.VACUUM:
@@ -194,12 +194,12 @@ class Decider:
 
     # The parameters of the next three methods are named by the commands' JSON keys.
 
-    def _run_drop(self, number: int, to: int, chain: str, folder: str) -> ArchiveCommandResult:
+    def _delete_archived_records(self, number: int, to: int, chain: str, folder: str) -> ArchiveCommandResult:
         return archiving.truncate_partition(
             self._log, self._output_decoder, partition=number, new_start=to, archive_hash=chain, directory=folder
         )
 
-    def _run_sweep(self, number: int, topic: str, start: int) -> ArchiveCommandResult:
+    def _delete_unneeded_leftovers(self, number: int, topic: str, start: int) -> ArchiveCommandResult:
         return archiving.sweep_retained(self._log, self._output_decoder, partition=number, topic=topic, start=start)
 
     def _expire_calls(
@@ -214,7 +214,8 @@ class Decider:
         1. The flush of the first logs a retention that reaches back exactly to the cutoff.
         2. The flush of the second expires calls under that retention, and logs the configured one again.
 
-        A log with a fixed retention keeps it throughout. There the events only advance the time of idle partitions.
+        That applies to a log that retains calls until they are archived. One with a fixed retention, such as a day,
+        keeps it in both steps, which then only advance the time of idle partitions.
 
         All of this is one commit. So no other event sees the short retention, and no partition retains a call whose
         undo has expired in another.
@@ -233,8 +234,8 @@ class Decider:
                 for partition in self._partitions:
                     retention_ms = max(partition.stream_time_ms, steady_ms) - batch_cutoff_ms
                     shortened = configured._replace(retention_ms=retention_ms)
-                    temporary = configured if has_fixed_retention else shortened
-                    for parameters in (temporary, configured):
+                    for_expiry = configured if has_fixed_retention else shortened
+                    for parameters in (for_expiry, configured):  # steps 1 and 2
                         partition.configure(parameters)
                         partition.append_event(*self._build_noop_query(partition.partition_id, now_ms), now_ms)
                         decisions += partition.flush(steady_ms)

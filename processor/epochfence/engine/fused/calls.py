@@ -33,7 +33,8 @@ from epochfence.protocol.vocabulary import (
     Verdict,
 )
 
-# These mark events that may resolve a call with an unknown outcome. Only the slow path counts those.
+# These mark a call whose unknown outcome was resolved without an undo: its result was recovered (FINISHED), or its
+# effect was accepted (KEPT). They are left to the full state machine, whose decisions feed the metric for such calls.
 _FINISHED_EVENT_ID_PREFIX: Final = f"{ReasonCode.FINISHED}/".encode()
 _KEPT_EXECUTION_ID: Final = KEPT_EXECUTION_ID.encode()
 
@@ -67,13 +68,13 @@ def open_call(call_id: str, event: EventFields, seq: int, offset: int, timestamp
         raise UnusualError
     return CallRecord(
         call_id=call_id,
-        incarnation=offset,
+        incarnation=offset,  # distinguishes calls that reuse a call_id
         seq=seq,
         call_seq=1,
         opened_at_ms=timestamp_ms,
         live_epoch=1,
         live_since_ms=timestamp_ms,
-        kind=Kind.CALL,
+        kind=Kind.CALL,  # what the live epoch runs: the tool or its undo
         status=Status.INFLIGHT,
         committed_epoch=None,
         committed_by=None,
@@ -85,7 +86,7 @@ def open_call(call_id: str, event: EventFields, seq: int, offset: int, timestamp
         arguments=event.body,
         idempotency_key=event.idempotency_key.decode(),
         policy=event.policy,
-        orphans=event.orphans,
+        orphans=event.orphans,  # a policy: whether to undo an orphan or only report it
         timeout_ms=event.timeout_ms,
         max_epochs=event.max_epochs,
         runner=event.runner.decode(),
@@ -142,8 +143,8 @@ def _start_compensation_epoch(after: CallRecord, timestamp_ms: int) -> None:
     after.closed_at_ms = None
     if after.status is not Status.COMMITTED:
         after.status = Status.COMPENSATING
-    after.key_number += 1
-    after.key_first_epoch = after.live_epoch
+    after.key_number += 1  # the suffix of the undo's idempotency key
+    after.key_first_epoch = after.live_epoch  # the first epoch to use that key
     after.first_ok_execution = None
     after.compensations_sent += 1
 
@@ -183,7 +184,7 @@ def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: in
     after.remembered_orphans = (RememberedOrphan(sha256_digest(event.execution_id), event.outcome),)
     if after.orphans is Orphans.COMPENSATE:
         after.unsettled = True  # until the orphan is undone
-        after.orphan_epoch = after.live_epoch
+        after.orphan_epoch = after.live_epoch  # when the orphan arrived, not the epoch that produced it
         _start_compensation_epoch(after, timestamp_ms)
         return LATE_AND_COMPENSATED
     if is_compensated:

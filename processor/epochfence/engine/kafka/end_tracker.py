@@ -12,7 +12,8 @@ merge for long. So they get one *grace period*. For example:
     nothing arrives within the grace period     mark set again, and it stays set until a record arrives
     nothing arrives for 60 s                    error, unless an open transaction or an outage explains it
 
-All times are monotonic.
+Each input has three offsets. The merge's *position* follows the last record received. The *fetched offset* also skips
+any transaction markers up to EOF. The *high watermark* is the end of the broker's log. All times are monotonic.
 """
 
 import time
@@ -30,7 +31,7 @@ log = Logger()
 
 _GRACE_S: Final = 1.0
 _REPLY_GRACE_S: Final = 0.1
-"""For REPLY_INPUTS, the results of tools and undos. It is short because `TimeoutGate` also waits for those."""
+"""For REPLY_INPUTS, the results of tools and undos. Short, as timeouts wait for hidden replies in any case."""
 _RECORDS_OVERDUE_S: Final = 60.0
 _EOF_WAIT_S: Final = 10.0
 
@@ -45,7 +46,7 @@ class _InputState:
         self.high_watermark = high_watermark
         self.eof_offset = 0
         self.eof_requested_at_s: float | None = None
-        self.starved_since_s: float | None = None
+        self.hidden_since_s: float | None = None
         """Since when the input has had hidden records and an empty buffer."""
 
     def is_awaiting_eof(self, now_s: float) -> bool:
@@ -81,7 +82,7 @@ class EndTracker:
         state = self._get_state(input_index, task.partition_id)
         state.eof_offset = offset
         state.eof_requested_at_s = None
-        state.starved_since_s = None
+        state.hidden_since_s = None
         task.merge.mark_end(input_index)
 
     def update_marks(self, task: PartitionTask) -> dict[int, InputEnd]:
@@ -96,33 +97,33 @@ class EndTracker:
         for input_index in range(len(self._topics)):
             state = self._get_state(input_index, task.partition_id)
             if task.merge.get_records(input_index):
-                state.starved_since_s = None
+                state.hidden_since_s = None
                 if not task.merge.is_end_marked(input_index):
                     continue  # it is working through a backlog, so there is no mark to check
             if state.is_awaiting_eof(now_s):
                 continue  # the cached high watermark is stale until then
             # Keep the maximum, because a failed fetch reports -1 and a new leader may report an old value.
             state.high_watermark = max(state.high_watermark, self.get_cached_high_watermark(task, input_index))
-            fetched_to = self.get_fetched_offset(task, input_index)
-            has_hidden_records = state.high_watermark > fetched_to
+            fetched_offset = self.get_fetched_offset(task, input_index)
+            has_hidden_records = state.high_watermark > fetched_offset
             if has_hidden_records:
-                self._check_starvation(input_index, task.partition_id, fetched_to, now_s)
+                self._raise_if_hidden_too_long(input_index, task.partition_id, fetched_offset, now_s)
                 self._apply_grace_period(task, input_index, now_s)
             else:
-                state.starved_since_s = None
+                state.hidden_since_s = None
                 self._latest_grace.pop((input_index, task.partition_id), None)
                 if task.merge.get_position(input_index) == state.high_watermark:
                     task.merge.mark_end(input_index)  # the last record has arrived, so do not wait for the EOF event
             if has_timeouts and input_index in REPLY_INPUTS and task.merge.is_end_marked(input_index):
-                reply_ends[input_index] = InputEnd(fetched_to, state.high_watermark)
+                reply_ends[input_index] = InputEnd(fetched_offset, state.high_watermark)
         return reply_ends
 
-    def _check_starvation(self, input_index: int, partition: int, offset: int, now_s: float) -> None:
+    def _raise_if_hidden_too_long(self, input_index: int, partition: int, offset: int, now_s: float) -> None:
         state = self._get_state(input_index, partition)
-        if state.starved_since_s is None:
-            state.starved_since_s = now_s
-        if now_s - state.starved_since_s > _RECORDS_OVERDUE_S:
-            state.starved_since_s = None  # restart the timer, in case the delay has a harmless cause
+        if state.hidden_since_s is None:
+            state.hidden_since_s = now_s
+        if now_s - state.hidden_since_s > _RECORDS_OVERDUE_S:
+            state.hidden_since_s = None  # restart the timer, in case the delay has a harmless cause
             topic = self._topics[input_index]
             read_probe.raise_if_stuck(self._consumer, self._probe_config, topic, partition, offset, _RECORDS_OVERDUE_S)
 
@@ -141,7 +142,7 @@ class EndTracker:
         return grace is not None and grace.awaited_offset == task.merge.get_position(input_index)
 
     def _is_grace_over(self, input_index: int, grace: _GracePeriod, now_s: float) -> bool:
-        # The short period counts only up to the last empty queue. Since then, the reply may be queued behind others.
+        # The reply may already be in the consumer's local queue. It is only known to be missing when that was empty.
         if input_index in REPLY_INPUTS and self.queue_drained_at_s - grace.started_at_s > _REPLY_GRACE_S:
             return True
         return now_s - grace.started_at_s > _GRACE_S
@@ -149,7 +150,7 @@ class EndTracker:
     def request_fresh_eofs(self, tasks: Tasks, now_s: float) -> None:
         """Clear the marks after the process was frozen, since any input may have new records by now."""
         for state in self._states.values():
-            state.starved_since_s = None
+            state.hidden_since_s = None
         for task in tasks.values():
             for input_index in range(len(self._topics)):
                 if self._has_reached_end(task, input_index):  # otherwise a seek would only discard prefetched records
@@ -206,7 +207,6 @@ class EndTracker:
         return list(hidden.values())
 
     def get_fetched_offset(self, task: PartitionTask, input_index: int) -> int:
-        """Return the next offset to fetch. EOF can lie past the last record, as transaction markers take offsets."""
         return max(task.merge.get_position(input_index), self.get_eof_offset(task, input_index))
 
     def get_eof_offset(self, task: PartitionTask, input_index: int) -> int:

@@ -91,7 +91,7 @@ class ConnectionWatch:
 
     def __init__(self) -> None:
         self.replace_reason: str | None = None
-        """Why the producer must be replaced before the next transaction, or None."""
+        """Why the producer must be replaced before the next transaction, or None. `Transactions` sets it too."""
 
     def log(self, level: int, message: str, *args: object) -> None:
         """Handle a line. It starts with librdkafka's facility: FAIL for a lost connection, REQTMOUT for a timeout."""
@@ -123,7 +123,7 @@ class Transactions:
 
         # The transaction timeout and broker quotas. The worker adds a throttle listener and sets `should_stop`.
         self._has_long_timeout = False
-        self._is_long_for_quota = False  # which of the two causes applies
+        self._is_timeout_raised_for_quota = False  # implies `_has_long_timeout`
         self._normal_timeout_ms, self._long_timeout_ms = transaction_timeout_ms, _MAX_TIMEOUT_MS
         self.pacer = TransactionPacer(transaction_timeout_ms / 1000)
         self.throttle_listeners: list[Callable[[float], None]] = [self.pacer.on_throttle]
@@ -144,7 +144,7 @@ class Transactions:
         self._is_open = False
         """False while all its records are only in `_buffer`, so that the cluster cannot know of it."""
         self._started_at = self._ended_at = time.monotonic()
-        self._offsets_sent_at: float | None = None
+        self._early_offsets_sent_at: float | None = None
         """When `begin_with_offsets` sent this transaction's offsets."""
         self._buffer: list[tuple[str, int, bytes, bytes | None, bytes]] = []
         """(topic, partition, key, value, snapshot) of records that were not handed to the producer yet."""
@@ -259,6 +259,7 @@ class Transactions:
                     raise
                 log.warning("the cluster allows no transaction of this length", timeout_ms=self._long_timeout_ms)
                 self._long_timeout_ms = max(self._normal_timeout_ms, self._long_timeout_ms // 4)
+                # The first attempt may have been `abort`, which does nothing when repeated.
                 replace_producer = partial(self._replace_producer, "with a shorter timeout")
 
     def produce(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes = b"") -> None:
@@ -289,7 +290,7 @@ class Transactions:
 
     def _begin(self) -> None:
         if not self._has_long_timeout and self.pacer.is_slow_under_quota(self.size_bytes):
-            self._is_long_for_quota = True
+            self._is_timeout_raised_for_quota = True
             self._use_long_timeout(partial(self._replace_producer, "a transaction needs more time under the quota"))
         self._replace_producer_if_needed()
         self._started_at = time.monotonic()
@@ -339,7 +340,7 @@ class Transactions:
         Events that arrive meanwhile can still join the transaction. `offsets` must cover all partitions it writes to.
         """
         self._begin()
-        self._offsets_sent_at = self._send_offsets(offsets, group_metadata)
+        self._early_offsets_sent_at = self._send_offsets(offsets, group_metadata)
         self._send_buffered()
 
     def commit(self, offsets: list[TopicPartition], group_metadata: Any, *, offsets_may_lag: bool = False) -> None:
@@ -355,11 +356,11 @@ class Transactions:
         """
         if not self._is_open:
             self._begin()
-        sent_at = self._offsets_sent_at
+        sent_at = self._early_offsets_sent_at
         if sent_at is None or not offsets_may_lag:
             sent_at = self._send_offsets(offsets, group_metadata)
         self._send_buffered()
-        if self._is_long_for_quota:
+        if self._is_timeout_raised_for_quota:
             self._flush_while_progressing()
         if time.monotonic() - sent_at > _RESEND_OFFSETS_AFTER_S:
             # A delayed EndTxn may have committed the offsets by now, so that they no longer block a new owner.
@@ -371,8 +372,8 @@ class Transactions:
             self._handle_failure("commit", error)
         self._schedule_replacement_if_slow(self._started_at)
         # After `_abort_oversized`, smaller transactions may commit before the oversized one is retried.
-        if self._has_long_timeout and (self._is_long_for_quota or self.record_count > _OVERSIZED_RECORDS):
-            self._has_long_timeout = self._is_long_for_quota = False
+        if self._has_long_timeout and (self._is_timeout_raised_for_quota or self.record_count > _OVERSIZED_RECORDS):
+            self._has_long_timeout = self._is_timeout_raised_for_quota = False
             self._connection_watch.replace_reason = "the long transaction is over"
         self._reset_transaction()
 
@@ -411,7 +412,7 @@ class Transactions:
             self.pacer.on_transaction_end(self.size_bytes, self._ended_at - self._started_at, self._ended_at)
         self._is_open, self._largest_record = False, (0, "", 0)
         self.last_written_partitions, self._written_partitions = self._written_partitions, set()
-        self._offsets_sent_at = None
+        self._early_offsets_sent_at = None
         self._buffer = []
         self.record_count = self.size_bytes = self._sent_count = 0
 
@@ -441,7 +442,7 @@ class Transactions:
         if self.pacer.quota_rate is not None and fatal_error is None:
             reason = f"{reason}; a quota of the cluster throttles this producer"
             if not self._has_long_timeout:
-                self._is_long_for_quota = True
+                self._is_timeout_raised_for_quota = True
                 replace_reason = "the next transaction gets more time under the quota"
                 self._use_long_timeout(partial(self._replace_producer, replace_reason))
         raise fatal_error or TransactionAbortedError(f"{step}: {reason}")

@@ -1,11 +1,13 @@
 """Counts a partition's calls by state, for the Prometheus gauges.
 
 The counts start from the restored table. `on_commit` applies only committed changes, so an abort needs no rollback.
-The counts overlap, as for this booking, whose late effects are configured to be undone automatically:
+A call can be in several counts at once:
 
-    it runs, times out and is being undone     open
-    its success arrives late                   open, unsettled, unwanted effect
-    the last undo attempt fails                escalated, unsettled, unwanted effect, needing an operator
+    open                  it waits for the result of its tool or undo
+    unsettled             its result was rejected, for example as late, and the automatic undo has not succeeded yet
+    escalated             it ran out of attempts before it had a final outcome
+    unwanted effect       it is unsettled or escalated, or has a late effect that is reported instead of undone
+    needing an operator   it has an unwanted effect that is not being undone
 
 A call is *closed* once it has a final outcome and no undo is due. If its late effects are only reported, not undone, a
 closed call can still have an unwanted effect and need an operator. It is never open, unsettled or escalated.
@@ -36,7 +38,6 @@ class CallCounts:
         self._escalated: set[str] = set()
         self._tool_by_unwanted_call: dict[str, str] = {}
         self._needing_operator: set[str] = set()
-        """The calls with an unwanted effect that is not being undone."""
         self._last_escalation_epochs: dict[str, int] = {}
         """By call_id, the epoch of the last ESCALATE decision. After a restore, the live epoch is assumed."""
         self._seen_tools: set[str] = set()
@@ -44,11 +45,11 @@ class CallCounts:
         self._observe(records, is_restored=True)
 
     def on_commit(self, table_changes: TableChanges, escalated: Iterable[tuple[str, int]] = ()) -> None:
-        """Apply a committed transaction. `escalated` has the (call_id, epoch) of its ESCALATE decisions."""
+        """Apply a committed transaction. `escalated` has a (call_id, epoch) per ESCALATE ("no attempts left")."""
         self._last_escalation_epochs.update(escalated)
         self._observe(table_changes.changed.values(), is_restored=False)
-        for call_id in table_changes.expired:
-            self._tool_by_unwanted_call.pop(call_id, None)  # a closed call is in no other count
+        for call_id in table_changes.expired:  # only closed calls expire
+            self._tool_by_unwanted_call.pop(call_id, None)
             self._needing_operator.discard(call_id)
             self._last_escalation_epochs.pop(call_id, None)
 
@@ -56,7 +57,7 @@ class CallCounts:
         for record in records:
             call_id = record.call_id
             # First, the counts by tool.
-            has_unwanted_effect = record.may_stand or record.has_flagged_effect
+            has_unwanted_effect = record.may_stand or record.has_flagged_effect  # the latter in legacy records
             if has_unwanted_effect:
                 self._tool_by_unwanted_call[call_id] = record.tool
                 if is_restored:
@@ -95,17 +96,14 @@ class CallCounts:
 
     @property
     def open(self) -> int:
-        """Calls that wait for the result of their tool or undo."""
         return len(self._open_since_ms)
 
     @property
     def unsettled(self) -> int:
-        """Calls with a rejected result whose effect is not undone yet."""
         return len(self._unsettled)
 
     @property
     def escalated(self) -> int:
-        """Calls that went to an operator without a final outcome. One that has an outcome may need an operator too."""
         return len(self._escalated)
 
     def count_unwanted_effects_by_tool(self) -> Counter[str]:

@@ -1,7 +1,8 @@
 """Reference counting for calls that are shared through a deduplication key.
 
-If two transactions both book a room with the same key, there is one booking, and it is undone only when both have
-rolled back. Each reference is a *hold*. Holds are entries in the call's ledger, and `fold` applies these rules:
+A *transaction* here is a group of tool calls that roll back together. If two of them book a room with the same key,
+there is one booking, and it is undone only when both have rolled back. Each reference is a *hold*. Holds are entries
+in the call's *ledger*, a named append-only list in the log, and `fold` applies these rules:
 
 1. The opener (the call's parent, or else its conversation) holds the call from the start.
 2. A tool or transaction that repeats the key adds a hold. Any other repeat request adds none, but its conversation is
@@ -13,7 +14,7 @@ rolled back. Each reference is a *hold*. Holds are entries in the call's ledger,
 Releases are appended with an expected entry count (compare-and-set), so a new hold cannot slip in before the last one.
 
 Version 0.3.0 may share the ledger. It reads `conversation` and `outer` (the holder's call_id) from each entry and
-honours `withheld`, but never writes releases.
+honours `withheld`, but never writes releases. The stored JSON keys are fixed, so some differ from the field names.
 """
 
 from collections.abc import Iterable
@@ -25,7 +26,7 @@ from epochfence.protocol.conventions.ledgers import CallRef, EmptyEntry, Ledger
 
 
 class Holder(NamedTuple):
-    """A tool call or transaction. `nested_ledger_id` is None in entries from 0.3.0."""
+    """A tool call or transaction. `nested_ledger_id` identifies the list of calls it made (None from 0.3.0)."""
 
     call_id: str
     nested_ledger_id: str | None = None
@@ -102,9 +103,9 @@ def ledger(call_ref: CallRef) -> Ledger[HoldsEntry]:
 
 
 def withheld_flag(call_ref: CallRef) -> Ledger[EmptyEntry]:
-    """Return an empty ledger used as a flag. It is closed before any entry withholds the result.
+    """Return an empty ledger that serves as a one-way flag, set by closing the ledger against appends.
 
-    While it is open, a repeat request can skip reading the holds, which may run to thousands of entries.
+    It is set before the result is withheld. Until then, a repeat request can skip reading thousands of holds.
     """
     return Ledger(f"withheld/{call_ref}", EmptyEntry.from_fields)
 
@@ -119,7 +120,7 @@ class LastReleased(MappedEntry):
 
 
 def last_released_ledger(plan_id: str) -> Ledger[LastReleased]:
-    """Return the ledger in which a rollback finds shared calls still to undo once their last holder is undone."""
+    """Return the list of calls whose last hold this rollback has released, and which it must therefore undo."""
     return Ledger(f"last-released/{plan_id}", LastReleased.from_fields)
 
 
