@@ -5,7 +5,7 @@ so the guess is written only as a comment, until the user has proven it with rea
 
 1. `assess_tools` starts the server and lists its tools, without calling any.
 2. `_assess_tool` validates each tool's table, and guesses an undo from names and schemas.
-3. `_add_resources` suggests lock keys (`resource`), so that calls on the same issue run one at a time.
+3. `_add_resources` suggests lock keys, such as `$.arguments.issue_id`, so that calls on one issue run one at a time.
 4. With `--apply`, the CLI passes the assessments to `apply_draft`, which edits the file.
 """
 
@@ -117,8 +117,8 @@ class ToolAssessment(NamedTuple):
             if table is not None and table.has_undo:
                 return _describe_undo(self.tool.name, table)
         # Without an undo, a call that times out is either left to complete (as in a drafted table) or escalated.
-        finishes_in_doubt = self.existing_table is None or self.existing_table.in_doubt == "finish"
-        fallback = "a call is finished" if finishes_in_doubt else "a person is asked"
+        recovers_forward = self.existing_table is None or self.existing_table.in_doubt == "finish"
+        fallback = "a call is finished" if recovers_forward else "a person is asked"
         if self.guess is None:
             return f"no undo: {fallback}"
         if self.guess.arguments is None:
@@ -169,13 +169,13 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
 
 
 def _add_resources(assessments: list[ToolAssessment]) -> list[ToolAssessment]:
-    """Suggest a `resource` for each new table and new undo, and for other tools that change the same objects."""
-    undo_resources = {
+    """Suggest locks (`resource`) for each new table and new undo, and for other tools that change the same objects."""
+    undo_locks_by_tool = {
         assessment.tool.name: resource_guessing.guess_undo_resources(assessment.tool, assessment.guess)
         for assessment in assessments
-        if assessment.new_keys and assessment.guess
+        if assessment.guess and assessment.new_keys  # so far, only a proven guess has added keys
     }
-    all_undo_resources = [name for resources in undo_resources.values() for name in resources]
+    all_undo_locks = [lock for locks in undo_locks_by_tool.values() for lock in locks]
     tables = [assessment.existing_table for assessment in assessments if assessment.existing_table is not None]
     # `resource` is written as a list, or as a table by kind (`{ file = ... }`). A lock in one form does not block a
     # lock in the other, so follow the form that the config already uses.
@@ -185,14 +185,13 @@ def _add_resources(assessments: list[ToolAssessment]) -> list[ToolAssessment]:
         tool = assessment.tool
         if not tool.has_effect or (assessment.existing_table is not None and assessment.existing_table.resource):
             return assessment
-        shared_resources = resource_guessing.find_shared_resources(tool, all_undo_resources)
-        resources = undo_resources.get(tool.name, []) + shared_resources
+        locks = undo_locks_by_tool.get(tool.name, []) + resource_guessing.find_shared_resources(tool, all_undo_locks)
         if assessment.existing_table is None:
-            resources += resource_guessing.find_identifier_paths(tool)
-        resources = list(dict.fromkeys(resources))
-        if not resources:
+            locks += resource_guessing.find_identifier_paths(tool)
+        locks = list(dict.fromkeys(locks))
+        if not locks:
             return assessment
-        resource = resource_guessing.group_by_kind(tool, resources) if uses_kinds else resources
+        resource = resource_guessing.group_by_kind(tool, locks) if uses_kinds else locks
         return assessment._replace(new_keys={"resource": resource} | assessment.new_keys)
 
     return [add_resource(assessment) for assessment in assessments]
@@ -205,16 +204,18 @@ def _assess_tool(
     guess = guess_undo(tool, tools) if tool.name in tools and _needs_undo(tool, table) else None
     # The TOML keys that configure the guessed undo, once `mcp probe` has proven it.
     proven_keys = None if guess is None else proofs.load_proven_keys(path, config.server, tool.name, guess)
-    if table is None:
-        comment = [] if proven_keys else drafts.format_guess_comment(path, tool, guess)
-        return ToolAssessment(
-            tool, existing_table=None, guess=guess, warnings=[], new_keys=proven_keys or {}, comment_lines=comment
-        )
-    if proven_keys is None and not drafts.has_generated_comment(config_text, tool.name):
+    warnings = [] if table is None else _find_warnings(tool, table, tools)
+    new_keys: ToolTable = {}
+    comment: list[str] = []
+    if proven_keys:  # activate the undo, without overwriting the user's own keys
+        user_keys: set[str] = set() if table is None else table.model_fields_set
+        new_keys = {key: value for key, value in proven_keys.items() if key not in user_keys}
+    elif table is None:
+        comment = drafts.format_guess_comment(path, tool, guess)
+    elif proven_keys is None and not drafts.has_generated_comment(config_text, tool.name):
         guess = None  # users opt out of unproven guesses by deleting the generated comment
-    comment = [] if proven_keys or guess is None else _format_comment_if_new(path, config_text, tool, guess)
-    warnings = _find_warnings(tool, table, tools)
-    new_keys = {key: value for key, value in (proven_keys or {}).items() if key not in table.model_fields_set}
+    elif guess is not None:
+        comment = _format_comment_if_new(path, config_text, tool, guess)
     return ToolAssessment(tool, table, guess, warnings, new_keys, comment)
 
 

@@ -5,6 +5,9 @@ two phases:
 
 1. `run_unfenced` shows the late effect, while `UndoTrial` checks that the undo restores the server's state.
 2. `run_fenced` repeats the call through a `ProxyFence`, and checks that the fence undoes it.
+
+The undo under test, the *candidate*, is the configured one, or else a *guess* from the tools' names and schemas. If it
+works, its config keys are saved as a *proof*.
 """
 
 import asyncio
@@ -123,6 +126,8 @@ class McpProbe:
     (`--ignore`).
     """
 
+    _trial: UndoTrial  # created by `run_unfenced`
+
     def __init__(
         self,
         path: Path,
@@ -157,30 +162,6 @@ class McpProbe:
         self._on_step(ProbeStep(time.monotonic() - self._phase_started_s, actor, action))
         self._recorder.steps.append(f"{actor}: {action:.200}")
 
-    def build_report(self) -> ProbeReport:
-        """Return the result of each check. Valid after both phases, or after a WrongUndoError."""
-        results = self._recorder.results
-        config = self._trial.candidate.config
-        write_tools = (self._tool, config.undo, config.undo_new)  # an undo may call the tool itself with the old value
-        write_count = sum(name in write_tools for server in self._servers for name in server.forwarded_tools)
-        results.undos = write_count - results.calls
-        return self._recorder.build_report(is_effect_observed=self._trial.is_effect_observed)
-
-    @property
-    def is_proven(self) -> bool:
-        """Whether a read showed the effect appear and disappear. Valid after both phases."""
-        return self._trial.is_effect_observed
-
-    def save_proof(self) -> None:
-        """Store the proof, so that `check --apply` activates the guess and `serve` stops warning about the undo."""
-        if not self.is_proven:
-            return
-        configured_undo = {"undo": self._tool_config.undo, "undo_arguments": self._tool_config.undo_arguments}
-        proven_options = (
-            self._trial.candidate.learned_keys or configured_undo
-        )  # learned: the config keys of a guessed undo
-        save_proof(self._path, self._config.server, self._tool, self._trial.candidate.guess, proven_options)
-
     # ---- phase 1: without the fence ----------------------------------------------------------------------------------
 
     async def run_unfenced(self) -> None:
@@ -191,7 +172,9 @@ class McpProbe:
                 if name not in tools:
                     raise UsageError(f"the server has no tool {name!r}. `epochfence mcp check FILE` lists its tools")
             guess = guess_undo(tools[self._tool], tools) if not self.undo_tool else None
-            if not self.undo_tool and (guess is None or guess.arguments is None or self._tool_config.before):
+            # A guess chooses its own `before` tool to read the old value, so it cannot be combined with the user's.
+            is_guess_usable = guess is not None and guess.arguments is not None and not self._tool_config.before
+            if not self.undo_tool and not is_guess_usable:
                 raise UsageError(f"nothing undoes {self._tool!r}. Set `undo` in {format_header(self._tool)} first")
             self._trial = UndoTrial(
                 session,
@@ -226,12 +209,13 @@ class McpProbe:
     async def run_fenced(self) -> bool:
         """Make the late call with a temporary log. Return True if it was escalated. Raises WrongUndoError."""
         timeout_s = DEADLINE_S + 2 * self._trial.slowest_read_s  # the fence may read the old state first
+        # Whatever the user configured: undo at a short, fixed deadline, and do not deduplicate by key.
         overrides = {"in_doubt": "undo", "timeout_s": timeout_s, "max_timeout_s": None, "key": None}
         tool = self._trial.candidate.config.model_copy(update=overrides)
         config = self._config.model_copy(update={"tools": {self._tool: tool}})
         with tempfile.TemporaryDirectory(prefix="epochfence-probe-") as directory:
             settings = load_settings(log=f"file:{directory}/probe.epochfence", bootstrap_servers=None)
-            files = DaemonFiles(Path(directory) / "place").create()
+            files = DaemonFiles(Path(directory) / "place").create()  # the fence's state directory; any name will do
             fence = ProxyFence(config, files, self._reject_new_session, settings)
             fence_task = asyncio.create_task(fence.run())
             try:
@@ -298,3 +282,28 @@ class McpProbe:
             self._phase_started_s = time.monotonic()
             self._recorder.steps.clear()
             yield session, self._servers[-1]
+
+    # ---- results -----------------------------------------------------------------------------------------------------
+
+    def build_report(self) -> ProbeReport:
+        """Return the result of each check. Valid after both phases, or after a WrongUndoError."""
+        results = self._recorder.results
+        config = self._trial.candidate.config
+        write_tools = (self._tool, config.undo, config.undo_new)  # an undo may call the tool itself with the old value
+        write_count = sum(name in write_tools for server in self._servers for name in server.forwarded_tools)
+        results.undos = write_count - results.calls
+        return self._recorder.build_report(is_effect_observed=self._trial.is_effect_observed)
+
+    @property
+    def is_proven(self) -> bool:
+        """Whether a read showed the effect appear and disappear. Valid after both phases."""
+        return self._trial.is_effect_observed
+
+    def save_proof(self) -> None:
+        """Store the proof, so that `check --apply` activates the guess and `serve` stops warning about the undo."""
+        if not self.is_proven:
+            return
+        configured_undo = {"undo": self._tool_config.undo, "undo_arguments": self._tool_config.undo_arguments}
+        candidate = self._trial.candidate
+        proven_keys = candidate.learned_keys or configured_undo  # only a guess has learned keys
+        save_proof(self._path, self._config.server, self._tool, candidate.guess, proven_keys)

@@ -7,7 +7,12 @@
 3. Writing back: `write_file` with the content that `read_file` returned before the call.
 
 The undo's arguments are a *template* of JSON paths, such as `{"issue_id": "$.result.json.id"}`. `mcp check` suggests
-the guess, and `mcp probe` tests it.
+the guess, and `mcp probe` tests it. Template syntax:
+
+    $.arguments, $.result, $.before   the *roots*: the call's arguments, its result, and a read made before it
+    $.result.json.rows[*].id          the id of every row
+    $.arguments.branch?               optional: omitted if it has no value
+    {"$each": PATH, "$make": {...}}   one object for each element of a list, which is bound to `$.item`
 """
 
 import re
@@ -24,6 +29,8 @@ from epochfence.mcp_proxy.transport.tool_hints import (
     get_properties,
 )
 from epochfence.text.names import split_singular_words
+
+_Template = str | list[Any] | dict[str, Any]  # a path, a list of one template, or an `$each` object
 
 _REMOVE_VERBS: Final = frozenset(["del", "delete", "remove", "unset"])
 _OPPOSITE_VERBS: Final = {
@@ -97,14 +104,14 @@ class UndoGuess(NamedTuple):
         """Return the guess as config keys. `mcp probe` adds those that can only be learned from real calls."""
         before = {"before": self.before, "before_arguments": dict(self.before_arguments)} if self.before else {}
         undo = {"undo": self.tool, "undo_arguments": self.arguments}
-        if self.uses_result:
+        if self.uses_result:  # delete_issue, with the id that create_issue returned
             return undo
-        if self.before is None:
+        if self.before is None:  # unstar, where no tool reads the old state
             return undo | {"needs_answer": ""}  # undo only after a successful result. "" matches any text
-        if not uses_root(self.arguments, "before"):  # `undo_new` runs only if `before` found nothing
+        if not uses_root(self.arguments, "before"):  # delete_directory: `undo_new` runs only if `before` found nothing
             return before | {"undo_new": self.tool, "undo_new_arguments": self.arguments}
         undo_new = {"undo_new": self.remove[0], "undo_new_arguments": self.remove[1]} if self.remove else {}
-        return before | undo | undo_new
+        return before | undo | undo_new  # write_file with the old content, or delete_file if there was none
 
 
 class ResultField(NamedTuple):
@@ -119,7 +126,7 @@ class _Candidate(NamedTuple):
     """A possible source for an undo parameter. The highest score wins."""
 
     score: int
-    template: Any
+    template: _Template
 
 
 _SAME_NAME_SCORE: Final = 3
@@ -204,33 +211,33 @@ def _build_undo_template(undo_tool: ListedTool, tool: ListedTool) -> dict[str, A
     """Map each undo parameter to the call's result or, failing that, its arguments. None if one has no source."""
     template: dict[str, Any] = {}
     for name in undo_tool.required:
-        value = _find_in_result(name, undo_tool.parameters[name], tool)
-        if value is None or _is_echoed_argument(name, value, tool):
-            argument_path = _get_argument_path(name, tool) or _find_echoed_argument(value, tool)
-            value = argument_path or _find_new_name_argument(name, tool)
-        if value is None:
+        source = _find_in_result(name, undo_tool.parameters[name], tool)
+        if source is None or _is_echoed_argument(name, source, tool):
+            argument_path = _get_argument_path(name, tool) or _find_echoed_argument(source, tool)
+            source = argument_path or _find_new_name_argument(name, tool)
+        if source is None:
             return None
-        template[name] = value
+        template[name] = source
     return template | _forward_options(tool, undo_tool)
 
 
-def _is_echoed_argument(name: str, value: Any, tool: ListedTool) -> bool:
-    """Whether `value`, the result path chosen for undo parameter `name`, merely echoes an argument.
+def _is_echoed_argument(name: str, source: _Template, tool: ListedTool) -> bool:
+    """Whether `source`, the result path chosen for undo parameter `name`, merely echoes an argument.
 
     An echo does not prove that the object is new. Lists are exempt, since they may hold only the items that were added.
     """
     is_non_list_argument = name in tool.parameters and tool.parameters[name].get("type") != "array"
-    return _find_echoed_argument(value, tool) is not None or is_non_list_argument
+    return _find_echoed_argument(source, tool) is not None or is_non_list_argument
 
 
-def _find_echoed_argument(value: Any, tool: ListedTool) -> Any:
-    """Return the path of the argument that has the same name as the result field at path `value`, or None."""
-    if isinstance(value, list):
-        argument = _find_echoed_argument(value[0], tool)
+def _find_echoed_argument(source: _Template | None, tool: ListedTool) -> _Template | None:
+    """Return the path of the argument that has the same name as the result field at path `source`, or None."""
+    if isinstance(source, list):
+        argument = _find_echoed_argument(source[0], tool)
         return [argument] if argument else None
-    if not isinstance(value, str) or "[*]" in value:
+    if not isinstance(source, str) or "[*]" in source:
         return None
-    name = parse_path(value)[-1]
+    name = parse_path(source)[-1]
     return None if tool.parameters.get(name, {}).get("type") == "array" else _get_argument_path(name, tool)
 
 
@@ -250,7 +257,7 @@ def _get_argument_path(name: str, tool: ListedTool) -> str | None:
     return None if name not in tool.parameters else join_path("$.arguments", name)
 
 
-def _find_in_result(name: str, schema: Schema, tool: ListedTool) -> Any:
+def _find_in_result(name: str, schema: Schema, tool: ListedTool) -> _Template | None:
     """Return a template for undo parameter `name` from the result field with the closest name, or None."""
     fields = list(_iter_schema_fields(tool.output_schema or {}, "$.result.structuredContent"))
     fields += _iter_observed_fields(tool)
@@ -258,22 +265,22 @@ def _find_in_result(name: str, schema: Schema, tool: ListedTool) -> Any:
     fields.sort(key=lambda field: len(parse_path(field.path)))  # ties go to the least nested field
     expects_list = schema.get("type") == "array"
     parameter_words = set(split_singular_words(name))
-    is_subject_id = parameter_words <= {*tool.name_words, "id"}
+    is_subject_id = parameter_words <= {*tool.name_words, "id"}  # `issue_id` or `id`, for create_issue
     candidates = []
     for field in fields:
         field_words = set(split_singular_words(field.name))
         is_in_list = "[*]" in field.path
         if expects_list != (field.is_list or is_in_list):
             if expects_list and not is_in_list and field_words == {"id"} and is_subject_id:
-                candidates.append(_Candidate(_RESHAPED_SCORE, [field.path]))  # the undo takes several objects at once
+                candidates.append(_Candidate(_RESHAPED_SCORE, [field.path]))  # `issue_ids` from a single `id`
             continue
         words_with_parent = field_words | set(split_singular_words(field.parent_name))
         if field_words == parameter_words:
             candidates.append(_Candidate(_SAME_NAME_SCORE, field.path))
         elif parameter_words == words_with_parent or (field.name.lower() == "id" and is_subject_id):
-            candidates.append(_Candidate(_SIMILAR_NAME_SCORE, field.path))
+            candidates.append(_Candidate(_SIMILAR_NAME_SCORE, field.path))  # `issue_id` from `issue.id` or `id`
         elif field.is_list and (template := _build_each_template(as_object(schema.get("items")), field)) is not None:
-            candidates.append(_Candidate(_RESHAPED_SCORE, template))
+            candidates.append(_Candidate(_RESHAPED_SCORE, template))  # `[{name}]` from `[{entity_name}]`
     return max(candidates, key=lambda candidate: candidate.score).template if candidates else None
 
 

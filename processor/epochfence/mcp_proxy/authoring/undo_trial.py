@@ -9,7 +9,8 @@ arguments come from the call's `values`: a dict of its "arguments", its "result"
 3. Calls it again and undoes that, which must leave the first call's object intact.
 4. Undoes the first call, which must restore the initial state.
 
-The config under test is the `candidate`. The user's own passes or fails. A guessed one is refined along the way.
+The config under test is the `candidate`. The user's own passes or fails. A guessed one consists of *learned keys*,
+which its `learn_*`, `drop_*` and `restrict_*` methods add or remove along the way. They never touch the user's keys.
 """
 
 import time
@@ -97,15 +98,15 @@ class UndoTrial:
         Raises UsageError before anything has changed, and EpochfenceError if the undo is wrong.
         """
         guess = self.candidate.guess
-        if guess is not None:
+        if guess is not None:  # add the "not found" pattern; drop a write-back that would lose, say, an expiry
             self.candidate.learn_before_absent(guess, await self._detect_not_found_format(arguments))
             self.candidate.drop_lossy_write_back(guess, self._report_step)
         await self._validate_not_found_handling(arguments)
         values = await self._prepare_undo_values(arguments)
         if self.candidate.config.undo_new and not was_absent(self.candidate.config, values):
             await self._rehearse_on_new_object(arguments)
-        await self._call_twice_and_undo(arguments, make_call)
-        if guess is not None:
+        await self._run_steps(arguments, make_call)
+        if guess is not None:  # untested kinds of call will go to an operator instead of being undone
             self.candidate.restrict_to_tested_cases(guess, arguments, was_written_back=self._was_written_back)
 
     async def _detect_not_found_format(self, arguments: Arguments) -> NotFoundFormat | None:
@@ -148,12 +149,13 @@ class UndoTrial:
         with suppress(RefusedCallError, UsageError):
             if new_arguments is not None:
                 self._report_step("tries a thing that does not exist")
-                await self._call_twice_and_undo(new_arguments, self._call_tool)
+                await self._run_steps(new_arguments, self._call_tool)
                 return
         self._report_step("could not make a new thing")
-        self.candidate.drop_learned_keys(UNDO_NEW_KEYS)
+        self.candidate.drop_learned_keys(UNDO_NEW_KEYS)  # a guessed delete could not be tested
 
-    async def _call_twice_and_undo(self, arguments: Arguments, make_call: MakeCall) -> None:
+    async def _run_steps(self, arguments: Arguments, make_call: MakeCall) -> None:
+        # Step 1: read only. Stop if the arguments name an existing object that the undo would delete.
         values = await self._prepare_undo_values(arguments)
         reads, old_state = await server_state.read_stable_state(self._session, self.build_state_reads(arguments))
         if self._is_guessed and not old_state:
@@ -163,6 +165,7 @@ class UndoTrial:
             )
         trial_safety.require_new_object(self.candidate.config, values, self._tools[self._tool_name], old_state)
 
+        # Step 2: call. Send no undo if the result, or the lack of a change, shows that its target is an older object.
         response = await make_call(arguments)
         new_state = await read_state(self._session, reads)
         if (error := get_error_text(response)) is not None:
@@ -179,16 +182,17 @@ class UndoTrial:
             reason = f"{self._tool_name} changed nothing that a tool reads"
             raise EpochfenceError(f"{reason}, so it is not undone. Nothing is proved")
 
+        # Steps 3 and 4: test further calls, then undo the first one even if they fail.
         try:
-            await self._check_write_back(arguments, values)
+            await self._verify_or_correct_write_back(arguments, values)
             if has_changed:
                 with self._recorder.checking(ProbeCheck.UNDO_SPARES_EQUAL_CALL):
-                    await self._test_existing_object(arguments, values, reads, new_state)
+                    await self._test_further_calls(arguments, values, reads, new_state)
         finally:
             # A wrong undo of the second call may have removed the first call's object too.
             is_already_undone = has_changed and await read_state(self._session, reads) == old_state
             if not is_already_undone:
-                await self._clean_up(values, reads, old_state)
+                await self._undo_first_call(values, reads, old_state)
 
     def _build_call_error(self, error: str, effect: str | None) -> EpochfenceError:
         failure = f"{self._tool_name} fails with these arguments: {error}"
@@ -196,7 +200,7 @@ class UndoTrial:
             return WrongUndoError(f"{failure}. The error came after an effect: {effect}")
         return RefusedCallError(failure)
 
-    async def _test_existing_object(
+    async def _test_further_calls(
         self, arguments: Arguments, values: CallValues, reads: list[ToolRequest], expected_state: ServerState
     ) -> None:
         """Check that undoing further calls leaves the first call's object intact."""
@@ -227,7 +231,7 @@ class UndoTrial:
         response = await self._call_tool(arguments)
         if get_error_text(response) is None:
             values["result"] = response.result
-            await self._check_write_back(values["arguments"], values)
+            await self._verify_or_correct_write_back(values["arguments"], values)
         if had_no_effect(response, self.candidate.config, arguments=arguments):
             self._report_step("the server refuses, so no undo runs")
         else:
@@ -242,8 +246,8 @@ class UndoTrial:
             )
         return get_error_text(response) is None
 
-    async def _clean_up(self, values: CallValues, reads: list[ToolRequest], expected_state: ServerState) -> None:
-        """Undo the first call. Raises WrongUndoError unless `expected_state` is restored."""
+    async def _undo_first_call(self, values: CallValues, reads: list[ToolRequest], expected_state: ServerState) -> None:
+        """Raises WrongUndoError unless `expected_state` is restored."""
         self._report_step("cleans up")
         try:
             await self._undo(values)
@@ -265,7 +269,7 @@ class UndoTrial:
                 raise WrongUndoError(f"{request.tool} failed: {failure}. {self._manual_undo_advice}")
             self._was_written_back = self._was_written_back or not was_absent(self.candidate.config, values)
 
-    async def _check_write_back(self, arguments: Arguments, values: CallValues) -> None:
+    async def _verify_or_correct_write_back(self, arguments: Arguments, values: CallValues) -> None:
         """If the undo writes the old value back, check that it extracts exactly that value from the `before` read.
 
         Suppose that the call wrote "42", and the read now returns "Value: 42". An undo that uses the whole response

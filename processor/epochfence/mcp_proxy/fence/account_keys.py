@@ -7,6 +7,9 @@ a digest of the client's credentials, which can mislead it in two ways:
   `choose`: `_register_account` finds the other accounts that used the key, and `_reject_or_warn` judges their calls.
 - Two users look like one if they differ only in, say, their working directory. So before the proxy reveals an earlier
   call's result, it calls `require_same_environment`.
+
+Three digests describe a client: *identity* covers non-secret names (`GITHUB_ORG`), *credentials* adds the secrets, and
+*environment* adds whatever else may matter. The proxy guesses the variables, unless the `account` setting lists them.
 """
 
 import asyncio
@@ -63,9 +66,11 @@ class AccountKey(Key):
         self._body = body
         self._read_body = read_body
         self._is_account_active = is_account_active
-        self._account_name = session.account.credentials_digest
+        self._credentials_digest = session.account.credentials_digest
         self._own_entry = AccountEntry(
-            session.account.credentials_digest, session.account.identity_digest, server.account
+            account=self._credentials_digest,
+            stable_name=session.account.identity_digest,
+            account_setting=server.account,
         )
         self._has_chosen = False
         self._schema = schema
@@ -75,28 +80,30 @@ class AccountKey(Key):
         previous = self._read_body(call.arguments).get("arguments", {})
         return find_differing_arguments(self._body["arguments"], previous, self._schema)
 
-    def _build_call_id(self, account: str, run_number: int) -> str:
-        return call_ids.for_business_key(self._tool, self._key, str(run_number), *([account] if account else []))
+    def _build_call_id(self, credentials_digest: str, run_number: int) -> str:
+        scope = [credentials_digest] if credentials_digest else []
+        return call_ids.for_business_key(self._tool, self._key, str(run_number), *scope)
 
     def run_id(self, number: int) -> str:
         """Return the call id of the key's n-th run in this account. An undo frees the key for its next run."""
-        return self._build_call_id(self._account_name, number)
+        return self._build_call_id(self._credentials_digest, number)
 
     async def choose(self, calls: CallLog) -> None:
-        """Select the call ids and check other accounts, before the call opens. Raises PerhapsRepeatedError."""
+        """Check other accounts' calls with this key (`Key`'s hook before a call opens). Raises PerhapsRepeatedError."""
         if self._has_chosen:
             return
         self._has_chosen = True
         others, _ = await asyncio.gather(self._register_account(calls), self._legacy_drop_account_from_ids(calls))
         # If this account already has a call in effect, ordinary deduplication applies.
-        if others and await self._find_call_with_effect(calls, self._account_name) is None:
+        if others and await self._find_call_with_effect(calls, self._credentials_digest) is None:
             for entry in others:
                 if (state := await self._find_call_with_effect(calls, entry.account)) is not None:
                     await self._reject_or_warn(calls, entry, state)
 
     async def _register_account(self, call_log: CallLog) -> list[AccountEntry]:
         """Add this account to the key's ledger (a list in the log), and return each other account's latest entry."""
-        ledger = call_log.ledger(with_warnings(accounts_ledger(self._build_call_id(account="", run_number=0))))
+        unscoped_id = self._build_call_id(credentials_digest="", run_number=0)
+        ledger = call_log.ledger(with_warnings(accounts_ledger(unscoped_id)))
         head = await ledger.append(self._own_entry, expect=0, keep_ms=_LEDGER_RETENTION_MS)
         if head is None or head.accepted:  # the processor's rules predate ledgers, or this is the first entry
             return []
@@ -110,9 +117,9 @@ class AccountKey(Key):
         entry_by_account = {entry.account: entry for entry in entries if entry.account != self._own_entry.account}
         return list(entry_by_account.values())
 
-    async def _find_call_with_effect(self, call_log: CallLog, account: str) -> CallState | None:
-        newest_run_number = await fetch_newest_run(call_log, self._build_call_id(account, 0))
-        state = await find_run_with_effect(call_log, partial(self._build_call_id, account), newest_run_number)
+    async def _find_call_with_effect(self, call_log: CallLog, credentials_digest: str) -> CallState | None:
+        newest_run = await fetch_newest_run(call_log, self._build_call_id(credentials_digest, 0))
+        state = await find_run_with_effect(call_log, partial(self._build_call_id, credentials_digest), newest_run)
         return state if state is not None and await call_log.may_have_effect(state.call_id) else None
 
     async def _reject_or_warn(self, call_log: CallLog, other_entry: AccountEntry, state: CallState) -> None:
@@ -120,11 +127,9 @@ class AccountKey(Key):
 
         A rotated token goes out of use. So if the other token is still active, it is taken for another user's.
         """
-        # Digests computed under different `account` settings are not comparable, so assume that they may match.
-        may_be_same_account = (
-            other_entry.stable_name == self._own_entry.stable_name  # the digest without the secrets
-            or other_entry.account_setting != self._own_entry.account_setting
-        )
+        has_same_identity = other_entry.stable_name == self._own_entry.stable_name
+        are_digests_comparable = other_entry.account_setting == self._own_entry.account_setting
+        may_be_same_account = has_same_identity or not are_digests_comparable
         other_body = self._read_body(await _fetch_body(call_log, state))
         has_same_arguments = other_body.get("arguments") == self._body["arguments"]
         if may_be_same_account and has_same_arguments and not await self._is_account_active(other_entry.account):
@@ -139,16 +144,18 @@ class AccountKey(Key):
         """Raise PerhapsRepeatedError unless the earlier call certainly belongs to this account."""
         account = self._session.account
         body = parse_json_object(await _fetch_body(call_log, state))
-        call_environment = body.get("environment", account.environment_digest)  # a digest of the client's environment
+        logged_digest = body.get("environment", account.environment_digest)
         is_account_guessed = self._own_entry.account_setting is None
-        if is_account_guessed and not account.owns(call_environment):
+        if is_account_guessed and not account.owns(logged_digest):
             raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
 
     async def _legacy_drop_account_from_ids(self, call_log: CallLog) -> None:
         """Release 0.2.0 had no account in its call ids. Use those ids if such a call may still be in effect."""
-        state = await find_run_with_effect(call_log, partial(self._build_call_id, "")) if self._account_name else None
+        if not self._credentials_digest:
+            return
+        state = await find_run_with_effect(call_log, partial(self._build_call_id, ""))
         if state is not None and "account" not in parse_json_object(await _fetch_body(call_log, state)):
-            self._account_name = ""
+            self._credentials_digest = ""
             self.base_id = self.run_id(0)
 
 

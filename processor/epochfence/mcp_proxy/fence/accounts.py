@@ -5,7 +5,12 @@ an undo must run with the credentials that made the call. So the daemon calls `i
 
 That is simple if the config lists the identifying variables in `account`, or if the server uses HTTP and so sees only
 headers. But a subprocess server inherits the client's whole environment and working directory, and the proxy must guess
-from the variables' names which ones matter. An `Account` therefore has several digests, from loose to strict.
+from the variables' names which ones matter. An `Account` therefore has several digests, from loose to strict:
+
+    identity     identifying variables, without secrets   recognizes an account after a token rotation
+    credentials  identifying variables (GITHUB_TOKEN)     scopes call ids, and so deduplication
+    environment  all but the irrelevant variables         decides who may receive a call's result
+    exact        all variables                            picks the best client session for an undo
 
 A JWT counts as the user that it names, so refreshing it keeps the account. `exact_digest` stays in memory. The
 others are stored, so they use scrypt, which makes weak passwords hard to brute-force.

@@ -3,7 +3,8 @@
 A tool's `in_doubt` setting says what happens if the client stops waiting for `create_issue`:
 
 - "undo": the call is aborted, and the issue is deleted (`UndoableCall`).
-- "finish", or *forward recovery*: the call runs on, and a *repeat* (an identical call) gets its result.
+- "finish", or *forward recovery*: the call runs on, and a *repeat* (an identical call) gets its result. Its
+  `delivery` holds the outcome, which is *pending* until the client has received it.
 
 A tool that the config does not name starts out as a `ForwardRecoveryCall`. It is forwarded without being logged if it
 proves to be read-only, or if the config has `other_tools = "pass"`.
@@ -44,7 +45,7 @@ class CallHandler:
         self._state = state
         self._tools = tools
         self._repeat_handler = RepeatHandler(state)
-        self.supervisor = CallSupervisor(state, self._repeat_handler)
+        self.supervisor = CallSupervisor(state, self._repeat_handler)  # sees forward recovery through, and replies
         self._order = CallOrder()
         self._prepare_locks: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()
         self._prepared_sessions: WeakSet[Session] = WeakSet()
@@ -58,7 +59,7 @@ class CallHandler:
         if session not in self._prepared_sessions:
             return True  # the first call runs `_prepare_session`
         if self._state.config.server.other_tools == "pass":
-            # The tool is not logged, but `_record_write` must see it while another call may still be repeated.
+            # The tool is not logged, but `_record_write` must see it while a running or pending call may be repeated.
             return bool(self._state.call_by_delivery or self._state.deliveries.pending)
         return unconfigured_tools.may_have_effect(session, tool)
 
@@ -136,28 +137,26 @@ class CallHandler:
             return
         await self._state.ready.wait()
         await self._repeat_handler.reply_if_repeat(call)
-        if not call.is_client_waiting:
+        if not call.is_client_waiting:  # it was answered as a repeat, or cancelled
             return
         runtime_task = self._state.tasks.spawn(self._run_in_runtime(call))
         try:
-            await self.supervisor.supervise(call, runtime_task)
+            await self.supervisor.supervise(call, runtime_task)  # also records the write
         finally:
             if not call.is_sent:
                 runtime_task.cancel()
 
     async def _run_in_runtime(self, call: ProxiedCall) -> CallResult:
+        """Log the call, send it to the server, and return the log's decision."""
         await self._state.ready.wait()
         self._state.in_flight.add(call)
-        return await self._state.opener.run(
-            call, self._tools.register_if_new(self._state.config, call), self._state.config.server
-        )
+        tool = self._tools.register_if_new(self._state.config, call)
+        return await self._state.opener.run(call, tool, self._state.config.server)
 
     def on_tool_done(self, call: ProxiedCall) -> None:
         """If a late response proves success or failure, correct the outcome already set, such as "unknown"."""
         self._state.in_flight.discard(call)
-        if (
-            isinstance(call, ForwardRecoveryCall)
-            and call.delivery.outcome_ready.done()
-            and call.proven_status is not None
-        ):
+        if not isinstance(call, ForwardRecoveryCall):
+            return
+        if call.delivery.outcome_ready.done() and call.proven_status is not None:
             self._state.deliveries.watcher.resolve(call.delivery, call.proven_status, call.payload)

@@ -4,7 +4,8 @@ If `send_email` is slow and the client keeps waiting, it gets the server's respo
 out, the email still goes out, and the outcome (`call.delivery`) becomes *pending*: owed to the client. The proxy later
 sends a pending outcome in reply to a retry, or as a *notice* appended to another tool's result.
 
-The call runtime logs and sends the request, in `runtime_task`. That task returns the outcome that the log decided.
+The call runtime logs and sends the request, in `runtime_task`. That task returns the log's decision, which
+`_resolve_outcome` combines with the server's response into `delivery.status`: SUCCEEDED, FAILED or UNKNOWN.
 """
 
 import asyncio
@@ -27,40 +28,46 @@ log = Logger()
 
 class CallSupervisor:
     def __init__(self, state: FenceState, repeat_handler: RepeatHandler) -> None:
-        self._deliveries = state.deliveries
-        self._recipients = state.recipients
-        self._writes = state.writes
-        self._running = state.call_by_delivery
+        self._deliveries = state.deliveries  # the pending outcomes, shared with other daemons through the log
+        self._recipients = state.recipients  # makes an outcome pending again if the client drops the reply
+        self._writes = state.writes  # tells whether another write came between two identical calls
+        self._running = state.call_by_delivery  # the calls running in this daemon
         self._read_body = state.read_body
         self._repeat_handler = repeat_handler
 
     async def supervise(self, call: ForwardRecoveryCall, runtime_task: asyncio.Future[CallResult]) -> None:
         """Wait for `runtime_task`, which runs the call, and reply. Its errors propagate only if nothing was sent."""
-        self._writes.record_write(call.session, call.delivery.digest, self._running)
+        self._writes.record_write(call.session, call.delivery.digest, running=self._running)
         self._running[call.delivery] = call
         if call.tool_config.key is None:  # a deduplication key already prevents duplicates across daemons
-            self._announce_to_other_daemons(call)
+            announcement = asyncio.create_task(self._deliveries.record_request(call.delivery))
+            call.before_sending = partial(self._check_other_daemons, call, announcement)
         try:
             await wait_for_first(runtime_task, call.sent)
             if not call.sent.done():  # decided without running, for example as a duplicate of a logged call
                 call.send_reply(build_reply(call, runtime_task.result(), self._read_body))
                 return
             await wait_for_first(call.server_wait_done, timeout_s=call.tool_config.max_timeout_s)
-            if not call.server_wait_done.done():
+            if not call.server_wait_done.done():  # the server has yet to respond
                 self._reply_still_running(call)
                 await wait_for_first(call.server_wait_done)
             call_result = await _wait_for_decision(call, runtime_task)
-            reply = self._record_outcome(call, call_result)
+            reply = self._resolve_outcome(call, call_result)
             self._deliver_outcome(call, reply, is_decided=call_result is not None)
         finally:
             del self._running[call.delivery]
             if not call.sent.done():
                 call.delivery.set_outcome(EffectStatus.FAILED)
 
-    def _announce_to_other_daemons(self, call: ForwardRecoveryCall) -> None:
-        """Log the request for other daemons to find, and have it checked against theirs just before it is sent."""
-        record_task = asyncio.create_task(self._deliveries.record_request(call.delivery))
-        call.before_sending = partial(self._repeat_handler.reply_if_remote_repeat, call, record_task)
+    async def _check_other_daemons(
+        self, call: ForwardRecoveryCall, announcement: asyncio.Task[None], call_id: str
+    ) -> None:
+        """Once the request is in the log for other daemons to find, look for an identical one of theirs."""
+        await announcement
+        if call.delivery.call_id != call_id:  # it was announced before the runtime chose its final id
+            call.delivery.call_id = call_id
+            await self._deliveries.record_request(call.delivery)
+        await self._repeat_handler.reply_if_remote_repeat(call)
 
     def _reply_still_running(self, call: ForwardRecoveryCall) -> None:
         if call.is_client_waiting:
@@ -74,25 +81,24 @@ class CallSupervisor:
         if call.sent.done() and call.delivery in self._running and not call.has_task_handle:
             self._deliveries.mark_pending(call.delivery)
 
-    def _record_outcome(self, call: ForwardRecoveryCall, call_result: CallResult | None) -> bytes | str:
-        """Set the delivery's outcome, and return the matching reply.
+    def _resolve_outcome(self, call: ForwardRecoveryCall, call_result: CallResult | None) -> bytes | str:
+        """Set the delivery's outcome, and return the matching reply. If there is none yet, send "still running".
 
-        It comes from the log, the server's response, or the tool's *lookup*, which asks the backend for the effect.
+        The sources are the log, the server's response, and the tool's *lookup*, which asks the backend for the effect.
         """
         delivery = call.delivery
-        logged_outcome = None if call_result is None else call_result.outcome
+        decision = None if call_result is None else call_result.outcome
         reply: bytes | str = model_messages.format_undecided(call.name)
         if call_result is not None:
             reply = build_reply(call, call_result, self._read_body)
-        if isinstance(logged_outcome, Committed):  # the log accepted a success
-            delivery.set_outcome(EffectStatus.SUCCEEDED, logged_outcome.payload)
+        if isinstance(decision, Committed):  # the log accepted a success
+            delivery.set_outcome(EffectStatus.SUCCEEDED, decision.payload)
         elif call.proven_status is not None:  # the server's response is conclusive, whatever the log decides
             delivery.set_outcome(call.proven_status, call.payload)
             reply = call.encode_server_response()
         elif call.runtime_call is not None and call.runtime_call.advice_inputs.lookup_found_nothing:
             delivery.set_outcome(EffectStatus.FAILED)
-        elif isinstance(logged_outcome, UnderWay):
-            # The lookup is still checking whether the call took effect.
+        elif isinstance(decision, UnderWay):  # the lookup is still running
             self._reply_still_running(call)
         else:
             delivery.set_outcome(EffectStatus.UNKNOWN)
@@ -127,7 +133,7 @@ class CallSupervisor:
         if is_being_undone or failed_as_assumed:
             self._deliveries.mark_received(delivery)  # the model already believes the right thing
         elif delivery.status is not EffectStatus.UNKNOWN and delivery.call_id not in self._deliveries.pending:
-            self.record_abandoned(call)
+            self.record_abandoned(call)  # an UNKNOWN outcome is left to the watcher, which may yet resolve it
 
 
 async def _wait_for_decision(call: ForwardRecoveryCall, runtime_task: asyncio.Future[CallResult]) -> CallResult | None:

@@ -2,10 +2,10 @@
 
 A client times out on `send_email` and sends the same request again. Only one email must go out. The earlier call, the
 *original*, is known by its `Delivery`: a record of its outcome, which is *pending* while that is owed to the client.
-It may come from another daemon. Only an original that is running in this daemon also has a call object.
+It may come from another daemon. If it is running in this one, it also has a call object, `local_original`.
 
 A repeat could also be a deliberate second email. It counts as a *retry* only if it comes from the same account with no
-other write in between. `RepeatedCall.action` is:
+other write in between. Comparing it with the original gives a `RepeatedCall`, whose `action` is:
 
     original   retry              other repeat
     running    WAIT               REJECT once
@@ -14,7 +14,6 @@ other write in between. `RepeatedCall.action` is:
     unknown    both: RUN if the tool is idempotent, otherwise REJECT once
 """
 
-import asyncio
 from collections.abc import Iterable
 
 from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
@@ -47,10 +46,10 @@ def _get_reusable_error(call: ForwardRecoveryCall) -> ServerResponse | None:
 
 class RepeatHandler:
     def __init__(self, state: FenceState) -> None:
-        self._deliveries = state.deliveries
-        self._recipients = state.recipients
-        self._writes = state.writes
-        self._running = state.call_by_delivery
+        self._deliveries = state.deliveries  # the pending outcomes, shared with other daemons through the log
+        self._recipients = state.recipients  # makes an outcome pending again if the client drops the reply
+        self._writes = state.writes  # tells whether another write came between two identical calls
+        self._running = state.call_by_delivery  # the calls running in this daemon
         self._read_body = state.read_body
 
     async def reply_if_repeat(self, call: ForwardRecoveryCall) -> None:
@@ -59,14 +58,8 @@ class RepeatHandler:
         abandoned = [other.delivery for other in self._running.values() if _appears_abandoned(other, call)]
         await self._reply_from_candidates(call, dict.fromkeys([*self._deliveries.pending.values(), *abandoned]))
 
-    async def reply_if_remote_repeat(
-        self, call: ForwardRecoveryCall, record_task: asyncio.Task[None], call_id: str
-    ) -> None:
+    async def reply_if_remote_repeat(self, call: ForwardRecoveryCall) -> None:
         """Just before sending, check the log for an identical call on another daemon, and reply if there is one."""
-        await record_task  # logs this request, so that other daemons can find it
-        if call.delivery.call_id != call_id:  # it was recorded before the runtime chose its final id
-            call.delivery.call_id = call_id
-            await self._deliveries.record_request(call.delivery)
         while call.is_client_waiting and (other := await self._deliveries.find_running_duplicate(call.delivery)):
             await self._wait_for_original(other, call, timeout_s=None)
         # Reading the log may have added pending calls of other daemons. Those have no client object here.
@@ -79,12 +72,12 @@ class RepeatHandler:
         originals = [other for other in identical if may_be_same_client(call.session, other)]
         originals.sort(key=lambda other: len(self._running[other].repeats) if other in self._running else 0)
         for original in originals:
-            if call.is_client_waiting:
+            if call.is_client_waiting:  # False once the call is answered or cancelled
                 await self._handle_repeat(call, original)
 
     async def _handle_repeat(self, repeat: ForwardRecoveryCall, original: Delivery) -> None:
         """Bring the original's status up to date, then act as the module's table says."""
-        original_call = self._running.get(original)
+        local_original = self._running.get(original)
         # Compare before waiting: a write made during the wait does not come between the two calls.
         comparison = self._compare_with_original(repeat, original)
         if original.status is EffectStatus.RUNNING:
@@ -97,7 +90,7 @@ class RepeatHandler:
                 return  # its outcome was delivered to another call in the meantime
         if repeat.is_client_waiting:
             comparison = comparison._replace(original_status=self._get_status(original))
-            self._apply_repeat_action(repeat, original, original_call, comparison)
+            self._apply_repeat_action(repeat, original, local_original, comparison)
 
     def _get_status(self, original: Delivery) -> EffectStatus:
         # A server that has received a cancellation may never respond.
@@ -117,18 +110,17 @@ class RepeatHandler:
         self, original: Delivery, repeat: ForwardRecoveryCall, timeout_s: float | None
     ) -> None:
         # A retry still wants the result, so it registers with the original to defer that call's cancellation.
-        original_call = self._running.get(original) if self._compare_with_original(repeat, original).is_retry else None
-        with repeat.waiting_as_repeat(original_call):
+        local_original = self._running.get(original) if self._compare_with_original(repeat, original).is_retry else None
+        with repeat.waiting_as_repeat(local_original):
             await wait_for_first(original.outcome_ready, repeat.reply, timeout_s=timeout_s)
 
     def _apply_repeat_action(
         self,
         repeat: ForwardRecoveryCall,
         original: Delivery,
-        original_call: ForwardRecoveryCall | None,
+        local_original: ForwardRecoveryCall | None,
         comparison: RepeatedCall,
     ) -> None:
-        """`original_call` is set if the original was running in this daemon."""
         if comparison.action is RepeatAction.REPLAY:
             response = {"result": self._read_body(original.payload)}
             if result_notices.can_append_notices(response):
@@ -141,13 +133,14 @@ class RepeatHandler:
         elif comparison.action is RepeatAction.REJECT:
             self._reject_once(repeat, original, comparison)
         elif comparison.action is RepeatAction.RUN:
-            if comparison.is_retry and original_call and (error := _get_reusable_error(original_call)):
+            if comparison.is_retry and local_original and (error := _get_reusable_error(local_original)):
                 # The original failed while this retry waited for it, so the retry gets the same error instead.
                 self._reply_with_outcome(repeat, original, repeat.encode_response(error.message))
             elif comparison.is_same_account:
                 self._deliveries.mark_received(original)  # the repeat's own outcome will supersede it
-        if original_call is not None and not repeat.is_client_waiting:
-            original_call.was_reported_running = True  # the model must then be told even if it fails
+        if local_original is not None and not repeat.is_client_waiting:
+            # Any reply above tells the model that the original started, so it must now be told of a failure too.
+            local_original.was_reported_running = True
 
     def _reject_once(self, repeat: ForwardRecoveryCall, original: Delivery, comparison: RepeatedCall) -> None:
         """Reject this repeat, but let the next one run. The outcome is never revealed to another account."""

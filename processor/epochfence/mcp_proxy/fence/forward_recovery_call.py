@@ -71,9 +71,10 @@ class ForwardRecoveryCall(ProxiedCall):
 
     @cached_property
     def digests(self) -> list[str]:
-        """Hashes that identify a repeat. The first is logged, so it is a slow hash if the arguments hold secrets."""
+        """Hashes of the tool and arguments. This call repeats an earlier one that was stored under any of them."""
         digest = hash_call(self.name, self.arguments)
         has_secrets = self.masker.masked_arguments != self.arguments
+        # The first is logged, so secrets need a slow hash. The fast one still matches calls from older releases.
         return [scrypt_digest(self.server_config.name, digest), digest] if has_secrets else [digest]
 
     @cached_property
@@ -84,7 +85,7 @@ class ForwardRecoveryCall(ProxiedCall):
             f"{self.server_config.name}/{self.name}",
             self.received_at_s,
             digest=self.digests[0],
-            account_digest=self.session.account.environment_digest,
+            account_digest=self.session.account.environment_digest,  # decides who may receive the outcome
             identity_digest=self.session.account.identity_digest,  # identifies the account across token rotation
             timeout_ms=int(self.tool_config.timeout_s * 1000),
             client=ref(self.session),
@@ -106,15 +107,14 @@ class ForwardRecoveryCall(ProxiedCall):
             if self.before_sending is not None:
                 await self.before_sending(context.call_id)
         except EpochfenceError as error:
-            # Having replied, carry on: `super().execute` then sends nothing, and reports that the call had no effect.
             self.send_reply(describe_not_started(self, str(error)))
         await self.ticket.wait_for_turn()
         self.ticket.release()
-        return await super().execute(body_store, context)
+        return await super().execute(body_store, context)  # runs `_call_server`, or raises NoEffect if replied to
 
     async def _call_server(self, execution: ToolExecution) -> ServerResponse:
         assert self.runtime_call is not None
-        # Disable the runtime's retries: only the model may resend a request.
+        # The runtime has its own form of forward recovery, which retries. Here only the model may resend a request.
         self.runtime_call.detach_forward_recovery()
         self.delivery.call_id = execution.call_id
         self.delivery.arguments = self.logged_arguments
@@ -135,8 +135,8 @@ class ForwardRecoveryCall(ProxiedCall):
             # The deadline becomes now + `timeout_s`, since a lost request may take effect for that much longer.
             self.execution.deadline.restart(self.tool_config.timeout_s)
             if self.has_succeeded and self._has_client_stopped_waiting():
-                # Reports should show this result as late, so put the deadline 1 s in the past. The effect is kept.
-                self.execution.deadline.extend(-self.tool_config.timeout_s - 1)
+                to_one_second_ago_s = -self.tool_config.timeout_s - 1
+                self.execution.deadline.extend(to_one_second_ago_s)  # the effect is kept, but reports show it as late
         super().stop_waiting_for_server()
 
     def _has_client_stopped_waiting(self) -> bool:

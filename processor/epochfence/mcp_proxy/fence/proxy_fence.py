@@ -6,6 +6,10 @@ reply to a *repeat* (an identical call), or as a notice appended to another resu
 
 The daemon runs one `ProxyFence` per config. `run` keeps it connected to the log, and sessions call its `SessionFence`
 hooks. `call` hands each request to `CallHandler` in a task of its own, which can outlive the client's wait for a reply.
+They share a `FenceState`:
+
+- `runtime` logs and runs calls, and `opener` submits MCP requests to it. Both are rebuilt on each connection.
+- `deliveries` holds the outcomes still owed to clients, and `recipients` tracks whether one that was sent has arrived.
 """
 
 import asyncio
@@ -65,7 +69,7 @@ class ProxyFence(SessionFence):
     defaults to `load_settings()`.
     """
 
-    _housekeeper: Housekeeper  # replaced on each connection to the log
+    _housekeeper: Housekeeper  # publishes the open calls' status and deletes expired files; one per connection
 
     def __init__(
         self,
@@ -79,11 +83,11 @@ class ProxyFence(SessionFence):
         self._get_undo_session = get_undo_session
         self._settings = settings
         self._daemon_name = files.get_or_create_name()
-        self._undoer: McpUndoer | None = None
+        self._undoer: McpUndoer | None = None  # sends undos to the server
         self._tools = ToolRegistry(files, lambda: self._state.runtime, lambda: self._undoer, self._state.read_body)
 
         self._handler = CallHandler(self._state, self._tools)
-        self._start_timeouts = StartTimeouts(self._state, self._tools)
+        self._start_timeouts = StartTimeouts(self._state, self._tools)  # answers calls that cannot start in time
         self._stopping = asyncio.Event()
         self._alert = _AlertCommand()  # runs when a call needs an operator
         self._all_clear = _AlertCommand()  # runs when it no longer does
@@ -101,9 +105,8 @@ class ProxyFence(SessionFence):
             try:
                 await self._connect_and_serve()
             except Exception as error:  # noqa: BLE001 - such as a full disk: other calls must go on
-                self._state.not_ready_reason = (
-                    str(error) if isinstance(error, EpochfenceError) else type(error).__name__
-                )
+                reason = str(error) if isinstance(error, EpochfenceError) else type(error).__name__
+                self._state.not_ready_reason = reason
                 log.warning("the fence cannot be held for now", kind=type(error).__name__, why=str(error))
                 await wait_for_event(self._stopping, _RECONNECT_DELAY_S)
 
@@ -134,7 +137,7 @@ class ProxyFence(SessionFence):
                 state.opener = CallOpener(
                     state.runtime, body_store, self._undoer, self._daemon_name, self._handler.on_tool_done
                 )
-                self._housekeeper = Housekeeper(state.runtime, self._undoer.waiting)
+                self._housekeeper = Housekeeper(state.runtime, self._undoer.waiting)  # undos that lack credentials
                 await self._recover_and_serve(server_name, legacy_journal)
 
     async def _recover_and_serve(self, server_name: str, legacy_journal: LegacyCallJournal) -> None:
@@ -185,7 +188,7 @@ class ProxyFence(SessionFence):
             timeout_s = max(timeout_s, 1)  # avoids a busy loop
 
     def apply_config(self, config: Config) -> None:
-        """Use this config for new calls, and to undo all open calls."""
+        """Switch to this config. Its undo settings also apply to calls that are already open."""
         self._state.config = config
         self._alert.command = config.server.on_attention
         self._all_clear.command = config.server.on_attention if config.server.all_clear else None

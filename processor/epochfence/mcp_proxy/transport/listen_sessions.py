@@ -199,19 +199,19 @@ class _HttpSession:
     async def accept_token(self, user: HttpUser | None) -> bool:
         """Switch to the request's token if it has changed. Return False if its user may not use this session."""
         if user is None or self.user is None:
-            return user is self.user
+            return user is None and self.user is None  # tokens are not forwarded
         async with self._token_lock:
             if user.authorization == self.user.authorization:
                 return True
             is_signed_in = self.user.authorization is not None
             # Only a trusted JWT names its user. A change between two opaque tokens has to count as a refresh.
-            can_compare_users = is_signed_in and (user.is_named or self.user.is_named)
-            if self._daemon is None or (can_compare_users and user.user != self.user.user):
+            is_other_user = is_signed_in and (user.is_named or self.user.is_named) and user.user != self.user.user
+            if self._daemon is None or is_other_user:
                 return False
-            if is_signed_in:
+            if is_signed_in:  # a token refresh
                 params = {"authorization": user.authorization}
                 await self._daemon.send(rpc.build_notification(TOKEN_UPDATE_METHOD, params))
-            elif not await self._reconnect_as(user):
+            elif not await self._reconnect_as(user):  # the first sign-in
                 return False
             self.user = user
         return True
@@ -266,7 +266,8 @@ class _HttpSession:
 
     async def _report_presence(self) -> None:
         """Tell the daemon when the client leaves or returns. Having no connection between two requests is normal."""
-        is_disconnected = not self._http_connection_count and (self.may_have_left or bool(self._open_requests))
+        is_between_requests = not self.may_have_left and not self._open_requests
+        is_disconnected = not self._http_connection_count and not is_between_requests
         if is_disconnected != self._reported_disconnected and self._daemon is not None:
             self._reported_disconnected = is_disconnected
             await self._daemon.send(build_presence_notification(is_disconnected=is_disconnected))
@@ -330,7 +331,7 @@ class _HttpSession:
             requests = [*self._completed_requests, *self._open_requests]
             await self._report_stream_state(stream.stream_id, requests, is_open=True)
             await self.transport.handle_request({**request.scope, "headers": headers}, request.receive, send)
-        self.may_have_left = not stream.is_finished
+        self.may_have_left = not stream.is_finished  # the client closed the stream before its response
 
     async def run(self) -> None:
         self._daemon = await self._connect(self.user)
@@ -538,10 +539,12 @@ class HttpSessionManager:
         ready = [session for session in self._sessions.values() if session.ready.is_set()]
         departed = [session for session in ready if session.may_have_left]
         present = [session for session in ready if not session.may_have_left]
-        return {
-            *_select_stale(departed, _RECONNECT_GRACE_S, DISCONNECTED_TIMEOUT_S, MAX_DISCONNECTED_SESSIONS),
-            *_select_stale(present, DISCONNECTED_TIMEOUT_S, IDLE_TIMEOUT_S, MAX_IDLE_SESSIONS),
-        }
+        stale_departed = _select_stale(
+            departed, grace_s=_RECONNECT_GRACE_S, expiry_s=DISCONNECTED_TIMEOUT_S, max_idle=MAX_DISCONNECTED_SESSIONS
+        )
+        grace_s = DISCONNECTED_TIMEOUT_S  # a present client is safe for as long as a departed one could last
+        stale_present = _select_stale(present, grace_s=grace_s, expiry_s=IDLE_TIMEOUT_S, max_idle=MAX_IDLE_SESSIONS)
+        return {*stale_departed, *stale_present}
 
     def _start_session(self, user: HttpUser | None) -> _HttpSession:
         """Create a session and run it in the background. Its `ready` event is set once it has started or failed."""
