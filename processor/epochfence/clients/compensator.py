@@ -9,8 +9,8 @@ to `_handle_dispatch`. That runs the undo, records a success in the *journal* (t
 only then reports it. After a crash, a recorded success is reported again without running the function. Otherwise the
 function runs again, so it must first look up what an earlier attempt has left of the effect.
 
-`RecoveryPolicy` is a plug-in. It observes the decisions, startup and shutdown, and can adjust retry delays, which tools
-are relevant, and what shutdown waits for. With the default policy, the `_policy` calls only cap the retry delay.
+The default `RecoveryPolicy` only caps the retry delay, so the `_policy` calls can be skipped on a first reading. They
+exist for `CallRecovery`, the policy of a `Fence`, which also recovers the calls that other processes have abandoned.
 """
 
 import asyncio
@@ -202,9 +202,8 @@ class Compensator(DispatchLoop):
         self._grace_ms = grace_ms
 
         # Alerts, and messages that are logged only once.
-        self._alerts = AlertNotifier(
-            connection, on_attention, self._should_alert_for, self._positions_changed.set, self._policy
-        )
+        request_save = self._positions_changed.set  # makes the base class call `_save`
+        self._alerts = AlertNotifier(connection, on_attention, self._should_alert_for, request_save, self._policy)
         self._warned_tools: set[str] = set()
         self._logged_failing_keys: BoundedDict[str, None] = BoundedDict(_MAX_FAILING_KEYS)
 
@@ -230,7 +229,7 @@ class Compensator(DispatchLoop):
         """Whether this compensator has a function for the tool and reads this topic of decisions."""
         return self._connection.decisions_topic_id == decisions_topic_id and self._has_handler(tool)
 
-    # ---- lifecycle and journal ---------------------------------------------------------------------------------------
+    # ---- DispatchLoop hooks: startup, saving and closing -------------------------------------------------------------
 
     async def run(self) -> None:
         """Undo calls until `stop` is called. Call this once per instance, in the connection's event loop.
@@ -286,7 +285,7 @@ class Compensator(DispatchLoop):
         await self._completed_undos.save_positions(positions)
         await self._completed_undos.clean_up(now_ms)
 
-    # ---- draining at shutdown ----------------------------------------------------------------------------------------
+    # ---- DispatchLoop hooks: draining at shutdown --------------------------------------------------------------------
 
     async def _drain(self) -> None:
         """Undo the calls aborted so far, before shutting down.
@@ -296,15 +295,15 @@ class Compensator(DispatchLoop):
         2. Start the pending undos immediately, and retry until they are done. Ignore newer calls, or a steady load
            would prevent shutdown.
         """
-        await self._wait_until(lambda: self._caught_up)
+        await self._wait_until(lambda: self._caught_up)  # the base class has read to the end of the log
         await self._policy.before_stopping()  # it may send last events, which step 1 must include
         self._sent_events.mark_shutdown()
         await self._wait_until(lambda: self._caught_up and self._sent_events.are_all_decided())
         self._calls_to_drain = frozenset(open_dispatch.call_id for open_dispatch in self._dispatches)
         if self._policy.has_dependent_undos:
-            self._start_draining(None)  # let newer undos start too, because a pending one may be waiting for them
+            self._start_draining(call_ids=None)  # allow all calls: a pending undo may be waiting for a newer one
         else:
-            self._start_draining(self._calls_to_drain)
+            self._start_draining(call_ids=self._calls_to_drain)
         self._policy.on_stopping()
         await self._wait_until(lambda: not self._count_pending_undos())
         await self._alerts.flush()
@@ -390,8 +389,7 @@ class Compensator(DispatchLoop):
         try:
             outcome, payload, reason = await _run_undo(function, run, should_record_messages(self._connection))
         except NoAnswer:
-            # Wake `_drain`, which may no longer need to wait for this call.
-            self._changed.set()
+            self._changed.set()  # wakes `_wait_until` in `_drain`, which may no longer need to wait for this call
             return
         if outcome is Outcome.OK:
             now_ms = self._connection.now_ms()
@@ -428,7 +426,7 @@ class Compensator(DispatchLoop):
         )
         await self._sender.send(event)
 
-    # ---- reading decisions -------------------------------------------------------------------------------------------
+    # ---- DispatchLoop hooks: reading decisions -----------------------------------------------------------------------
 
     def _on_batch_applied(self, batch: Batch) -> None:
         super()._on_batch_applied(batch)
@@ -452,7 +450,8 @@ class Compensator(DispatchLoop):
     def postpone(self, run: CompensationRun) -> None:
         """Requeue the attempt's dispatch with its backoff delay. The attempt must then raise NoAnswer."""
         open_dispatch = self._dispatches.get(run.call_id, run.token)
-        waiting = ((queued.call_id, queued.token) for queued in (*self._queue, *self._due))  # delayed, or ready
+        # The base class keeps delayed dispatches in `_queue`, and those ready to start in `_due`.
+        waiting = ((queued.call_id, queued.token) for queued in (*self._queue, *self._due))
         if open_dispatch is not None and (run.call_id, run.token) not in waiting:
             self._enqueue(open_dispatch)
 

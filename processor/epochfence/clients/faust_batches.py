@@ -1,10 +1,11 @@
 """Keep a Faust stream's batch generator alive while its agent restarts.
 
-`take()` adds a buffer to the stream's processors, and a background task reads the stream into it. Without this module,
-an exception in `async for batch in stream.take(...)` loses records:
+Faust's `take()` generator registers a callback, the *collector*, with `stream.add_processor`. A background task passes
+each record to the collector, which adds it to the next batch, or blocks while the agent is busy with the previous one.
+Without this module, an exception in `async for batch in stream.take(...)` loses records:
 
 1. The loop drops its generator, and Python closes it.
-2. The generator detaches its buffer from the stream and re-enables automatic acknowledgements.
+2. The generator detaches its collector from the stream and re-enables automatic acknowledgements.
 3. The background task keeps reading, and acknowledges queued records that no agent has processed.
 
 So `faust_consumer.py` installs the class from `OpenBatches.extend`. Its `take()` gives the loop a `_GeneratorHandle`,
@@ -24,15 +25,20 @@ def _is_closed(generator: Any) -> bool:
 
 
 class _GeneratorOwner:
-    """Records flow: background task -> gate -> buffer -> agent. The gate is shut while the agent has a batch.
+    """Records flow: background task -> gate -> collector -> agent. The gate is shut while the agent has a batch.
 
-    Without the gate, the record after a partial batch would wait inside the old generator, and be lost with it.
+    Without the gate, the record after a partial batch would block in the old collector, and be lost on a restart.
+
+    When the restarted agent requests its first batch:
+    1. `next_batch` closes the old generator, which acknowledges the failed batch and detaches its collector.
+    2. The new generator starts and calls `stream.add_processor`, which our subclass routes to `attach_collector`.
+    Nothing suspends between the two, so the background task never sees automatic acknowledgements enabled.
     """
 
     def __init__(self, stream: Any) -> None:
         self.stream = stream
         self.handles: weakref.WeakSet[_GeneratorHandle] = weakref.WeakSet()
-        self._is_buffer_detached = False
+        self._is_collector_detached = False
         self._generator: Any = None
         self._gate = asyncio.Event()
 
@@ -41,34 +47,26 @@ class _GeneratorOwner:
         return self._generator is not None and _is_closed(self._generator)
 
     @property
-    def needs_buffer(self) -> bool:
-        return self._is_buffer_detached and not self.is_finished
+    def needs_collector(self) -> bool:
+        return self._is_collector_detached and not self.is_finished
 
     async def next_batch(self, generator: AsyncGenerator[Any, None]) -> Any:
         if self._generator is None:
             self.stream.add_processor(self._wait_at_gate)
         elif self._generator is not generator:
-            await self._close_previous_generator()
+            await self._generator.aclose()
+            self._is_collector_detached = True
         self._generator = generator
         self._gate.set()
         batch = await anext(generator)
         self._gate.clear()
         return batch
 
-    async def _close_previous_generator(self) -> None:
-        """Acknowledge the failed batch and detach its buffer, after the agent has restarted.
-
-        The new generator's first step calls `stream.add_processor`, which leads to `attach_buffer`. Nothing suspends in
-        between, so the background task never sees automatic acknowledgements enabled.
-        """
-        await self._generator.aclose()
-        self._is_buffer_detached = True
-
-    def attach_buffer(self, buffer: Any) -> None:
-        """Insert at the old buffer's index. Appending could repeat a record, as the background task is iterating."""
+    def attach_collector(self, collector: Any) -> None:
+        """Reuse the old collector's index. Appending could repeat a record, as the background task is iterating."""
         processors = self.stream._processors
-        processors.insert(processors.index(self._wait_at_gate) + 1, buffer)
-        self._is_buffer_detached = False
+        processors.insert(processors.index(self._wait_at_gate) + 1, collector)
+        self._is_collector_detached = False
 
     async def _wait_at_gate(self, value: Any) -> Any:
         if not self.is_finished:
@@ -116,8 +114,8 @@ class OpenBatches:
 
         def add_processor(stream: Any, processor: Any) -> None:
             owner = self._by_root.get(stream.get_root_stream())
-            if owner is not None and owner.needs_buffer:
-                owner.attach_buffer(processor)
+            if owner is not None and owner.needs_collector:
+                owner.attach_collector(processor)
             else:
                 stream_class.add_processor(stream, processor)
 

@@ -7,7 +7,12 @@
 - UNKNOWN after any other error. If a connection breaks after a request, the backend may still have processed it.
 
 `call_function` runs undos, lookups and callbacks, and lets their errors propagate. Synchronous functions run in
-threads, which are limited per *owner* (any hashable key), so that one slow function cannot starve the others.
+threads, which are limited per *owner* (any hashable key), so that one slow function cannot starve the others. The
+enclosing block decides how it gets a thread:
+
+    (none)                              each call waits for one, and the function is its own owner
+    with use_owner_threads(owner, ...)  each call waits for one of that owner's
+    async with reserved_thread(owner)   the block waits once, on entry, and its calls start immediately
 """
 
 import asyncio
@@ -113,10 +118,10 @@ async def run_tool(
     assert result.error is not None
     if verdict is AttemptVerdict.NO_EFFECT:
         if no_effect is not None and matches_no_effect:
-            no_effect.warn_if_unchecked(result.error)
+            no_effect.warn_if_unchecked(result.error)  # the declared class might also cover a 5xx
         return FunctionOutcome(Outcome.FAILURE, _build_failure_payload(result.error, include_messages=include_messages))
     if no_effect is not None:
-        no_effect.suggest_declaration(result.error)
+        no_effect.suggest_declaration(result.error)  # logs a hint for the developer
     if isinstance(result.error, AbortedError):
         error = result.error.reason
         reason = f"{ERROR_PREFIX}{type(error).__name__}"
@@ -129,7 +134,7 @@ async def run_tool(
 def _build_failure_payload(error: BaseException, *, include_messages: bool) -> bytes | None:
     if isinstance(error, NoEffect):
         return error.payload
-    reason = format_refusal_reason(error) if include_messages and not is_withheld(error) else ""
+    reason = format_refusal_reason(error) if include_messages and not is_withheld(error) else ""  # withheld: private
     return as_bytes({"error": type(error).__name__, "message": reason})
 
 
@@ -297,25 +302,25 @@ async def _wait_for_thread(future: "asyncio.Future[_ThreadResult]") -> _ThreadRe
         except asyncio.CancelledError:
             if task is None or not task.cancelling():
                 raise  # the executor was shut down
-            raise_if_abandoned()
+            raise_if_abandoned()  # a forced shutdown does end the wait
             task.uncancel()
     return future.result()
 
 
 # ---- undos, lookups and callbacks, whose callers may stop waiting ----------------------------------------------------
 
-_ThreadRunner = Callable[[Callable[[], Any]], Awaitable[Any]]
+_ThreadStrategy = Callable[[Callable[[], Any]], Awaitable[Any]]
 PreStartCheck = Callable[[], Awaitable[None]]
 """Called after waiting for a thread. Raises if the function should no longer start."""
 
-_slots = Bulkhead()  # enforces the per-owner thread limits
-_RUNNER: ContextVar[_ThreadRunner | None] = ContextVar("epochfence_thread_runner", default=None)
+_owner_slots = Bulkhead()  # limits threads by owner and by NESTING_DEPTH, the number of enclosing user functions
+_THREAD_STRATEGY: ContextVar[_ThreadStrategy | None] = ContextVar("epochfence_thread_runner", default=None)
 
 
 async def call_function(function: Callable[[Any], Any], argument: Any) -> Any:
     """Call a function, in a thread if it is synchronous. Unlike `run_and_capture`, let errors propagate."""
     if needs_thread(function):
-        run_in_thread = _RUNNER.get() or partial(run_in_owner_thread, id(function))
+        run_in_thread = _THREAD_STRATEGY.get() or partial(run_in_owner_thread, id(function))
         value = await run_in_thread(partial(function, argument))
     else:
         value = function(argument)
@@ -330,7 +335,7 @@ async def run_in_owner_thread(
     owner: Hashable, work: Callable[[], Any], pre_start_check: PreStartCheck | None = None
 ) -> Any:
     """Run `work` once one of the owner's threads is free. If the wait is cancelled, it never starts."""
-    slot = _slots.request(owner, NESTING_DEPTH.get())
+    slot = _owner_slots.request(owner, NESTING_DEPTH.get())
     jobs: list[asyncio.Future[Any]] = []
     try:
         if not slot.is_held:  # no thread was free at once
@@ -344,12 +349,11 @@ async def run_in_owner_thread(
 
 @asynccontextmanager
 async def reserved_thread(owner: Hashable) -> AsyncIterator[None]:
-    """Wait for one of the owner's threads. In the block, `call_function` uses it and does not wait."""
-    slot = _slots.request(owner, NESTING_DEPTH.get())
+    slot = _owner_slots.request(owner, NESTING_DEPTH.get())
     jobs: list[asyncio.Future[Any]] = []
     try:
         await slot.wait()
-        with _use_runner(partial(_run_job, jobs)):
+        with _use_strategy(partial(_run_job, jobs)):
             yield
     finally:
         slot.release_after(jobs)
@@ -357,19 +361,19 @@ async def reserved_thread(owner: Hashable) -> AsyncIterator[None]:
 
 @contextmanager
 def use_owner_threads(owner: Hashable, pre_start_check: PreStartCheck) -> Iterator[None]:
-    """In this block, `call_function` waits for one of the owner's threads, unless a thread is reserved."""
-    with _use_runner(_RUNNER.get() or partial(run_in_owner_thread, owner, pre_start_check=pre_start_check)):
+    """Make `call_function` use the owner's threads. An enclosing block takes precedence."""
+    with _use_strategy(_THREAD_STRATEGY.get() or partial(run_in_owner_thread, owner, pre_start_check=pre_start_check)):
         yield
 
 
 @contextmanager
-def _use_runner(runner: _ThreadRunner) -> Iterator[None]:
-    previous = _RUNNER.get()
-    _RUNNER.set(runner)
+def _use_strategy(strategy: _ThreadStrategy) -> Iterator[None]:
+    previous = _THREAD_STRATEGY.get()
+    _THREAD_STRATEGY.set(strategy)
     try:
         yield
     finally:
-        _RUNNER.set(previous)  # `reset` would fail if the garbage collector ends the block
+        _THREAD_STRATEGY.set(previous)  # `reset` would fail if the garbage collector ends the block
 
 
 async def _run_job(jobs: "list[asyncio.Future[Any]]", work: Callable[[], Any]) -> Any:

@@ -2,7 +2,8 @@
 
 Suppose a `charge` times out, and the bank refuses every attempt at the refund. An operator finds the call with
 `list_unresolved`, and then retries the refund (`retry_undo`), declares it made by hand (`mark_undone`), or accepts the
-charge (`keep`). The last two *close* the call.
+charge (`keep`). The last two send a *resolution*, which closes the call. If the tool's success arrives after that, the
+closed call has a new effect and needs another resolution.
 
 An operator cannot edit a call. It sends requests to the log, and the processor responds to each with a decision, which
 has the call's state. A call's attempts are numbered by *epoch*. Only requests for the current one (`live_epoch`) are
@@ -131,7 +132,7 @@ class Operator:
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
             epoch_response = await self._requests.start_epoch(watch, state_response.decision)
-            await self._raise_if_closed(epoch_response)
+            await self._raise_if_nothing_to_resolve(epoch_response)
             yield epoch_response
 
     async def escalate(self, again: Decision) -> CommittedDecision:
@@ -163,7 +164,7 @@ class Operator:
             try:
                 state_response = await self._query_resolvable_state(watch, call_id)
                 epoch_response = await self._requests.start_epoch(tracker, state_response.decision)
-                await self._raise_if_closed(epoch_response)
+                await self._raise_if_nothing_to_resolve(epoch_response)
             except EpochfenceError as error:
                 if tracker.newest is not None and ends_call(tracker.newest.decision):
                     return ResolveResult(call_id, tracker.newest)  # another client closed it first
@@ -189,7 +190,7 @@ class Operator:
         result or a new epoch. Raises UsageError if the note is too long.
         """
         reason = self._requests.format_reason(ReasonCode.UNDONE_BY_HAND, note)
-        async for response in self._close(call_id, reason, new_id(), reviewed):
+        async for response in self._send_resolution(call_id, reason, new_id(), reviewed):
             yield response
 
     async def keep(
@@ -197,21 +198,20 @@ class Operator:
     ) -> AsyncIterator[CommittedDecision]:
         """Declare that the call's effect stays, and close the call. Yields and raises like `mark_undone`."""
         reason = self._requests.format_reason(ReasonCode.KEPT, note)
-        async for response in self._close(call_id, reason, KEPT_EXECUTION_ID, reviewed):
+        async for response in self._send_resolution(call_id, reason, KEPT_EXECUTION_ID, reviewed):
             yield response
 
-    async def _close(
+    async def _send_resolution(
         self, call_id: str, reason: str, execution_id: str, reviewed: CallRecord | None
     ) -> AsyncIterator[CommittedDecision]:
-        """Close a call, and yield each response. The requests depend on its state:
+        """Send a resolution, and yield each response. It needs an open epoch, and uses that epoch up:
 
-            close                       its current epoch is still open
-            start epoch, close          it had closed before the tool's late success arrived
-            close, start epoch, close   a result arrived during the epoch, and closing covers only earlier effects
+            resolve                         the current epoch is still open
+            start epoch, resolve            the call had closed before the tool's late success arrived
+            resolve, start epoch, resolve   a result arrived during the epoch; a resolution covers only earlier effects
 
-        Always starting an epoch would be wrong, because the call's record stores the first closing request, even a
-        stale one. If Ann started epoch 3 to keep the effect, and Bob epoch 4 to declare it undone, Bob would close the
-        call, yet the record could say "kept". Within one epoch, the first request is also the accepted one.
+        An open epoch is reused so that concurrent operators compete in the same one, where the first wins. Otherwise
+        the later could win, while the call's record, which stores the first resolution, showed the loser's choice.
 
         After `_MAX_REQUESTS`, this stops without an error. The last response then shows that the call is unresolved.
         """
@@ -236,7 +236,7 @@ class Operator:
                     if tracker.final_decision is not response:  # another client's event came first
                         yield tracker.final_decision
                     return
-                await self._raise_if_closed(response)
+                await self._raise_if_nothing_to_resolve(response)
                 yield response
                 state = response.decision
 
@@ -257,13 +257,13 @@ class Operator:
         transition = await find_last_transition(self._connection, state_response)
         return transition is not None and opens_operator_epoch(transition)
 
-    async def _raise_if_closed(self, response: CommittedDecision) -> None:
+    async def _raise_if_nothing_to_resolve(self, response: CommittedDecision) -> None:
         if response.decision.reason is Reason.ALREADY_COMMITTED:
             closing = await describe_closing(self._connection, response)
             raise NothingToResolveError(explain_nothing_to_resolve(response.decision, closing))
 
     async def _query_resolvable_state(self, watch: Watch, call_id: str) -> CommittedDecision:
-        """A closed call can pass this check. The processor then rejects the next request: see `_raise_if_closed`."""
+        """A resolved call can pass this check. The processor then rejects the next request as ALREADY_COMMITTED."""
         state_response = await self._requests.query_state(watch, call_id)
         decision = state_response.decision
         if not may_need_operator(decision):

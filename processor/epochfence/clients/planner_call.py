@@ -1,10 +1,13 @@
 """Drive one call of a planner (the client that requests calls) to its outcome, and run its tool in this process.
 
 Two replicas may request the same booking, but only one may run it. So the log's order gives one event the *right to
-start*, and only that event's sender runs the tool (see `protocol.conventions.start_election`).
+start*, and only that event's sender runs the tool.
+- Normally that event is the ToolCall that opened the call.
+- If that was decided so late that its sender may have left, it is the first *claim*: a state query with a special id.
+- If the holder leaves without starting, `ABANDONED_START_RIGHTS` passes its right to the next caller in its process.
 
-1. `CallDriver.open` sends the ToolCall. While the call is in flight, its state is a `Permit` for the current attempt,
-   or epoch. If this planner has the right to start, `RunningTools` runs the tool in a task and logs its result.
+1. `CallDriver.open` sends the ToolCall. Every planner gets a `Permit`, which only identifies the current attempt, or
+   epoch. If this planner also has the right to start, `RunningTools` runs the tool in a task and logs its result.
 2. `CallDriver.wait_for_outcome` follows the processor's decisions. At the deadline it sends a Timeout, which *fences*
    the call: a new epoch starts, and a result under the old permit is rejected.
 """
@@ -146,7 +149,7 @@ class RunningTools:
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._on_spawned_done)
-        inherit_abandonment(task)
+        inherit_abandonment(task)  # if a forced shutdown is stopping the current task, stop the new one too
         return task
 
     def _on_spawned_done(self, task: "asyncio.Task[Any]") -> None:
@@ -183,7 +186,8 @@ class RunningTools:
         include_messages = should_record_messages(self._connection)
         if not needs_thread(function.function if isinstance(function, LoopBoundFunction) else function):
             return await run_tool(function, run, include_messages=include_messages)
-        with self._slots.request(run.tool, NESTING_DEPTH.get()) as slot:
+        # A slot is one of the tool's limited threads. It is released early if the function returns an awaitable.
+        with self._slots.request(run.tool, NESTING_DEPTH.get()) as slot:  # depth: how many tools enclose this one
             if not slot.is_held and not await self._wait_for_slot(slot, run):
                 return FunctionOutcome(Outcome.FAILURE, NO_THREAD_IN_TIME.encode())
             return await run_tool(with_early_slot_release(function, slot), run, include_messages=include_messages)
@@ -242,9 +246,6 @@ class CallDriver:
 
     async def open(self, call: ToolCall, function: ToolFunction | None, *, idempotent: bool) -> PermitOrOutcome:
         """Open the call and return its state. Start the tool if this planner has the right.
-
-        The right normally goes to the ToolCall that opened the call. If that was decided so late that its sender may
-        have stopped waiting, it goes to the first state query that claims it.
 
         If `function` is None, only `has_started` is set, and the caller must then start the tool immediately.
         """

@@ -2,6 +2,7 @@
 
 A run passes if no safety property is violated and it covers every reachable *row* of the transition table in
 protocol/fold.py. *Promises* are the protocol's assumptions about its participants; a *hostile* sender ignores them.
+In the output, "folds" counts the events applied, and "SOMETIMES" labels coverage: each row must be reached sometimes.
 """
 
 import json
@@ -29,12 +30,19 @@ SAFETY_PROPERTIES = (
 UNCONDITIONAL_PROPERTY_COUNT = 4
 """The first four properties hold even with a hostile sender."""
 
-HOSTILE_ONLY_ROWS = frozenset({4, 6, 7, 8, 9, 10, 18, 19})
-"""Rows that well-behaved participants never reach, even if they crash.
-
-They handle conflicting arguments, unknown calls, wrong incarnations, malformed events, future epochs, and replies of
-the wrong type for their epoch.
-"""
+HOSTILE_ONLY_ROWS = frozenset(
+    {
+        fold.R4_CONFLICTING_CALL.number,
+        fold.R6_ILL_FORMED_UNKNOWN.number,
+        fold.R7_UNKNOWN_CALL.number,
+        fold.R8_WRONG_INCARNATION.number,
+        fold.R9_ILL_FORMED.number,
+        fold.R10_FUTURE_EPOCH.number,
+        fold.R18_UNEXPECTED_RESULT.number,
+        fold.R19_UNEXPECTED_UNDO.number,
+    }
+)
+"""Rows that well-behaved participants never reach, even if they crash."""
 
 
 def expected_rows(settings: ExplorationSettings) -> frozenset[int]:
@@ -47,10 +55,13 @@ def expected_rows(settings: ExplorationSettings) -> frozenset[int]:
             rows -= {fold.R20_DUPLICATE_RESULT.number, fold.R21_CONFLICTING_RESULT.number}
         if not settings.duplicates and not redelivers:
             rows.discard(fold.R24_DUPLICATE_UNDO.number)
-    if settings.policy != "REPLAY" or settings.epochs < 3:  # the call, its replay and its undo need one each
-        rows.discard(fold.R16_REPLAY.number)  # no epoch is left for a replay
-    if settings.orphans != "COMPENSATE" and not settings.operator_epochs:  # late effects are only reported
-        rows.discard(fold.R26_SETTLE.number)  # only an operator causes a clean-up after a commit
+    can_rerun_tool = settings.policy == "REPLAY" and settings.epochs >= 3  # one each for the call, rerun and undo
+    if not can_rerun_tool:
+        rows.discard(fold.R16_REPLAY.number)
+    # An orphan is the effect of a rejected result. It is undone automatically, or in an epoch that an operator adds.
+    can_undo_orphan = settings.orphans == "COMPENSATE" or bool(settings.operator_epochs)
+    if not can_undo_orphan:
+        rows.discard(fold.R26_SETTLE.number)  # the row that accepts such an undo
     return frozenset(rows)
 
 

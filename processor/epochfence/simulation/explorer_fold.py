@@ -2,6 +2,9 @@
 
 Call records are stripped of counters and timestamps, which no transition depends on, and then interned as integer ids.
 Equivalent records reached by different paths thus become one state.
+
+A call's attempts are numbered by *epoch*, and the current one is *live*. A *dispatch* orders the tool or its undo to
+run. A *fence* ends the live epoch and starts the next. A call *commits* when the outcome of one epoch is accepted.
 """
 
 from collections.abc import Callable
@@ -64,13 +67,13 @@ class InterningFold:
             reason = str(error).rpartition(" (")[0]
             return FoldResult(record_id, None, False, row.number, f"an invariant of the fold: {reason}", "")
         after = partition.calls.get(self.call.call_id)
-        # Decisions about unknown calls have no call_seq, even though they come from a row of the table.
-        admitted = decision.call_seq > 0 or row.number in (R6_ILL_FORMED_UNKNOWN.number, R7_UNKNOWN_CALL.number)
+        is_unknown_call = row.number in (R6_ILL_FORMED_UNKNOWN.number, R7_UNKNOWN_CALL.number)
+        passed_validation = is_unknown_call or decision.call_seq > 0  # only a known call numbers its decisions
         return FoldResult(
             next_record_id=self.intern(after),
             dispatch=decision.dispatch,
             commits_result=decision.verdict is Verdict.COMMIT and decision.committed_outcome is not Outcome.OK,
-            row=row.number if admitted else NO_ROW,
+            row=row.number if passed_validation else NO_ROW,
             violation=self._find_violation(before, after, decision),
             summary=summarize_decision(decision),
         )
@@ -106,7 +109,7 @@ def decide_and_commit(partition: Partition, event: Event) -> Decision:
     key = event.call_id.encode()
     decision = partition.decide(event, key, event.call_id, is_correct_partition=True, origin=position)
     partition.end_transaction(now_ms=None)
-    partition.commit()
+    partition.commit()  # the transaction, not the call
     return decision
 
 
@@ -116,9 +119,9 @@ def _normalize(record: CallRecord) -> CallRecord:
     normalized.commit_seq = None if record.commit_seq is None else 0
     normalized.closed_at_ms = None if record.closed_at_ms is None else 0
     # These fields are only copied into dispatches.
-    normalized.evidence = None
+    normalized.evidence = None  # a late result's payload
     normalized.calls_sent = normalized.compensations_sent = 0
-    # Their order only matters when a call has more than 32, which does not occur here.
+    # Orphans are the effects of rejected results. Their order matters only beyond 32, which does not occur here.
     normalized.remembered_orphans = tuple(sorted(record.remembered_orphans))
     return normalized
 

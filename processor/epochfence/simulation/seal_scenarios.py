@@ -29,7 +29,7 @@ from epochfence.simulation.seal_model import (
     WrongError,
 )
 
-_MAX_RACES = 20_000
+_MAX_REBALANCES = 20_000
 
 
 class FaultSchedule(NamedTuple):
@@ -43,7 +43,7 @@ class FaultSchedule(NamedTuple):
     write_order: str  # partition by partition ("up", "down"), or interleaved ("together")
     offsets_position: str  # whether the consumer offsets are sent "first" or "last"
     table_partitions: str
-    """The partitions whose state table is written, one digit each."""
+    """The partitions whose state table is written: "" (neither), "0", or "01" (both)."""
     fault: str | None = None  # "abort" or "crash"
     fault_step: int = 0
 
@@ -52,8 +52,9 @@ def iter_schedules() -> Iterator[FaultSchedule]:
     """Yield every schedule for a transaction of five decisions."""
     variants = product(("commit", "abort"), ("up", "down", "together"), ("first", "last"), ("", "0", "01"))
     for action, order, offsets, tables in variants:
-        # The number of requests in the transaction. "together" registers all partitions in one request.
-        step_count = {"": 12, "0": 17, "01": 22}[tables] - 2 * (order == "together")
+        # 12 requests: 2 register partitions, 5 write decisions, 2 checkpoints, 2 send the offsets, and 1 commits.
+        # Each table adds 5. "together" registers all partitions in one request.
+        step_count = 12 + 5 * len(tables) - (2 if order == "together" else 0)
         for arrival, interval in product(range(step_count), (0, 1, 3)):
             schedule = FaultSchedule(action, arrival, interval, order, offsets, tables)
             yield schedule
@@ -72,24 +73,27 @@ class LateEndTxnScenario:
         self.rules = rules
         self.cluster = ModelCluster(verifies_partitions=verifies_partitions)
         self.readers = ReaderChecks(self.cluster, rules)
-        self.start_slot()
+        self.restart_processor()
 
-    def start_slot(self) -> None:
+    def restart_processor(self) -> None:
         self.slot = ModelSlot(self.cluster, self.rules)
         self.readers.check_slot_state(self.slot)
 
     def run(self) -> None:
+        # Produce the EndTxn that gets delayed: a commit, or else the abort of a second, half-written transaction.
         self.run_transaction(input_counts=(1, 1), table_partitions="01")
         late_request = self.slot.epoch, self.schedule.late_action
         if self.schedule.late_action == "abort":
             self.run_transaction(input_counts=(1, 1), table_partitions="", fault=("abort", 5))
+        # It arrives during this transaction, of 3 inputs in partition 0 and 2 in partition 1.
         fault = self.schedule.fault, self.schedule.fault_step
         self.run_transaction((3, 2), self.schedule.table_partitions, late_request, fault)
+        # Damage may show only later, so keep working. Each restart checks the recovered state.
         self.run_transaction(input_counts=(1, 1), table_partitions="01")
-        self.start_slot()
+        self.restart_processor()
         self.run_transaction(input_counts=(3, 1), table_partitions="")
-        self.run_transaction(input_counts=(0, 0), table_partitions="01")
-        self.start_slot()
+        self.run_transaction(input_counts=(0, 0), table_partitions="01")  # only the deferred table writes
+        self.restart_processor()
 
     def run_transaction(
         self,
@@ -107,7 +111,7 @@ class LateEndTxnScenario:
                 if late_request is not None:
                     self._advance_late_request(step_index, *late_request)
                 if fault == ("crash", step_index):
-                    return self.start_slot()
+                    return self.restart_processor()
                 if fault == ("abort", step_index):
                     raise AbortableError
                 slot.send_request(*step)
@@ -116,9 +120,9 @@ class LateEndTxnScenario:
             try:
                 slot.abort()
             except ProducerFencedError:
-                return self.start_slot()
+                return self.restart_processor()
         except ProducerFencedError:
-            return self.start_slot()
+            return self.restart_processor()
         return self.readers.check_slot_state(slot)
 
     def _advance_late_request(self, step: int, epoch: int, action: str) -> None:
@@ -226,7 +230,7 @@ def explore_seal(limit: int) -> SealExplorationResult:
     """Run at most `limit` evenly sampled schedules and at most `limit` random rebalances."""
     all_schedules = list(iter_schedules())
     schedules = all_schedules[:: math.ceil(len(all_schedules) / limit)]
-    seeds = range(min(limit, _MAX_RACES))
+    seeds = range(min(limit, _MAX_REBALANCES))
     violations = Counter(iter_failures(map(LateEndTxnScenario, schedules)))
     violations.update(iter_failures(map(RebalanceScenario, seeds)))
     return SealExplorationResult(len(schedules), len(seeds), len(schedules) == len(all_schedules), violations)

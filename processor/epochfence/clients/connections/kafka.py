@@ -84,6 +84,10 @@ class KafkaConnection(LogConnection):
 
     A client cannot miss the decision about its event: the follower's start offsets are fixed before the first append,
     and a call is watched before its event is appended.
+
+    The public names are fixed by the client API, where a "right" is an ACL. The base class serves lookups by calling
+    `_search_cache` and, on a miss, a `_fetch_*` method. It also supplies `_watches` (the subscriptions), `_written`
+    (the last acknowledged offsets) and `outage` (which tracks read and write failures).
     """
 
     def __init__(self, settings: Settings, bootstrap: str) -> None:
@@ -243,19 +247,19 @@ class KafkaConnection(LogConnection):
     async def require_right_to_write(self, kind: type[Event]) -> None:
         """Raise AccessError unless this connection may write events of type `kind`. Success is cached for 2 s."""
         if not self._inputs.is_write_verified(kind, _ACL_CACHE_TTL_S):
-            await self._run_query(self._require_write_access, kind)
+            await self._run_query(self._require_write_acl, kind)
 
-    def _require_write_access(self, event_type: type[Event]) -> None:
+    def _require_write_acl(self, event_type: type[Event]) -> None:
         # The ACLs of a planner (a client that opens calls) are checked on its first call instead of at startup.
         if event_type is ToolCall:
-            self._check_acls("planner")
+            self._check_role_acls("planner")
         self._inputs.require_write_access(event_type)
 
     async def check_rights(self, role: Role) -> None:
         """Log the role's missing topic ACLs, once. Raises AccessError if the "agent" role is missing a WRITE ACL."""
-        await self._run_query(self._check_acls, role)
+        await self._run_query(self._check_role_acls, role)
 
-    def _check_acls(self, role: Role) -> None:
+    def _check_role_acls(self, role: Role) -> None:
         if role in self._checked_roles:
             return
         prefix = self._settings.topic_prefix
@@ -439,11 +443,11 @@ class KafkaConnection(LogConnection):
             self._feeds.discard(feed)
 
     async def skip_finished(self, start: Mapping[int, int]) -> Batch:
-        """Skip ahead to the processor's newest snapshots (lists of unfinished calls). Return those calls' decisions."""
+        """Call `open_work` for all tools."""
         return await self.open_work(start, tool_prefix="")
 
     async def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
-        """Like `skip_finished`, but only for tools whose names start with `tool_prefix`."""
+        """Skip to the processor's newest lists of unfinished calls. Return their decisions, filtered by tool name."""
         decisions: list[CommittedDecision] = []
         next_offsets = {}
         for partition in range(self.partition_count):

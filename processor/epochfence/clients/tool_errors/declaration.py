@@ -1,7 +1,8 @@
 """The `no_effect` option, which declares the exceptions after which a tool has changed nothing.
 
-After any other exception the call is in doubt: it may have had an effect. A broad declaration could also match a lost
-request, such as a read timeout, so trust depends on who defined the exception:
+After any other exception the call is *in doubt*: it may have had an effect. A *refusal*, such as HTTP 400, shows that
+one request was not carried out. A *lost request*, such as a read timeout, may have been. A broad declaration could
+match both, so trust depends on who defined the exception:
 1. A user-defined class is always trusted.
 2. A framework class that user code raises, such as ModelRetry, is trusted regardless of its cause.
 3. Any other class, including a built-in such as ValueError, is trusted unless its chain indicates a lost request.
@@ -96,7 +97,7 @@ class NoEffectDeclaration:
             return True
         is_deliberate = user_code.is_raised_by_user(error) and extract_http_response(error) is None
         if is_deliberate and any(map(_is_framework_class, matched_classes)):
-            return classify_single(error) is not ErrorKind.LOST  # rule 2: ignores the exception's chain
+            return classify_single(error) is not ErrorKind.LOST  # rule 2: the exception in isolation
         return not indicates_lost_request(error, is_deliberate=is_deliberate)  # rule 3
 
     def warn_if_unchecked(self, error: BaseException) -> None:
@@ -141,14 +142,15 @@ def _choose_suggestion(error: BaseException, *, is_declared: bool, has_is_refusa
     """Explain why the error leaves its call in doubt. Return None if there is no declaration to suggest."""
     classification = classify(error)
     kind, response = classification
-    if is_declared:
+    if is_declared:  # for example, no_effect=OSError has matched a connection reset
         message = "no_effect names what may be the error of a lost request, so its call is in doubt"
         return _Suggestion(message, _HINT_RAISE_USER_CLASS)
-    # `classify` distrusts an HTTP status on a user-defined exception, while `classify_single` takes it at face value.
-    if kind is ErrorKind.UNKNOWN and classify_single(error) is ErrorKind.REFUSED:
+    # The user's own `SoldOut(status=400)` looks like a refusal in isolation, but no backend error confirms it.
+    is_unconfirmed_refusal = kind is ErrorKind.UNKNOWN and classify_single(error) is ErrorKind.REFUSED
+    if is_unconfirmed_refusal:
         message = "the status of your own exception may not be the backend's, so its call is in doubt"
         return _Suggestion(message, _HINT_USER_STATUS)
-    if classification.proves_no_effect:
+    if classification.proves_no_effect:  # of this one request; only the user knows whether the tool wrote earlier
         if response is not None and response.is_read_request:  # the tool may have written before this read
             return _Suggestion("a refused read leaves its call in doubt", _HINT_RAISE_USER_CLASS)
         return _Suggestion("a refused request leaves its call in doubt", _HINT_USE_IS_REFUSAL, attach_to_error=True)

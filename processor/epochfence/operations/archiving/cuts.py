@@ -1,14 +1,12 @@
 """Choose the *cut* of a Kafka partition: the point before which the archiver may delete its records.
 
-A cut is at a checkpoint, which ends a processor transaction. By age alone, it would be the last checkpoint before the
-cutoff time, the *ideal cut*. But the processor must be able to rebuild each row of its state table from the log, so
-each row sets a limit. The cut is the last checkpoint that all limits allow.
+A cut is at a checkpoint, which ends a processor transaction. The processor must be able to rebuild each row of its
+state table from the log, so each row limits the cut. Suppose the checkpoints after decisions 100, 200 and 300 are old
+enough, but a call opened at 250 is still in the table. The cut is then at 200.
 
-A row is a call or a *ledger*: an append-only list, such as the calls of one conversation. A ledger can stay in use for
-years, and would block the cut for as long. The remedy is a *carryover*, an entry that readers never look behind:
-
-- The ledger of a deduplication key gets a copy of its newest entry.
-- An idle conversation gets an "archived" mark, unless it lists an unexpired call (one of `retained_ids`).
+A row can also be a *ledger*: an append-only list, such as the calls of one conversation, which may block the cut for
+years. `BlockingLedgers` proposes a *carryover* for it: a new entry that makes the older ones unnecessary, for example a
+mark that says "earlier entries are archived".
 """
 
 from collections import deque
@@ -21,9 +19,7 @@ from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.log.archive_marks import needs_only_newest_entry
 from epochfence.operations.archiving.ledgers import BlockingLedgers, LedgerCarryover
-from epochfence.operations.archiving.segments import (
-    read_checkpoints,
-)
+from epochfence.operations.archiving.segments import read_checkpoints
 from epochfence.operations.archiving.table_reader import NO_LIMIT, TableReader, get_next_call_offset
 from epochfence.protocol import ledgers
 from epochfence.protocol.decisions import Checkpoint
@@ -79,7 +75,7 @@ class CutFinder:
         """Find the latest checkpoint before `cutoff_ms` that keeps the records of every row in the partition's table.
 
         A real run first sends a no-op event, which expires old rows, and later the carryovers. A dry run sends nothing,
-        so it simulates both.
+        so it simulates both. `retained_ids` are the old but unexpired calls, which conversations must go on listing.
         """
         history, topic = self._log.partition(partition), self._topics.decisions_topic
         bounds = history.bounds(topic)
@@ -88,7 +84,7 @@ class CutFinder:
         newest = deque(read_checkpoints(self._log, partition, begin, end), maxlen=1)
         if table_checkpoint is None or not newest:
             return Cut(begin, checkpoint=None, decision_count=0, blocked_by=[], carryovers=[])
-        _, ideal_cut = newest[0]
+        _, cut_by_age = newest[0]
 
         retained_since_ms = now_ms - table_checkpoint.retention_ms
         if dry_run:  # the no-op event would have expired the older rows
@@ -97,10 +93,10 @@ class CutFinder:
         limits = {record.call_id: _get_cut_limit(record) for record in records}
 
         # Propose carryovers for the ledgers in the way. One that already has an "archived" mark needs nothing older.
-        blocking_ledgers = BlockingLedgers(record for record in records if not limits[record.call_id].allows(ideal_cut))
+        blocking_ledgers = BlockingLedgers(row for row in records if not limits[row.call_id].allows(cut_by_age))
         idle_since_ms = min(cutoff_ms, retained_since_ms)
         blocking_ledgers.scan(read_sealed(self._log, partition, bounds), self._decoder, idle_since_ms, retained_ids)
-        limits |= {key: _CutLimit(seq=seq) for key, seq in blocking_ledgers.mark_seqs.items()}
+        limits |= {key: _CutLimit(seq=seq) for key, seq in blocking_ledgers.archive_mark_seqs.items()}
         if dry_run:  # the proposed carryovers would have lifted these limits
             limits |= {carryover.record.call_id: _CutLimit() for carryover in blocking_ledgers.carryovers}
 
@@ -109,9 +105,9 @@ class CutFinder:
         recovery_limit = _CutLimit(seq=table_checkpoint.seq + (1 if dry_run else 0))
         tightest = reduce(_CutLimit.intersect, limits.values(), recovery_limit)
 
-        candidates = newest if tightest.allows(ideal_cut) else read_checkpoints(self._log, partition, begin, end)
+        candidates = newest if tightest.allows(cut_by_age) else read_checkpoints(self._log, partition, begin, end)
         cut_offset, cut = tightest.find_last_allowed(candidates) or (begin, None)
-        blocked_by = [key for key, limit in limits.items() if not limit.allows(ideal_cut)]
+        blocked_by = [key for key, limit in limits.items() if not limit.allows(cut_by_age)]
         decision_count = 0 if cut is None else cut.seq - self._read_first_seq(partition, begin, cut_offset) + 1
         return Cut(cut_offset, cut, decision_count, blocked_by, blocking_ledgers.carryovers)
 
@@ -122,10 +118,11 @@ class CutFinder:
 
 def _get_cut_limit(record: CallRecord) -> _CutLimit:
     """Return the oldest log record that a table row needs. Calls and ledgers are both stored as `CallRecord`."""
-    if record.incarnation is None:
+    opening_offset = record.incarnation  # where in `tool-calls` the row was opened
+    if opening_offset is None:
         # A call that was cancelled before it opened has no `tool-calls` offset, so fall back to its time.
         return _CutLimit(time_ms=record.opened_at_ms)
-    name = record.call_id.removeprefix(ledgers.to_table_key(""))
+    name = record.call_id.removeprefix(ledgers.LEDGER_ROW_PREFIX)
     if ledgers.is_ledger_key(record.call_id) and needs_only_newest_entry(name) and record.commit_seq:
         return _CutLimit(seq=record.commit_seq)  # for a ledger, the seq of its newest entry
-    return _CutLimit(offset=record.incarnation)
+    return _CutLimit(offset=opening_offset)

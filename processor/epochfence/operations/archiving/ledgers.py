@@ -7,6 +7,9 @@ makes the older ones unnecessary.
 - Of a deduplication key's ledger, only the newest entry is needed. So that entry is copied.
 - A conversation's list of calls gets an *archive mark*, which tells readers that earlier entries may be missing. That
   is safe only if the conversation is idle and its calls have expired.
+
+The processor's state table stores a ledger in the row type of a call, `CallRecord`. There, `call_id` is the table key
+(LEDGER_ROW_PREFIX + the Kafka key), `commit_seq` marks the newest entry, and `closed_at_ms` is its keep-until time.
 """
 
 import json
@@ -67,27 +70,27 @@ class _LoggedEntry(NamedTuple):
 
 
 class BlockingLedgers:
-    """`rows` are the rows of the processor's state table that block archiving. Ledgers are stored there like calls."""
+    """`rows` are the rows of the processor's state table that block archiving."""
 
     def __init__(self, rows: Iterable[CallRecord]) -> None:
-        self._row_by_key = {
+        self._row_by_table_key = {
             row.call_id: row
             for row in rows
             if row.call_id.startswith(_CARRYOVER_PREFIXES) and not ledgers.to_ledger_state(row).closed
         }
         self.carryovers: list[LedgerCarryover] = []
-        self.mark_seqs: dict[str, int] = {}
+        self.archive_mark_seqs: dict[str, int] = {}
         """The seq of each conversation's newest existing archive mark, by table key. Archiving may go up to there."""
 
     def scan(
         self, decisions: Iterable[LogRecord], decoder: OutputDecoder, idle_since_ms: int, retained_ids: Container[str]
     ) -> None:
-        """Fill `carryovers` and `mark_seqs`. `retained_ids` are the old but unexpired calls of all partitions."""
+        """Fill `carryovers` and `archive_mark_seqs`. `retained_ids` are the old, unexpired calls of all partitions."""
         with_unexpired_calls = set()
         for entry in self._iter_entries(decisions, decoder):
             table_key = entry.row.call_id
             if archive_marks.is_archive_mark(entry.ledger_name, entry.body):
-                self.mark_seqs[table_key] = entry.seq
+                self.archive_mark_seqs[table_key] = entry.seq
             if _parse_call_id(entry.body) in retained_ids:
                 with_unexpired_calls.add(table_key)
             if entry.is_newest:  # so the whole ledger has been read
@@ -102,10 +105,9 @@ class BlockingLedgers:
 
     def _iter_entries(self, decisions: Iterable[LogRecord], decoder: OutputDecoder) -> Iterator[_LoggedEntry]:
         """Yield the ledgers' entries, oldest first. Stop once every ledger is fully read."""
-        if not self._row_by_key:
+        if not self._row_by_table_key:
             return
-        table_prefix = ledgers.to_table_key("")
-        unread_by_kafka_key = {key.removeprefix(table_prefix).encode(): row for key, row in self._row_by_key.items()}
+        unread_by_kafka_key = {_get_kafka_key(row): row for row in self._row_by_table_key.values()}
         for record in decisions:
             row = unread_by_kafka_key.get(record.key or b"")
             if row is None:
@@ -120,6 +122,10 @@ class BlockingLedgers:
                 del unread_by_kafka_key[record.key or b""]
                 if not unread_by_kafka_key:
                     return
+
+
+def _get_kafka_key(row: CallRecord) -> bytes:
+    return row.call_id.removeprefix(ledgers.LEDGER_ROW_PREFIX).encode()
 
 
 def _parse_call_id(entry: bytes) -> str:

@@ -4,7 +4,8 @@ A typical scenario books a seat, pretends that the result was lost, and checks t
 Values pass through the real serialization, so the undo sees only what it would get from the log.
 
 A scenario calls `ProbedCall.prepare` once, and then `attempt`, `undo` and `look_up` in any order. The *lookup* is the
-user's function that searches the backend for a lost result.
+user's function that searches the backend for a lost result. A *nested* call is one that the tool makes to another
+`@fenced` tool: if `book_trip` calls `book_seat` and then fails, its retry gets the same seat without booking again.
 """
 
 import asyncio
@@ -44,13 +45,14 @@ class ProbedCall:
     """
 
     def __init__(self, arguments: CallArguments, keyed_calls: "dict[str, ProbedCall]") -> None:
-        self.tool = arguments.tool
+        self.tool = arguments.tool  # the user's function and its `@fenced` options
         self._arguments = arguments
         self._keyed_calls = keyed_calls
         self._keyed_call_id = ""
         if self.tool.key is not None:
+            # The first id is the current one. The others serve calls made before a deploy.
             self._keyed_call_id = list_key_call_ids(arguments, self.tool.key, former_names=[], model_call=None)[0]
-        self._context = replace(DirectCall.new(self.tool), arguments=arguments.body, attempt=0)
+        self._this_call = replace(DirectCall.new(self.tool), arguments=arguments.body, attempt=0)
         """What `this_call()` returns inside the tool."""
         self._runtime_tool = to_runtime_tool(_with_detached_callbacks(self.tool), agent_prefix="")
         """The tool with an undo and a lookup that take serialized values."""
@@ -73,8 +75,8 @@ class ProbedCall:
         """Whether the tool declares that the latest attempt had no effect."""
         self.returned_awaitable = False
         self._nested_calls: list[ProbedCall] = []
-        self._unreplayed_successes: list[ProbedCall] = []
-        """Nested calls of earlier attempts. If this attempt repeats one, it gets the old result, as in production."""
+        self._reusable_nested_calls: list[ProbedCall] = []
+        """Successful nested calls of earlier attempts, which this attempt has not repeated yet."""
 
     @property
     def has_succeeded(self) -> bool:
@@ -87,19 +89,19 @@ class ProbedCall:
     @property
     def is_retryable(self) -> bool:
         """Whether the fence would retry the latest attempt, provided that a retry cannot duplicate the effect."""
-        attempts = self._context.attempt
+        attempts = self._this_call.attempt
         verdict = classify_attempt(
             self.error,
             is_declared_no_effect=self.is_refused,
             earlier_in_doubt=attempts > 1,  # in doubt: it failed, but may have had an effect
-            trusts_own_status=self._runtime_tool.trusts_own_status,
+            trusts_own_status=self._runtime_tool.trusts_own_status,  # may `ShopError(status=400)` stop retries?
         )
         is_in_doubt = verdict is AttemptVerdict.IN_DOUBT
-        retries_in_doubt = self._runtime_tool.recovers_forward
+        retries_in_doubt = self._runtime_tool.recovers_forward  # its policy is to complete such a call, not undo it
         return is_in_doubt and retries_in_doubt and self._runtime_tool.has_attempt_after(attempts)
 
     async def prepare(self) -> None:
-        """Run the tool's `resource`, `labels` and `before` callbacks, as the fence does before the first attempt."""
+        """Run the user's callbacks that name the affected resource, label the call, and save the state `before` it."""
         tool = self.tool
         values = self._arguments.values
         if tool.resource is not None:
@@ -133,18 +135,18 @@ class ProbedCall:
     def _record_attempt(self) -> Iterator[None]:
         """Set up an attempt and record its outcome. The block sets `return_value`; exceptions go to `error`."""
         deadline_s = self._loop.time() + self.tool.timeout_ms / 1000
-        self._context = replace(self._context, attempt=self._context.attempt + 1, deadline_s=deadline_s)
-        self._unreplayed_successes = [nested for nested in self._nested_calls if nested.has_succeeded]
+        self._this_call = replace(self._this_call, attempt=self._this_call.attempt + 1, deadline_s=deadline_s)
+        self._reusable_nested_calls = [nested for nested in self._nested_calls if nested.has_succeeded]
         self.error = None
         try:
-            with self._nested_call_fence.intercept_calls(self._context), attribute_sends_to(self.traffic):
+            with self._nested_call_fence.intercept_calls(self._this_call), attribute_sends_to(self.traffic):
                 yield
                 is_lazy = inspect.isgenerator(self.return_value) or isinstance(self.return_value, map)
                 # A generator has done no work yet, so run it while its calls are still intercepted. With a return
                 # annotation, a list might not match the declared type, so the value is left as it is.
                 if is_lazy and not self.tool.codecs["return"].is_annotated:
                     self.return_value = list(self.return_value)
-            require_has_run(self.tool.function, self.return_value)
+            require_has_run(self.tool.function, self.return_value)  # rejects, say, a coroutine that was not awaited
             self.is_refused = self.tool.refused is not None and bool(self.tool.refused(self.return_value))
             if not self.is_refused:
                 _, self.stored_result = serialize_result(self.tool.codecs["return"], self.return_value)
@@ -181,7 +183,8 @@ class ProbedCall:
                 await nested.undo(with_result=with_result)
 
     def _build_effect(self, result: bytes | None) -> Effect:
-        call = self._context
+        """Build the argument of an undo or lookup. `is_last` tells the undo not to count on being run again."""
+        call = self._this_call
         key = call.idempotency_key
         run = CompensationRun(
             call_id=call.call_id,
@@ -201,9 +204,9 @@ class ProbedCall:
 
     async def open_nested_call(self, arguments: CallArguments) -> "ProbedCall":
         """Create a nested call, or reuse a successful one from a previous attempt or with the same key."""
-        for earlier in self._unreplayed_successes:
+        for earlier in self._reusable_nested_calls:
             if earlier.tool is arguments.tool and earlier._arguments.fingerprint == arguments.fingerprint:
-                self._unreplayed_successes.remove(earlier)
+                self._reusable_nested_calls.remove(earlier)
                 return earlier
         nested = ProbedCall(arguments, self._keyed_calls)
         same_key_call = self._keyed_calls.get(nested._keyed_call_id)

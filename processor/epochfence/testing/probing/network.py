@@ -7,6 +7,8 @@ passes, because no wrong outcome is reported.
 
 Example: the response to `POST /bookings` is dropped, and the tool's SDK silently resends the request. The tool succeeds
 with two bookings where each baseline made one, so the check fails.
+
+Each call is sent with a `Traffic`, which names the fault to inject, if any, and records the exchanges and connections.
 """
 
 import asyncio
@@ -26,7 +28,7 @@ from epochfence.testing.probing.session import CheckFailedError, ProbeSession
 from epochfence.testing.probing.state_changes import StateChange, has_stable_sum_delta
 from epochfence.testing.probing.states import format_difference
 
-_CONTROL_CALLS = 3
+_EXTRA_BASELINES = 3
 """Extra baseline calls to run before reporting a mismatch. Two baselines can share a timestamp by chance."""
 _MAX_RETRIES = 2
 
@@ -83,33 +85,34 @@ class _NetworkFaultRunner:
         self._call_started_s = 0.0
 
     async def run_all(self) -> None:
-        warm_up = await self._run_baseline()
-        reference = await self._run_baseline()
+        # Two baselines reveal which connections the tool reuses.
+        first_baseline = await self._run_baseline()
+        baseline = await self._run_baseline()
         # Do not break reused connections of stateful protocols: their clients may never reconnect.
-        reused_connections = warm_up.connections & reference.connections
-        for connection in reused_connections & WeakSet(reference.stateful_connections):
+        reused_connections = first_baseline.connections & baseline.connections
+        for connection in reused_connections & WeakSet(baseline.stateful_connections):
             self._exempt.add(connection)
-            peer = reference.stateful_connections[connection]
+            peer = baseline.stateful_connections[connection]
             self._session.results.add_note(advice.PERSISTENT_CONNECTION_NOTE.format(peer))
         if self._exempt:
-            reference = await self._run_baseline()
+            baseline = await self._run_baseline()  # record the exchanges again, without those connections
         uses_keep_alive = bool(reused_connections - self._exempt)
 
-        completed = [exchange for exchange in reference.exchanges if exchange.has_response]
+        completed = [exchange for exchange in baseline.exchanges if exchange.has_response]
         selected = _drop_repeated_polls(completed)
         for fault in NetworkFault:
             disable_keep_alive = fault is NetworkFault.OUTAGE_AFTER_RESPONSE  # only a new connection can be refused
             for exchange in selected:
                 # The previous fault closed the keep-alive connection. Reopen it with a baseline call, so that the
-                # exchange numbers match the reference.
+                # exchange numbers match those in `selected`.
                 if uses_keep_alive and self.injected_count:
                     await self._run_baseline(disable_keep_alive=disable_keep_alive)
                 traffic = Traffic(fault, exchange.number, exempt=self._exempt, disable_keep_alive=disable_keep_alive)
                 await self._run_with_fault(traffic)
         if uses_keep_alive:
-            await self._run_baseline()
+            await self._run_baseline()  # check that the tool reconnects after the last fault too
         if not self._can_restore and not has_stable_sum_delta(self._baselines):
-            self._session.results.add_note(advice.VARYING_NUMBERS_NOTE)
+            self._session.results.add_note(advice.VARYING_NUMBERS_NOTE)  # serial ids could mask a double increment
 
     async def _reset_and_open_call(self) -> ProbedCall:
         session = self._session
@@ -119,7 +122,7 @@ class _NetworkFaultRunner:
         call = await session.open_call()
         if self._tool.key is None or self._tool.lookup is None:
             return call
-        await session.wait_out_lag()
+        await session.wait_out_lag()  # until earlier writes are visible
         if await session.look_up(call, "before its request is sent") is not None:
             raise CannotRepeatError("lookup finds an earlier call with this key")
         return call
@@ -227,8 +230,8 @@ class _NetworkFaultRunner:
         state = await self._wait_for_change()
         change = StateChange.between(before, state)
         steps = session.steps  # for the report, saved before the baseline calls below clear them
-        # The last control call waits as long as the faulted call took, in case the state changes with time alone.
-        delays_s = [0.0] * (_CONTROL_CALLS - 1) + [time.monotonic() - self._call_started_s]
+        # The last baseline waits as long as the faulted call took, in case the state changes with time alone.
+        delays_s = [0.0] * (_EXTRA_BASELINES - 1) + [time.monotonic() - self._call_started_s]
         # If the backend accepts no more calls, use the baselines collected so far.
         with suppress(CannotRepeatError):
             while delays_s and not change.matches(self._baselines):

@@ -6,6 +6,10 @@ matter. A passing scenario restores the backend if the tool has an undo; a tool 
 - settle: how long after its timeout a request can still land.
 - sibling: a second, independent call with equal arguments, or with another key if the tool has `key=`.
 - refusal: a failure that the tool declares to have had no effect.
+
+`with session.run_check(...)` records a failure in its block and carries on; `record_pass=False` leaves the pass to a
+later scenario. `expect_unchanged` reads the state once, while `expect_restored` polls until it matches. The strings
+given as `description` and `when` only label a step in the report.
 """
 
 import asyncio
@@ -37,7 +41,7 @@ async def _check_first_call(session: ProbeSession) -> None:
     call = await session.open_call()
     if session.tool.lookup is not None:
         with session.run_check(ProbeCheck.LOOKUP_BEFORE_CALL):
-            _expect_not_found(await session.look_up(call, "before its request is sent"))
+            _expect_not_found(await session.look_up(call, when="before its request is sent"))
     await session.send(call, traffic=None if ProbeCheck.NETWORK_FAULTS in session.results.skipped else Traffic())
     if not call.has_succeeded:
         raise CheckFailedError(f"the tool does not succeed with these arguments: it {session.describe_outcome(call)}")
@@ -54,7 +58,10 @@ async def _check_first_call(session: ProbeSession) -> None:
     finally:
         lookup_task.cancel()
         await asyncio.gather(lookup_task, return_exceptions=True)
+    await _check_sibling_and_rollback(session, call, state_after_call)
 
+
+async def _check_sibling_and_rollback(session: ProbeSession, call: ProbedCall, state_after_call: Any) -> None:
     lookup_works = {ProbeCheck.LOOKUP_BEFORE_CALL, ProbeCheck.LOOKUP_AFTER_CALL} <= set(session.results.passed)
     if lookup_works and session.can_make_sibling:
         with session.run_check(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
@@ -70,7 +77,7 @@ async def _check_first_call(session: ProbeSession) -> None:
 
 async def _check_idempotent_retry(session: ProbeSession, call: ProbedCall, state_after_call: Any) -> None:
     first_result = call.stored_result
-    await session.send(call, "is sent again with the same key")
+    await session.send(call, description="is sent again with the same key")
     problem = "the tool says idempotent=True, and its second request changed the state"
     await session.expect_unchanged(state_after_call, problem)
     if not call.has_succeeded and session.tool.lookup is None:
@@ -117,7 +124,7 @@ async def _check_lookup_after_call(session: ProbeSession, call: ProbedCall) -> N
 
     async def is_found() -> bool:
         try:
-            lookup_result = await session.look_up(call, "repeatedly from now on")
+            lookup_result = await session.look_up(call, when="repeatedly from now on")
         except CheckFailedError:
             if session.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
                 # This lookup raises to signal "not found", which has already been reported.
@@ -153,11 +160,12 @@ async def _measure_lag(session: ProbeSession, reader: str, finds_effect: Callabl
 
 async def _check_lookup_ignores_sibling(session: ProbeSession, state_after_call: Any) -> None:
     sibling = await session.open_call(session.sibling_overrides)
-    result = await session.look_up(sibling, f"which has {session.sibling_description}, and whose request is lost")
-    if result is not None and session.tool.before is not None:
+    result = await session.look_up(sibling, when=f"which has {session.sibling_description}, and whose request is lost")
+    sets_value = session.tool.before is not None  # `before` saves the old value for the undo
+    if result is not None and sets_value:
         # For a tool that sets a value, lookup may report success whoever set it. Accept that if sending the sibling
         # changes nothing.
-        await session.send(sibling, "is sent, to see whether it had anything left to do")
+        await session.send(sibling, description="is sent, to see whether it had anything left to do")
         if sibling.has_succeeded and await session.observe() == state_after_call:
             return
     _expect_not_found(result)
@@ -168,7 +176,7 @@ async def _check_lookup_after_undo(session: ProbeSession) -> None:
     next_call = await session.open_call()
     lookup_result = None
     async for _ in session.poll(session.settle_s):
-        lookup_result = await session.look_up(next_call, "which has the freed key, and whose request is lost")
+        lookup_result = await session.look_up(next_call, when="which has the freed key, and whose request is lost")
         if lookup_result is None:
             break
     _expect_not_found(lookup_result)
@@ -235,7 +243,7 @@ async def _check_late_request(session: ProbeSession) -> None:
     session.record_step("the request of call A is delayed beyond its deadline")
     await session.undo(call, with_result=False)
     # Success is not required: a backend that checks fencing tokens rejects the late request.
-    await session.send(call, "reaches the backend")
+    await session.send(call, description="reaches the backend")
     session.record_step("that answer is lost")
     await undo_until_settled(session, call)
 
@@ -254,7 +262,7 @@ async def _check_undo_spares_sibling(session: ProbeSession) -> None:
         return
 
     call_c = await session.open_call(session.sibling_overrides)
-    await session.send(call_c, f"is sent with {session.sibling_description}")
+    await session.send(call_c, description=f"is sent with {session.sibling_description}")
     if call_c.is_refused:
         await session.expect_restored(state_after_a, "call C is declared to have no effect, and it changed the state")
     else:
@@ -271,7 +279,7 @@ async def _check_undo_spares_sibling(session: ProbeSession) -> None:
 async def _check_refused_call(session: ProbeSession) -> None:
     tool = session.tool
     call = await session.open_call(session.refused_overrides)
-    await session.send(call, "is sent with the arguments that the backend refuses")
+    await session.send(call, description="is sent with the arguments that the backend refuses")
     if call.has_succeeded:
         problem = "the backend accepted the call"
         await session.expect_unchanged(session.start_state, problem, "Give refused= arguments that it refuses.")
@@ -288,7 +296,7 @@ async def _check_refused_call(session: ProbeSession) -> None:
         await undo_until_settled(session, call)
     else:
         await session.wait_out_lag()
-        _expect_not_found(await session.look_up(call, "after the refusal"))
+        _expect_not_found(await session.look_up(call, when="after the refusal"))
         problem = "the refused call changed the state, and lookup does not show that"
         await session.expect_unchanged(session.start_state, problem)
     session.results.add_note(advice.UNDECLARED_NOTE)
@@ -297,7 +305,7 @@ async def _check_refused_call(session: ProbeSession) -> None:
 async def _check_lookup_after_refusal(session: ProbeSession, call: ProbedCall) -> None:
     await session.wait_out_lag()
     try:
-        lookup_result = await session.look_up(call, "after the refusal")
+        lookup_result = await session.look_up(call, when="after the refusal")
     except CheckFailedError:
         return  # it cannot tell, so the undo runs
     if lookup_result is not None:
