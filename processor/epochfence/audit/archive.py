@@ -4,6 +4,8 @@ Clients write events to the input topics, and the processor writes one decision 
 numbered per partition by a gapless `seq`. A decision is *sealed*, and so valid, once the checkpoint that ends its
 transaction follows it. Unsealed decisions are skipped. A corrupt or missing one raises an error, because a partial
 result would look complete.
+
+The class names `Archive`, `Decided` and `Said` are fixed by the public API. The code uses the alias below each.
 """
 
 import heapq

@@ -24,11 +24,11 @@ class CallInRange:
     view: CallView
     epoch_start_ms: dict[int, int] = field(default_factory=dict)
     """When each epoch (an attempt at the tool or its undo) was dispatched."""
-    unsettled_since: WaitStart | None = None
+    auto_undo_wait: WaitStart | None = None
     """Set while an orphaned effect awaits its automatic undo."""
-    escalated_since: WaitStart | None = None
+    escalation_wait: WaitStart | None = None
     """Set while the call has used up its epochs, and awaits an operator."""
-    reported_since: WaitStart | None = None
+    operator_undo_wait: WaitStart | None = None
     """Set while an orphaned effect is only reported, and gets no automatic undo."""
     pending_orphans: int = 0
     """Orphaned effects that have not been undone yet."""
@@ -49,18 +49,18 @@ class CallInRange:
             self.pending_orphans += 1
         # `call_seq` numbers a call's decisions from 1. If the range omits some, the call may have been waiting already.
         now = WaitStart(decided.timestamp_ms, may_predate_range=is_first_in_range and decision.call_seq > 1)
-        self.unsettled_since = _update_wait_start(view.unsettled, self.unsettled_since, now)
-        self.escalated_since = _update_wait_start(view.status is Status.ESCALATED, self.escalated_since, now)
+        self.auto_undo_wait = _update_wait_start(view.unsettled, self.auto_undo_wait, now)
+        self.escalation_wait = _update_wait_start(view.status is Status.ESCALATED, self.escalation_wait, now)
         # The view knows of a reported effect only from the decision that reports it, so that is in the range.
         exactly_now = WaitStart(decided.timestamp_ms, may_predate_range=False)
-        self.reported_since = _update_wait_start(
-            view.unhandled_effect_epoch is not None, self.reported_since, exactly_now
+        self.operator_undo_wait = _update_wait_start(
+            view.unhandled_effect_epoch is not None, self.operator_undo_wait, exactly_now
         )
 
     @property
-    def is_settled(self) -> bool:
+    def are_orphans_undone(self) -> bool:
         """Whether the call has its final outcome, and each of its orphaned effects is undone."""
-        return self.view.status is Status.COMMITTED and not self.view.unsettled and self.reported_since is None
+        return self.view.status is Status.COMMITTED and not self.view.unsettled and self.operator_undo_wait is None
 
 
 def _update_wait_start(is_waiting: bool, earlier: WaitStart | None, now: WaitStart) -> WaitStart | None:

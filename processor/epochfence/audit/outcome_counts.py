@@ -36,7 +36,9 @@ _MAX_UNHASHED_ID_CHARS = 60
 _NEVER_OPENED = -1
 """Stands in for the incarnation of a call that was cancelled before it opened."""
 
-# `unchecked` is `OutcomeFilter.unanswered`, `finished` is `OutcomeFilter.finished`, and `at_ms` is the call's start.
+# unchecked: the tool sent no definite result, and no operator has closed the call.
+# finished:  the outcome was in doubt, but the result was recovered instead of undone.
+# at_ms:     the call's start.
 _COLUMNS = "call_id, incarnation, tool, state, reason, unchecked, finished, at_ms"
 
 # done:     ordinary successes, which are most calls. Their state is final, so a small row is enough.
@@ -70,6 +72,7 @@ CREATE VIEW undos AS
 # 1. the successes, each in the state of its undo call, unless that is FAILED (it ended without doing anything);
 # 2. the running calls;
 # 3. the rest. An undo call gets a row of its own only if its success is not in the index.
+# Parts 1 and 2 fill in constants: incarnation=0, then unchecked=0 (1), or reason='', unchecked=1, finished=0 (2).
 _CALLS_VIEW = f"""
 CREATE VIEW calls ({_COLUMNS}) AS
     SELECT success.call_id, 0, success.tool, ifnull(undo.state, success.state), ifnull(undo.reason, success.reason), 0,

@@ -3,6 +3,8 @@
 Suppose a booking times out, which ends its *epoch* (attempt), and is undone by a *compensation*. Then it succeeds after
 all. The processor rejects that late result, but the booking exists: an *orphaned effect*. After an outage, the report
 shows an operator which such effects are left.
+
+Where a class or field has two names, the first is fixed by the public API, and the code uses the alias below it.
 """
 
 from collections import Counter
@@ -286,7 +288,6 @@ class Report:
     cancelled_before_open: int = 0
     standing: Counter[Status] = field(default_factory=Counter)
     """The number of calls by their last protocol status, such as COMMITTED, in the range."""
-    calls_by_status = Alias[Counter[Status]]("standing")
     epochs_per_call: Counter[int] = field(default_factory=Counter)
     """The number of calls by their last epoch."""
     late_results: LateResults = field(default_factory=LateResults)
@@ -321,7 +322,6 @@ class Report:
     """The calls that are neither running nor done, by tool, state and reason."""
     without_undo: set[str] = field(default_factory=set)
     """The tools that have no undo, among those with an effect that may still exist."""
-    tools_without_undo = Alias[set[str]]("without_undo")
     file_name: str | None = None
     """Set if the log is a SQLite file."""
     has_all_partitions: bool = False
@@ -416,7 +416,7 @@ class Report:
                 "opened": self.opened,
                 "opened_before": self.opened_before,
                 "cancelled_before_open": self.cancelled_before_open,
-                "by_status": _counter_to_json(self.calls_by_status),
+                "by_status": _counter_to_json(self.standing),
                 "by_live_epoch": _counter_to_json(self.epochs_per_call),
             },
             "late_results": self.late_results.to_json(),

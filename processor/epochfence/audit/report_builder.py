@@ -62,7 +62,7 @@ def make_report(
         tally.finish()
     report.non_final_undos = _summarize_non_final_undos(archive, tallies)
     waiting = ((entry.call.tool, entry.call.call_id, entry.since_ms) for entry in report.unresolved_calls)
-    report.tools_without_undo = find_tools_without_undo(archive, waiting)
+    report.without_undo = find_tools_without_undo(archive, waiting)
     _sort_call_lists(report)
     return report
 
@@ -83,7 +83,7 @@ def add_earlier_escalations(log: LogSource, report: Report) -> None:
     # Whether a tool has an undo is already known if it has unresolved calls. Otherwise its newest call tells.
     newest_by_tool = {summary.tool: summary for summary in report.escalated_before}
     without_undo = {tool for tool, summary in newest_by_tool.items() if not summary.has_undo}
-    report.tools_without_undo |= without_undo.difference(report.unresolved_by_tool)
+    report.without_undo |= without_undo.difference(report.unresolved_by_tool)
 
 
 def _summarize_non_final_undos(log: LogSource, tallies: Iterable[PartitionTally]) -> list[NonFinalUndos]:

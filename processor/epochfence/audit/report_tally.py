@@ -1,7 +1,12 @@
 """Counts one partition's decisions into an incident report.
 
 Suppose a booking times out, which ends its *epoch* (attempt), and is undone by a *compensation*. Then it succeeds after
-all. The processor rejects that late result, but the booking exists: an *orphaned effect*.
+all. That one event can count in four overlapping categories:
+
+- late result: any result, even a failure, that is rejected because its epoch has ended;
+- orphaned effect: a rejected result whose side effect may exist;
+- ghost write: a success that a simulated client without epochs would have applied after the undo;
+- non-final undo: a success after an undo that, according to the tool, rules out later effects.
 
 No input events are read, because they may have been deleted. Durations use the inputs' broker timestamps, which the
 decisions repeat, so a stalled processor does not inflate them. Durations that began before the range are omitted.
@@ -59,17 +64,16 @@ class PartitionTally:
     def _record_problems(self, logged: DecodedDecision, tracked: CallInRange | None) -> None:
         report = self._report
         decision = logged.decision
-        call = CallName(self.partition, decision.call_id) if tracked is None else self._to_call_name(tracked.view)
+        name = CallName(self.partition, decision.call_id) if tracked is None else self._to_call_name(tracked.view)
         if decision.orphaned_effect:
-            _record_occurrence(self._orphans, call, logged)
+            _record_occurrence(self._orphans, name, logged)
         if self._repeated_undos.observe(decision):
-            _record_occurrence(self._double_compensations, call, logged)
+            _record_occurrence(self._double_compensations, name, logged)
         if decision.event is EventType.RESULT and decision.reason is Reason.STALE_EPOCH:
-            self._record_late_result(call, tracked, decision)
-        # Simulate a client without fencing. A "ghost write" is a late success that it would apply after the undo.
+            self._record_late_result(name, tracked, decision)
         has_event = decision.event is not EventType.NONE
         if has_event and self._unfenced_client.apply(decision.call_id, decision.event, decision.outcome).ghost:
-            _record_occurrence(self._ghost_writes, call, logged)
+            _record_occurrence(self._ghost_writes, name, logged)
             if decision.verdict is Verdict.REJECT:
                 report.ghost_writes.rejected += 1
             else:
@@ -79,10 +83,10 @@ class PartitionTally:
         report = self._report
         for call in self._calls.values():
             self._count_last_state(call)
-            self._append_if_waiting(call, call.unsettled_since, report.awaiting_auto_undo)
-            self._append_if_waiting(call, call.escalated_since, report.escalated)
+            self._append_if_waiting(call, call.auto_undo_wait, report.awaiting_auto_undo)
+            self._append_if_waiting(call, call.escalation_wait, report.escalated)
             operator_list = report.awaiting_manual_undo if call.view.needs_manual_undo else report.awaiting_undo_request
-            self._append_if_waiting(call, call.reported_since, operator_list)
+            self._append_if_waiting(call, call.operator_undo_wait, operator_list)
         report.orphaned_effects += self._orphans.values()
         report.double_compensations += self._double_compensations.values()
         report.ghost_writes.calls += self._ghost_writes.values()
@@ -102,7 +106,7 @@ class PartitionTally:
         call.apply(logged)
         if decision.verdict is Verdict.COMMIT and call.view.opened_at_ms is not None:
             self._count_commit(call.view, decision.input.timestamp_ms - call.view.opened_at_ms)
-        if call.pending_orphans and call.is_settled:
+        if call.pending_orphans and call.are_orphans_undone:
             self._report.orphans_undone += call.pending_orphans
             call.pending_orphans = 0
         return call
@@ -117,9 +121,9 @@ class PartitionTally:
 
     def _count_last_state(self, call: CallInRange) -> None:
         if call.view.status is not None:
-            self._report.calls_by_status[call.view.status] += 1
+            self._report.standing[call.view.status] += 1
         self._report.epochs_per_call[call.view.live_epoch] += 1
-        if call.view.succeeded_after_undo:
+        if call.view.was_not_final:
             self.non_final_undos.append((call.view.tool or None, call.compensation_offset))
 
     def _count_commit(self, view: CallView, open_to_commit_ms: int) -> None:
@@ -137,14 +141,14 @@ class PartitionTally:
             name = self._to_call_name(call.view)
             calls.append(WaitingCall(name, call.view.status, call.view.live_epoch, since_ms, for_ms, may_predate_range))
 
-    def _record_late_result(self, call: CallName, tracked: CallInRange | None, decision: Decision) -> None:
+    def _record_late_result(self, name: CallName, tracked: CallInRange | None, decision: Decision) -> None:
         late = self._report.late_results
         if decision.outcome is not None:
             late.by_outcome[decision.outcome] += 1
         next_epoch_ms = None
         if tracked is not None and decision.epoch is not None:
             next_epoch_ms = tracked.epoch_start_ms.get(decision.epoch + 1)  # None if that was before the range
-        key = call.call_id, call.incarnation
+        key = name.call_id, name.incarnation
         previous = self._late_results.get(key)
         longest_ms = None if previous is None else previous.max_delay_ms
         if next_epoch_ms is None:
@@ -154,11 +158,11 @@ class PartitionTally:
             late.lateness.add(delay_ms)
             longest_ms = delay_ms if longest_ms is None else max(longest_ms, delay_ms)
         self._late_results[key] = LateCall(
-            call, 1 if previous is None else previous.times + 1, decision.seq, longest_ms
+            name, 1 if previous is None else previous.times + 1, decision.seq, longest_ms
         )
 
 
-def _record_occurrence(entries: dict[_CallKey, ProblemCount], call: CallName, logged: DecodedDecision) -> None:
-    key = call.call_id, call.incarnation
+def _record_occurrence(entries: dict[_CallKey, ProblemCount], name: CallName, logged: DecodedDecision) -> None:
+    key = name.call_id, name.incarnation
     count = entries[key].times + 1 if key in entries else 1
-    entries[key] = ProblemCount(call, count, logged.decision.seq, logged.timestamp_ms)
+    entries[key] = ProblemCount(name, count, logged.decision.seq, logged.timestamp_ms)

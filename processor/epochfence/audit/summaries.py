@@ -61,14 +61,15 @@ def _merge_with_undo_targets(log: LogSource, selected: list[CallSummary]) -> lis
     def is_selected(summary: CallSummary) -> bool:
         return (summary.call_id, summary.incarnation) in selected_keys
 
-    # Merging absorbs each undo call whose target is present. Those that remain name their target in `undoes`.
-    missing_target_ids = {
-        summary.undo_target_id for summary in merge_undos(selected) if summary.undo_target_id is not None
-    }
-    candidates = _read_unmerged(log, missing_target_ids, since_ms=None)
+    candidates = _read_unmerged(log, _find_missing_target_ids(selected), since_ms=None)
     merged = merge_undos(selected + [summary for summary in candidates if not is_selected(summary)])
     # The candidates include every incarnation of those ids. Only the real targets have gained an `undo_call_id`.
     return [summary for summary in merged if summary.undo_call_id or is_selected(summary)]
+
+
+def _find_missing_target_ids(summaries: list[CallSummary]) -> set[str]:
+    """Return the targets of the undo calls that merging leaves unmatched."""
+    return {summary.undo_target_id for summary in merge_undos(summaries) if summary.undo_target_id is not None}
 
 
 def _load_parent_states(log: LogSource, summaries: list[CallSummary]) -> list[CallSummary]:
@@ -128,10 +129,10 @@ def merge_undos(summaries: Iterable[CallSummary]) -> list[CallSummary]:
 
 def _find_undo_target(undo: CallSummary, calls: Sequence[CallSummary]) -> CallSummary | None:
     """Pick the incarnation that an undo call rolls back. If its labels do not name one, go by its start time."""
-    target_label = parse_undo_order(undo.labels)
-    if target_label is None:
+    undo_order = parse_undo_order(undo.labels)
+    if undo_order is None:
         return _find_incarnation_at(undo.began_ms, calls)
-    return next((call for call in calls if call.incarnation == target_label.incarnation), None)
+    return next((call for call in calls if call.incarnation == undo_order.incarnation), None)
 
 
 def _find_incarnation_at(timestamp_ms: int, oldest_first: Sequence[CallSummary]) -> CallSummary | None:

@@ -2,6 +2,8 @@
 
 `timeline_reader` builds it for `epochfence audit timeline` and the console. `seq` numbers the decisions of a partition,
 and `call_seq` those of a call. A call_id can be reused after it expires, and each use is an *incarnation*.
+
+Where a class or field has two names, the first is fixed by the public API, and the code uses the alias below it.
 """
 
 from dataclasses import dataclass, replace
@@ -131,10 +133,8 @@ class Timeline:
     """Whether the source goes back to the log's very first decision."""
     gap: str | None = None
     """Describes a missing decision after the last entry, which may have been about this call."""
-    later_gap = Alias[str | None]("gap")
     decided: tuple[Decision, ...] = ()
     """All decisions read for this call_id, including state queries."""
-    all_decisions = Alias[tuple[Decision, ...]]("decided")
     story: CallSummary | None = None
     """The summary of the latest incarnation, or None if no decision shows its state."""
     summary = Alias[CallSummary | None]("story")
@@ -148,7 +148,7 @@ class Timeline:
         problems = []
         if self._missing_start_message is not None and self.begins_with_log:
             problems.append(self._missing_start_message)
-        call_decisions = [decision for decision in self.all_decisions if decision.call_seq]
+        call_decisions = [decision for decision in self.decided if decision.call_seq]
         for previous, decision in pairwise(call_decisions):
             is_next = decision.call_seq == previous.call_seq + 1 and decision.incarnation == previous.incarnation
             starts_incarnation = decision.call_seq == 1
@@ -158,13 +158,13 @@ class Timeline:
                     suffix = f" of {_format_incarnation(previous)}"
                 current = f"call_seq {decision.call_seq} of {_format_incarnation(decision)}"
                 problems.append(f"{current} follows call_seq {previous.call_seq}{suffix}")
-        if self.later_gap is not None:
-            problems.append(f"a later decision is missing, which may be about it: {self.later_gap}")
+        if self.gap is not None:
+            problems.append(f"a later decision is missing, which may be about it: {self.gap}")
         return "; ".join(problems) or None
 
     @property
     def _missing_start_message(self) -> str | None:
-        first_call_seq = next((decision.call_seq for decision in self.all_decisions if decision.call_seq), 1)
+        first_call_seq = next((decision.call_seq for decision in self.decided if decision.call_seq), 1)
         if first_call_seq == 1 or self.time_range.since_ms is not None:
             return None
         return f"its decisions before call_seq {first_call_seq} are missing"
@@ -179,7 +179,7 @@ class Timeline:
             problems.append(self.corruption_message)
         if self.ends_early and self.time_range.until_ms is None:
             problems.append("the last decisions of the log are missing")
-        if any(map(is_marked_erased, self.all_decisions)):
+        if any(map(is_marked_erased, self.decided)):
             problems.append("it was archived without its arguments, answers, labels and error texts")
         return "; ".join(problems) or None
 
@@ -192,8 +192,8 @@ class Timeline:
             return self
         summary = replace(self.summary, log_options=log_options)
         if not bodies:
-            # The summary derives the tool's UUID from the idempotency key, but needs the bodies to know whether the
-            # tool got one. If it got none, drop the key too, or the stripped summary could show a UUID.
+            # `uuid` is derived from the idempotency key, unless the bodies show that the tool received no UUID.
+            # In that case clear the key too, so that removing the bodies does not make a UUID appear.
             key = summary.idempotency_key if summary.uuid else ""
             summary = replace(summary, arguments=None, answer=None, idempotency_key=key)
         return replace(self, story=summary)

@@ -37,11 +37,14 @@ class _UnreplayableCall:
     undone_epoch: int | None = None
     """The epoch (attempt number) of the last successful undo of a late effect."""
     closed_at_ms: int | None = None
+    """The start of its retention period, or None while no period is running."""
     needs_close_time: bool = False
     """Whether it closed in the current transaction, whose end determines `closed_at_ms`."""
     arguments: _Arguments = _Arguments.KEPT
     is_expiry_unknown: bool = False
+    """Whether it may expire earlier than computed here, so that `drop_if_expired` must watch for that."""
 
+    # Written out so that mypyc compiles it.
     def __init__(
         self,
         undone_epoch: int | None = None,
@@ -79,18 +82,18 @@ class UnreplayableCalls:
         self._changed_ids: list[str] = []
         self.missing_input_count = 0
         self.opened_before_count = 0
-        self.was_used = False
+        self.may_have_calls = False
         """False in the usual case of a complete log, which then needs no disk lookups."""
 
     def __contains__(self, call_id: str) -> bool:
-        return self.was_used and call_id in self._calls
+        return self.may_have_calls and call_id in self._calls
 
     def add_missing_input(self, call_id: str, record: CallRecord | None) -> None:
         """Track a call with a missing input. `record` is its last replayed state."""
         if call_id in self._calls:
             return
         self.missing_input_count += 1
-        self.was_used = True
+        self.may_have_calls = True
         self._changed_ids.append(call_id)
         call = self._calls[call_id] = _UnreplayableCall()
         if record is not None:
@@ -104,7 +107,7 @@ class UnreplayableCalls:
         if call_id in self._calls:
             return
         self.opened_before_count += 1
-        self.was_used = True
+        self.may_have_calls = True
         self._changed_ids.append(call_id)
         self._calls[call_id] = _UnreplayableCall(is_expiry_unknown=True)
 
@@ -127,13 +130,13 @@ class UnreplayableCalls:
         # The processor restarts the period to give an operator time for an undo, unless the arguments for it are gone.
         is_late_effect_left_to_operator = decision.reports_effect
         if is_late_effect_left_to_operator and call.arguments is not _Arguments.DROPPED:
-            call.closed_at_ms = None
+            call.closed_at_ms = None  # ends the old period; the new one starts below
             if call.arguments is _Arguments.UNKNOWN:
-                call.is_expiry_unknown = True
+                call.is_expiry_unknown = True  # the processor may not have restarted it
 
         call.needs_close_time = False
         if not _is_closed(decision, call.undone_epoch):
-            call.closed_at_ms = None
+            call.closed_at_ms = None  # an open call never expires
         elif call.closed_at_ms is None:
             call.needs_close_time = True
             self._changed_ids.append(decision.call_id)
@@ -171,7 +174,7 @@ class UnreplayableLedgers:
     def __contains__(self, key: str) -> bool:
         return key in self._incarnations
 
-    def track(self, decision: Decision, min_incarnation: int, is_input_missing: bool) -> bool:
+    def update_and_check(self, decision: Decision, min_incarnation: int, is_input_missing: bool) -> bool:
         """Track a decision about a ledger, and return whether it can be replayed.
 
         Ledgers with an incarnation below `min_incarnation` predate the verified range.

@@ -5,6 +5,8 @@ that change. *Logged* values are what the processor really decided, and *compute
 
 An *epoch* is one attempt at a tool or its undo. An *orphaned effect* is a side effect whose result was rejected, such
 as a booking that went through after its timeout.
+
+Where a class or field has two names, the first is fixed by the public API, and the code uses the alias below it.
 """
 
 from collections import Counter
@@ -244,15 +246,13 @@ class CallDifference:
     """The first MAX_DIFFERENCES_PER_CALL of its `count` differences."""
     decision_diffs = Alias[list[DecisionDiff]]("differing")
     logged_end: FinalState | None = None
-    logged_final_state = Alias[FinalState | None]("logged_end")
     computed_end: FinalState | None = None
     """None if the call has no record."""
-    computed_final_state = Alias[FinalState | None]("computed_end")
 
     @property
     def final_state_differs(self) -> bool:
         """Whether the change affects how the call ends."""
-        return self.logged_final_state != self.computed_final_state
+        return self.logged_end != self.computed_end
 
     # Released names.
     ends_otherwise = final_state_differs
@@ -327,6 +327,6 @@ def _call_to_json(call: CallDifference) -> dict[str, Any]:
             }
             for diff in call.decision_diffs
         ],
-        "logged_end": None if call.logged_final_state is None else call.logged_final_state._asdict(),
-        "computed_end": None if call.computed_final_state is None else call.computed_final_state._asdict(),
+        "logged_end": None if call.logged_end is None else call.logged_end._asdict(),
+        "computed_end": None if call.computed_end is None else call.computed_end._asdict(),
     }

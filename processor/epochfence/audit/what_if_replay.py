@@ -289,8 +289,8 @@ class _PartitionComparison:
             if len(call.decision_diffs) < MAX_DIFFERENCES_PER_CALL:
                 call.decision_diffs.append(_build_difference(logged, logged_fields, computed_fields))
         if call is not None:
-            call.logged_final_state = _to_final_state(self._logged_state.calls.get(logged.call_id))
-            call.computed_final_state = _to_final_state(self._computed_state.calls.get(logged.call_id))
+            call.logged_end = _to_final_state(self._logged_state.calls.get(logged.call_id))
+            call.computed_end = _to_final_state(self._computed_state.calls.get(logged.call_id))
 
     def _build_mismatch_error(self, decision: Decision, reason: str) -> LogError:
         ref = decision.input

@@ -3,6 +3,8 @@
 The epoch table holds the current `CallRecord` of each call. A successful call is rolled back by a separate undo call,
 so its outcome also depends on `undos`, the states of those undo calls by id. An *unsettled* call may have a late side
 effect that still needs undoing.
+
+A call's *status* is the processor's, such as COMMITTED. Its *outcome* is the `State` shown to users, such as "undone".
 """
 
 import json
@@ -52,7 +54,9 @@ def encode_call_json(call: LocatedCall, undos: UndoStates | None = None) -> byte
     return json.dumps(values, ensure_ascii=False).encode() + b"\n"
 
 
-def print_table(printer: LinePrinter, partitions: Iterable[TablePartition], as_json: bool, undos: UndoStates) -> None:
+def print_piped_table(
+    printer: LinePrinter, partitions: Iterable[TablePartition], as_json: bool, undos: UndoStates
+) -> None:
     """Print one line per selected call. Text output also has a header, and totals that include unselected calls."""
     status_counts: Counter[StatusKey] = Counter()
     positions: list[str] = []
@@ -77,8 +81,8 @@ def print_table(printer: LinePrinter, partitions: Iterable[TablePartition], as_j
 
 
 def print_terminal_table(printer: LinePrinter, partitions: Iterable[TablePartition], undos: UndoStates) -> None:
-    """Print and count the selected calls. Finished undos and the like only repeat the outcomes of tool calls."""
-    state_counts = Counter[State]()
+    """Print a compact table for a terminal. Hide finished internal calls, whose effect shows in the tool calls."""
+    outcome_counts = Counter[State]()
     hidden_count = 0
 
     def iter_visible_records() -> Iterator[CallRecord]:
@@ -86,27 +90,31 @@ def print_terminal_table(printer: LinePrinter, partitions: Iterable[TablePartiti
         for partition in partitions:
             _warn_if_rebuilding(partition)
             for record in partition.calls():
-                state = get_outcome(record, undos)
-                is_internal = is_undo(record.call_id) or get_block_kind(record.call_id, record.tool) is not None
-                if is_internal and not state.is_open:
+                outcome = get_outcome(record, undos)
+                if _is_internal_call(record) and not outcome.is_open:
                     hidden_count += 1
                 else:
-                    state_counts[state] += 1
+                    outcome_counts[outcome] += 1
                     yield record
 
     printer.print_lines(render_calls(iter_visible_records(), undos))
-    printer.print_text(format_state_counts(state_counts) if state_counts else "no calls found")
+    printer.print_text(format_state_counts(outcome_counts) if outcome_counts else "no calls found")
     if hidden_count:
         printer.print_text(f"finished undos, rollbacks and transactions: {hidden_count:,} (--json lists them)")
 
 
+def _is_internal_call(record: CallRecord) -> bool:
+    """Whether this is an undo, transaction or rollback, which only acts on other calls."""
+    return is_undo(record.call_id) or get_block_kind(record.call_id, record.tool) is not None
+
+
 def render_calls(records: Iterable[CallRecord], undos: UndoStates | None = None) -> Iterator[Text]:
     def build_row(record: CallRecord) -> CallRow:
-        state = get_outcome(record, undos)
+        outcome = get_outcome(record, undos)
         cells = [
             Cell(printable(record.call_id)),
             Cell(printable(record.tool)),
-            Cell(state, style=STATE_STYLES[state]),
+            Cell(outcome, style=STATE_STYLES[outcome]),
             Cell(format_utc_time(record.opened_at_ms).partition(".")[0]),
         ]
         return CallRow(cells, [Text(_NOTE_BY_ALERT.get(_format_alert(record), ""), UNSETTLED_STYLE)])
@@ -146,7 +154,7 @@ def build_header() -> list[Cell]:
         Cell("P", _PARTITION_WIDTH, "bold", align_right=True),
         Cell("SEQ", _SEQ_WIDTH, "bold", align_right=True),
         Cell("CALL", _CALL_WIDTH, "bold", is_id=True),
-        Cell("LIVE, STATUS", _STATUS_WIDTH, "bold"),
+        Cell("LIVE, STATUS", _STATUS_WIDTH, "bold"),  # the live epoch (current attempt number), then the status
         Cell("COMMITTED", _COMMITTED_WIDTH, "bold"),
         Cell("ALARM", _ALERT_WIDTH, "bold"),
         Cell("OUTCOME", STATE_WIDTH, "bold"),
@@ -156,7 +164,7 @@ def build_header() -> list[Cell]:
 
 def build_call_row(call: LocatedCall, undos: UndoStates | None = None) -> list[Cell]:
     record = call.record
-    state = get_outcome(record, undos)
+    outcome = get_outcome(record, undos)
     return [
         Cell(str(call.partition), _PARTITION_WIDTH, align_right=True),
         Cell(str(record.seq), _SEQ_WIDTH, align_right=True),
@@ -164,7 +172,7 @@ def build_call_row(call: LocatedCall, undos: UndoStates | None = None) -> list[C
         Cell(f"{record.live_epoch:>2} {record.status}", _STATUS_WIDTH, STATUS_STYLES.get(record.status, "")),
         Cell(_format_commit(record), _COMMITTED_WIDTH),
         Cell(_format_alert(record), _ALERT_WIDTH, UNSETTLED_STYLE),
-        Cell(state, STATE_WIDTH, STATE_STYLES[state]),
+        Cell(outcome, STATE_WIDTH, STATE_STYLES[outcome]),
         Cell(truncate(record.tool, MAX_LINE_WIDTH)),
     ]
 
@@ -189,8 +197,8 @@ def _format_alert(record: CallRecord) -> str:
 
 
 def print_call(printer: LinePrinter, call: LocatedCall, undos: UndoStates) -> None:
-    state = get_outcome(call.record, undos)
-    printer.print_row(_build_field_row("outcome", state, STATE_STYLES[state]))
+    outcome = get_outcome(call.record, undos)
+    printer.print_row(_build_field_row("outcome", outcome, STATE_STYLES[outcome]))
     printer.print_row(_build_field_row("partition", str(call.partition)))
     for name, value in to_json(call.record).items():
         text = _format_field_value(name, value, getattr(call.record, name))

@@ -94,8 +94,8 @@ def _format_call_diff(call: CallDifference) -> Iterator[str]:
         yield f"  and {call.count - len(call.decision_diffs):,} more"
     if call.final_state_differs:
         yield "  ends"
-        yield from _wrap_with_label("logged", _format_final_state(call.logged_final_state))
-        yield from _wrap_with_label("what if", _format_final_state(call.computed_final_state))
+        yield from _wrap_with_label("logged", _format_final_state(call.logged_end))
+        yield from _wrap_with_label("what if", _format_final_state(call.computed_end))
 
 
 def _format_decision_diff(difference: DecisionDiff) -> Iterator[str]:

@@ -14,7 +14,7 @@ from epochfence.broker import find_log
 from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import fetch_tools_without_undo, format_current_options
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix
-from epochfence.cli._print_table import STATUSES, encode_call_json, print_call, print_table, print_terminal_table
+from epochfence.cli._print_table import STATUSES, encode_call_json, print_call, print_piped_table, print_terminal_table
 from epochfence.cli._streams import notify, print_json_line
 from epochfence.cli._unknown_call import suggest_search
 from epochfence.errors import EpochfenceError, UsageError
@@ -73,7 +73,7 @@ def table(
         if sys.stdout.isatty() and not as_json:
             print_terminal_table(printer, partitions, undo_states)
         else:
-            print_table(printer, partitions, as_json, undo_states)
+            print_piped_table(printer, partitions, as_json, undo_states)
         return
     call, undo_states = listing.read_call_with_undo(call_id)
     if call is None:

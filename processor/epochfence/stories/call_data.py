@@ -83,14 +83,12 @@ class CallData:
     needs_manual_undo = Alias[bool]("is_only_flagged")
     resolved_by: str | None = None
     """The unverified name of the operator who closed the call with `epochfence resolve`."""
-    operator_name = Alias[str | None]("resolved_by")
     note: str | None = None
     """That operator's comment."""
     undo_call_id: str | None = None
     """A successful call is rolled back by a second call, with this id. `with_undo` merges the two."""
     holds_up_others: bool = False
     """Whether its undo is part of a sequence (a rollback, or a parent's undo), so that others wait for it."""
-    blocks_other_undos = Alias[bool]("holds_up_others")
     outer_state: State | None = None
     """The state of an enclosing call that is being undone or is escalated, if this call succeeded."""
     parent_state = Alias[State | None]("outer_state")
@@ -162,7 +160,6 @@ class CallData:
     uses_forward_recovery = Alias[bool]("is_finishing")
     answer_source: FinishedBy | None = None
     """Where the success came from: a late result, a retry, or a lookup in the backend."""
-    recovery_source = Alias[FinishedBy | None]("answer_source")
     is_resent: bool = False
     """Whether the successful attempt was sent because a lookup had found no effect."""
     is_finished: bool = False
@@ -181,7 +178,7 @@ class CallData:
         """How forward recovery obtained the result. None if it has not, or if the tool returned in time."""
         if not self.is_recovered:
             return None
-        return self.recovery_source or FinishedBy.LATE_ANSWER
+        return self.answer_source or FinishedBy.LATE_ANSWER
 
     # ---- the undo ----------------------------------------------------------------------------------------------------
 
@@ -224,7 +221,7 @@ class CallData:
     """The live epoch when the effect became known. Cleared when an undo in a later epoch succeeds."""
     unhandled_effect_epoch = Alias[int | None]("reported_in_epoch")
     was_not_final: bool = False
-    succeeded_after_undo = Alias[bool]("was_not_final")
+    """Whether the tool succeeded after an undo that was meant to rule that out."""
     has_arguments: bool = False
     """Whether the latest dispatch carried arguments, even if they are not stored here."""
     lost_arguments: bool = False
@@ -272,11 +269,11 @@ class CallData:
             undo_failed_at_ms=undo.undo_failed_at_ms,
             has_undo=undo.has_undo,
             closed_by=undo.closed_by,
-            has_needed_a_person=undo.was_escalated,
-            resolved_by=undo.operator_name,
+            has_needed_a_person=undo.has_needed_a_person,
+            resolved_by=undo.resolved_by,
             note=undo.note,
             undo_call_id=undo.call_id,
-            holds_up_others=undo.blocks_other_undos,
+            holds_up_others=undo.holds_up_others,
         )
 
     # Released names.

@@ -10,7 +10,8 @@ the results of older epochs are rejected. A rejected result can still matter to 
     Compensation OK           COMMIT                   UNDONE
 
 With *forward recovery*, the agent tries to obtain the result after a timeout instead of running the undo. Such a call
-stays RUNNING, and ends as KEPT if the agent accepts its late success.
+stays RUNNING, and ends as KEPT if the agent accepts its late success. Clients switch between recovery and undo by
+sending a Timeout event, since that starts a new epoch, with a reason code in its event id.
 
 Every decision repeats the call's status and current epoch, so a view may start anywhere or skip decisions. Its state is
 correct again after the next change, and only the details from the skipped decisions are missing.
@@ -63,11 +64,11 @@ class CallView(CallData):
             return False
         self._copy_protocol_state(decision)
         if decision.reason is Reason.WRONG_INCARNATION or is_redundant_ok(self, decision):
-            return False
+            return False  # meant for another call with this id, or a repeated report that the call is undone
         if decision.verdict is Verdict.OPEN:
             self._apply_opening(decision, event)
         elif decision.event is EventType.RESULT:
-            apply_result(self, decision, event)
+            apply_result(self, decision, event)  # sets `has_unhandled_effect` for a late effect that no undo covers
         elif decision.event is EventType.COMPENSATION:
             apply_compensation(self, decision, event)
         elif decision.verdict is Verdict.FENCE and _is_request_to_recover_or_undo(decision):
@@ -82,9 +83,10 @@ class CallView(CallData):
         """Apply the ToolCall event's metadata. `apply` does this if given the event; otherwise call this first."""
         order = relations.parse_undo_order(call.labels)
         self.labels = call.labels
-        self.blocks_other_undos = order is not None and bool(order.group)  # its undo is part of a sequence
+        self.holds_up_others = order is not None and bool(order.group)  # its undo is part of a sequence
         # Only calls from the agent library declare whether they have an undo. Assume that all others do.
-        self.has_undo = not (failed_undos.is_opened_by_fence(call) and failed_undos.has_no_undo(call))
+        is_from_agent_library = failed_undos.is_opened_by_fence(call)
+        self.has_undo = not (is_from_agent_library and failed_undos.has_no_undo(call))
         self.uses_forward_recovery |= finishing.uses_forward_recovery(call.labels)
 
     def _copy_protocol_state(self, decision: Decision) -> None:
@@ -124,7 +126,7 @@ class CallView(CallData):
     def _store_bodies(self, dispatch: Dispatch) -> None:
         self.arguments = self.arguments or dispatch.arguments
         newest_result = dispatch.evidence
-        has_recovered_result = self.recovery_source is not None
+        has_recovered_result = self.answer_source is not None
         if has_recovered_result:
             self.answer = newest_result or self.answer  # the stored one may be an earlier attempt's error
         else:

@@ -48,6 +48,10 @@ def is_rolled_back_success(view: CallView) -> bool:
     return view.abort_cause == AbortCause.ROLLBACK or is_undo(view.call_id)
 
 
+def _is_kept_by_forward_recovery(view: CallView) -> bool:
+    return view.kept_by is Closer.AGENT
+
+
 def saw_call_open(view: CallView) -> bool:
     """If reading began after the call opened, a missing result does not prove that the tool never answered."""
     return view.opened_at_ms is not None
@@ -81,12 +85,12 @@ def _describe_tool(view: CallView) -> str:
         return "was asked for."
     if view.state is State.RUNNING and not view.is_recovering:
         return "is running."
-    if view.kept_by is Closer.AGENT:
+    if _is_kept_by_forward_recovery(view):
         return f"{_describe_error(view) if view.abort_cause == AbortCause.ERROR else _describe_abort(view)}."
     if view.state is State.DONE:
         return f"succeeded{_format_elapsed(view, view.answered_at_ms)}."
     if view.state is State.FAILED:
-        if not view.has_definite_outcome:
+        if not view.has_definite_outcome:  # FAILED, yet the tool reported no failure
             return "was cancelled before it began."
         return _end_sentence("failed without an effect", view.tool_error)
     return _describe_aborted_tool(view)
@@ -126,18 +130,20 @@ def _describe_late_result(view: CallView) -> str:
 
 
 def _describe_undo(view: CallView) -> str:
-    if view.kept_by is Closer.AGENT or view.is_recovering:
+    if _is_kept_by_forward_recovery(view) or view.is_recovering:
         return ""  # forward recovery runs no undo
     if not view.has_undo:
-        if view.state in (State.NEEDS_A_PERSON, State.KEPT) or view.operator_name is not None:
+        involves_operator = view.state in (State.NEEDS_A_PERSON, State.KEPT) or view.resolved_by is not None
+        if involves_operator:
             return "The tool has no undo."
         return ""  # left to `_describe_effect`
-    if view.has_unhandled_effect and view.abort_cause is not None:
+    was_aborted = view.abort_cause is not None
+    if was_aborted and view.has_unhandled_effect:  # a late effect that no undo has covered
         if view.tool_outcome is Outcome.SUCCESS:
             return "The success came after the undo."
         return "The error came after the undo."
     if not view.undo_failures:
-        if view.state is State.NEEDS_A_PERSON and view.abort_cause is not None:
+        if was_aborted and view.state is State.NEEDS_A_PERSON:
             return "No undo has succeeded since."
         return ""
     return _describe_undo_failures(view)
@@ -173,12 +179,12 @@ def describe_result_source(view: CallView) -> str:
 
 
 def _describe_operator_resolution(view: CallView) -> str:
-    operator = printable(view.operator_name or "A person")
+    operator = printable(view.resolved_by or "A person")
     if operator.startswith("operator "):  # capitalize this word, but never a user name
         operator = f"O{operator[1:]}"
     if view.state is State.KEPT:
         return _end_sentence(f"{operator} decided that the effect stays", view.note)
-    if view.state is not State.UNDONE or view.operator_name is None:
+    if view.state is not State.UNDONE or view.resolved_by is None:
         return ""
     if view.tool_outcome is Outcome.SUCCESS or not view.executes_tool:  # transactions and rollbacks have no tool
         return _end_sentence(f"{operator} recorded that the effect is gone", view.note)
@@ -218,6 +224,6 @@ def _describe_related_calls(view: CallView) -> str:
     if view.has_accepted_success and view.parent_state is not None:
         return _TEXT_BY_PARENT_STATE[view.parent_state]
     is_stuck = view.state.is_open and view.undo_failures and view.undo_refusal is None and view.has_undo
-    if is_stuck and view.blocks_other_undos:
+    if is_stuck and view.holds_up_others:
         return "Earlier calls that are taken back with it wait for this undo."
     return ""

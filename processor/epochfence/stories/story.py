@@ -82,7 +82,7 @@ def summary_to_json(view: CallView, *, bodies: bool) -> dict[str, Any]:
         "undo_failures": view.undo_failures,
         "undo_error": view.undo_error,
         "undo_call_id": view.undo_call_id,
-        "resolved_by": view.operator_name,
+        "resolved_by": view.resolved_by,
         "note": view.note,
         "kept_by": None if view.kept_by is None else str(view.kept_by),
         "finished_by": None if view.recovered_by is None else str(view.recovered_by),

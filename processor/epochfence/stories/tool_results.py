@@ -36,9 +36,9 @@ def apply_result(call: CallData, decision: Decision, event: Event | None) -> Non
         call.did_not_start = parse_no_effect_reason(payload).kind is NoEffectKind.NOT_STARTED
     else:
         # If the agent recovered this success after a timeout, e.g. by retrying, the decision says how.
-        call.recovery_source = finishing.parse_finished_by(decision)
+        call.answer_source = finishing.parse_finished_by(decision)
         call.is_resent = finishing.is_resent(decision)
-        call.is_recovered |= call.recovery_source is not None and decision.verdict is Verdict.COMMIT
+        call.is_recovered |= call.answer_source is not None and decision.verdict is Verdict.COMMIT
 
 
 def _adds_information(call: CallData, result: Decision) -> bool:
@@ -65,7 +65,7 @@ def _apply_unhandled_effect(call: CallData, decision: Decision) -> None:
     call.unhandled_effect_epoch = decision.live_epoch
     call.needs_manual_undo = call.lost_arguments or drops_arguments_on_commit(decision)
     if decision.outcome is Outcome.SUCCESS and decision.committed_by is CommittedBy.COMPENSATION:
-        call.succeeded_after_undo = True
+        call.was_not_final = True
 
 
 def drops_arguments_on_commit(decision: Decision) -> bool:

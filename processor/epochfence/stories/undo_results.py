@@ -49,7 +49,7 @@ def apply_compensation(call: CallData, decision: Decision, event: Event | None) 
 
 def _apply_ok(call: CallData, decision: Decision) -> None:
     resolution = parse_resolution(decision)
-    call.operator_name = resolution.operator_name or None
+    call.resolved_by = resolution.operator_name or None
     call.note = resolution.note or None
     if _should_credit_sender(call, decision, resolution.closed_by):
         call.closed_by = resolution.closed_by

@@ -3,6 +3,9 @@
 `explain_decision` picks a template by verdict and reason, giving for example "Rejected: epoch 1 is over, and epoch 2 is
 live." The advice concerns *outstanding* effects: side effects of aborted calls that may still exist. `log_options` are
 the CLI options that select the log, and are appended to suggested commands.
+
+The texts use the manual's terms. An *epoch* is one attempt at a tool or its undo, and only the *live* one may report a
+result. OK is the result of a successful undo, and is *final* if the tool promises that no effect can follow it.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -94,6 +97,7 @@ _KEPT_TEMPLATES = {
     Closer.PERSON: "Kept: a person has decided that the effect stays. Epoch {live} closes the call.",
     Closer.AGENT: "Kept: the fence has taken the late success as the answer. Epoch {live} closes the call.",
 }
+"""By who chose to leave an aborted call's effect in place. Users know the agent library as "the fence"."""
 
 
 def explain_decision(decision: Decision) -> str:
@@ -191,6 +195,7 @@ def format_alert(
 
 
 def format_manual_undo_advice(count: int) -> str:
+    """Protocol version 1 ("rules 1") discarded the arguments that another undo would need."""
     subject = "One of them was" if count == 1 else f"{count:,} of them were"
     return (
         f"{subject} decided under rules 1, so no command can compensate them again: find the idempotency key in the "

@@ -4,6 +4,13 @@ An *orphaned effect* is a side effect whose result was rejected, such as a booki
 The output leads with the *unresolved* calls, whose effect may still exist, and with CLI commands that resolve them.
 Statistics and call lists follow. The labels are those of the manual, in which an *epoch* is an attempt at a tool or its
 undo (compensation).
+
+An unresolved call is labelled by what it waits for:
+
+- unsettled: an automatic undo;
+- escalated: an operator, because all attempts are used up;
+- reported: an operator's request for another undo;
+- flagged: a manual undo, because protocol version 1 ("rules 1") discarded its arguments.
 """
 
 from collections import Counter
@@ -84,7 +91,7 @@ def _suggest_commands(report: Report, log_options: str = "") -> list[SuggestedCo
     manual_calls = {waiting.call for waiting in report.awaiting_manual_undo}
     tools = Counter(waiting.call.tool for waiting in report.unresolved_calls if waiting.call not in manual_calls)
     tools.update(summary.tool for summary in report.escalated_before if not summary.needs_manual_undo)
-    return suggest_commands(tools, report.tools_without_undo, log_options)
+    return suggest_commands(tools, report.without_undo, log_options)
 
 
 def describe_report_range(report: Report) -> str:
@@ -162,7 +169,7 @@ def _build_count_tables(report: Report) -> Iterator[CountTable]:
     yield CountTable("By verdict and reason", "verdict, reason", verdicts)
     epochs = [(str(epoch), count) for epoch, count in sorted(report.epochs_per_call.items())]
     yield CountTable("Epochs per call", "epochs per call", epochs, "The epoch that is live at the end of the range.")
-    statuses = [(str(status), count) for status, count in report.calls_by_status.most_common()]
+    statuses = [(str(status), count) for status, count in report.standing.most_common()]
     yield CountTable("How the calls stand at the end", "status at the end", statuses)
 
 
@@ -183,7 +190,6 @@ def _build_call_lists(report: Report, max_rows: int) -> Iterator[CallList]:
     caption = f"No epoch is left: a person must act. {until}"
     yield build_list("escalated at the end", caption, report.escalated, _WAITING_COLUMNS, _format_waiting)
     caption = "A success or error came after a final OK."
-    # "Rules 1" is protocol version 1, which discarded the arguments that another undo would need.
     rare_lists = {
         "reported at the end": report.awaiting_undo_request,
         "flagged under rules 1, at the end": report.awaiting_manual_undo,

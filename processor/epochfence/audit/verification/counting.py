@@ -39,5 +39,5 @@ class DecisionCounter:
             self.newest_ms = timestamp_ms
 
     def finish(self) -> None:
-        self._report.out_of_order_count += self._out_of_order_count
-        self._report.max_out_of_order_ms = max(self._report.max_out_of_order_ms, self._max_out_of_order_ms)
+        self._report.departures += self._out_of_order_count
+        self._report.largest_departure_ms = max(self._report.largest_departure_ms, self._max_out_of_order_ms)

@@ -3,6 +3,8 @@
 Decisions are numbered by `seq`. If the newest ones were lost, the rest still looks valid. So the last seq is compared
 with an export's manifest, and with the *epoch table*, the compacted topic that stores each call's state. Whatever
 missing data left unchecked is listed in the report as `unverified`, and is not a finding.
+
+In the messages, "folded again" (REFOLD) means replayed, and a "sealed" decision is one with a valid checkpoint.
 """
 
 from collections import Counter
@@ -66,19 +68,22 @@ def check_table_position(
     position = f"{topic}[{end.partition}] ends at seq {table.checkpoint_seq}"
     table_seq = table.checkpoint_seq
     is_before_verified_part = table_seq is not None and 0 < table_seq <= end.start_seq
+    is_inexplicably_skipped = not table.compared and end.is_consistent and not is_before_verified_part
     if table_seq is None:
         _report_table_without_checkpoint(end, table, topic, report, findings)
     elif table_seq > end.seq and end.has_void_tail:
         report.incomplete_checks.add(FindingKind.TABLE)
         report.unverified.append(f"{position}, which no sealed decision has: the next start builds it again")
     elif table_seq > end.seq:
-        findings.add_for_table(None, "it is ahead of the last decision: decisions were lost", "seq", table_seq, end.seq)
-    elif not table.compared and end.is_consistent and not is_before_verified_part:
-        findings.add_for_table(None, "no transaction ends at its seq", "seq", table_seq, None)
+        detail = "it is ahead of the last decision: decisions were lost"
+        findings.add_for_table(call_id=None, detail=detail, field="seq", logged=table_seq, computed=end.seq)
+    elif is_inexplicably_skipped:
+        detail = "no transaction ends at its seq"
+        findings.add_for_table(call_id=None, detail=detail, field="seq", logged=table_seq, computed=None)
     elif table.is_behind(end.seq):
         detail = "it is behind the last decision: its newest records were lost"
-        findings.add_for_table(None, detail, "seq", table_seq, end.seq)
-    elif not table.compared and end.is_consistent:
+        findings.add_for_table(call_id=None, detail=detail, field="seq", logged=table_seq, computed=end.seq)
+    elif not table.compared and end.is_consistent and is_before_verified_part:
         report.unverified.append(f"{position}, before the verified part: it was not compared")
     elif not table.compared:  # a fault that is already reported may be the reason
         report.incomplete_checks.add(FindingKind.TABLE)
@@ -95,7 +100,7 @@ def _report_table_without_checkpoint(
         report.incomplete_checks.add(FindingKind.TABLE)
     elif table.record_count:
         detail = "it has calls, but there is no decision: decisions were lost"
-        findings.add_for_table(None, detail, "calls", table.record_count, 0)
+        findings.add_for_table(call_id=None, detail=detail, field="calls", logged=table.record_count, computed=0)
 
 
 def record_unverified(

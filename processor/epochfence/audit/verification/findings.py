@@ -2,6 +2,8 @@
 
 The report collects a `Finding` for each fault, and derives from them whether each guarantee in `CLAIMS` holds. Several
 checks concern the checkpoint that ends each transaction. It stores a hash chain over all decisions and inputs so far.
+
+Where a class or field has two names, the first is fixed by the public API, and the code uses the alias below it.
 """
 
 from collections import Counter
@@ -103,6 +105,7 @@ class ProofClaim(NamedTuple):
 
 
 _K = FindingKind
+# These texts are part of the JSON output. "The fold" is the state machine that is replayed, and an "answer" a result.
 CLAIMS = (
     ProofClaim(
         "each input record has exactly one decision",
@@ -154,9 +157,6 @@ class ParametersStated(NamedTuple):
     """The new parameters apply after this seq."""
     retention_ms: int
     max_body_bytes: int
-
-
-ParameterChange = ParametersStated
 
 
 class VoidDecisions(NamedTuple):
@@ -213,17 +213,14 @@ class Proof:
     """One for each partition that has a decision."""
     refolded: int = 0
     """The number of decisions replayed."""
-    replayed_count = Alias[int]("refolded")
     table_calls: int = 0
     """Records of the epoch table that were compared."""
     undecided: int = 0
     """Input records after the last checkpoint. If the log is in use, they are lag."""
     departures: int = 0
-    """The number of inputs that were decided out of broker timestamp order."""
-    out_of_order_count = Alias[int]("departures")
+    """The number of inputs whose order of decision departs from their broker timestamp order."""
     largest_departure_ms: int = 0
-    max_out_of_order_ms = Alias[int]("largest_departure_ms")
-    parameter_changes: list[ParameterChange] = field(default_factory=list)
+    parameter_changes: list[ParametersStated] = field(default_factory=list)
     unverified: list[str] = field(default_factory=list)
     """One sentence for each part that could not be verified."""
     partly: set[FindingKind] = field(default_factory=set)
@@ -256,7 +253,7 @@ class Proof:
         if len(self.findings) < MAX_FINDINGS:
             self.findings.append(finding)
 
-    def add_parameter_change(self, stated: ParameterChange) -> None:
+    def add_parameter_change(self, stated: ParametersStated) -> None:
         """Add a change of parameters."""
         if len(self.parameter_changes) < MAX_FINDINGS:
             self.parameter_changes.append(stated)
@@ -274,11 +271,11 @@ class Proof:
         self.findings += other.findings[: MAX_FINDINGS - len(self.findings)]
         self.contradiction = self.contradiction or other.contradiction
         self.heads += other.heads
-        self.replayed_count += other.replayed_count
+        self.refolded += other.refolded
         self.table_calls += other.table_calls
         self.undecided += other.undecided
-        self.out_of_order_count += other.out_of_order_count
-        self.max_out_of_order_ms = max(self.max_out_of_order_ms, other.max_out_of_order_ms)
+        self.departures += other.departures
+        self.largest_departure_ms = max(self.largest_departure_ms, other.largest_departure_ms)
         self.parameter_changes += other.parameter_changes[: MAX_FINDINGS - len(self.parameter_changes)]
         self.void += other.void[: MAX_FINDINGS - len(self.void)]
         self.unverified += other.unverified
@@ -307,10 +304,10 @@ class Proof:
             "unverified": self.unverified,
             "void": [void._asdict() for void in self.void],
             "counts": dict(self.counts),
-            "refolded": self.replayed_count,
+            "refolded": self.refolded,
             "table_calls": self.table_calls,
             "undecided": self.undecided,
-            "out_of_broker_order": {"decisions": self.out_of_order_count, "largest_ms": self.max_out_of_order_ms},
+            "out_of_broker_order": {"decisions": self.departures, "largest_ms": self.largest_departure_ms},
             "parameter_changes": [change._asdict() for change in self.parameter_changes],
             "claims": [
                 {"claim": claim.text, "holds": self.confirms(claim), "wholly": self.verdict_on(claim) != "part"}

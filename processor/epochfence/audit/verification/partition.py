@@ -27,7 +27,7 @@ from epochfence.audit.verification.final_checks import (
     record_erased,
     record_unverified,
 )
-from epochfence.audit.verification.findings import FindingKind, ParameterChange, VerificationReport, VoidDecisions
+from epochfence.audit.verification.findings import FindingKind, ParametersStated, VerificationReport, VoidDecisions
 from epochfence.audit.verification.inputs import InputChecker, RepairChecker
 from epochfence.audit.verification.replay import ReplayChecker
 from epochfence.audit.verification.snapshots import SnapshotChecker
@@ -92,16 +92,16 @@ class PartitionVerifier:
         starting_checkpoint = self._log.partitions[self._partition].begins_after  # set if the log's start is omitted
         # If old records were deleted without leaving such a checkpoint, the first remaining one has to be trusted.
         needs_starting_checkpoint = starting_checkpoint is None and bounds.earliest > 0
-        head = None
+        previous_seal = None  # the seq and hash that the first transaction must continue
         if starting_checkpoint is not None:
             self._start_after(starting_checkpoint)
-            head = SealHead(starting_checkpoint.seq, starting_checkpoint.chain.decisions)
+            previous_seal = SealHead(starting_checkpoint.seq, starting_checkpoint.chain.decisions)
         count = 0
-        has_void_tail = False
-        missing_seq = None
+        has_void_tail = False  # whether the log ends with void decisions
+        missing_seq = None  # the seq of a lost decision, if its absence is what voids them
         reader = create_decision_reader(self._log, self._partition)
         # Each run of records is a sealed transaction, consecutive void decisions, or a single undecodable record.
-        for run in reader.read_runs(bounds, head, self._cursors.refresh_end_offsets):
+        for run in reader.read_runs(bounds, previous_seal, self._cursors.refresh_end_offsets):
             first = run.decisions[0]
             last = run.decisions[-1]
             if (count + len(run.decisions)) // _PROGRESS_INTERVAL_DECISIONS > count // _PROGRESS_INTERVAL_DECISIONS:
@@ -155,14 +155,14 @@ class PartitionVerifier:
         last = transaction[-1]
         if (detail := self._snapshots.check_transaction(transaction, checkpoint)) is not None:
             self._findings.add(FindingKind.SNAPSHOT, last.offset, last.decision, detail)
-        findings_before = self._report.findings_by_kind[FindingKind.CHECKPOINT]
+        checkpoint_faults_before = self._report.findings_by_kind[FindingKind.CHECKPOINT]
         self._checkpoints.check_topics(last, checkpoint)
         self._checkpoint_offsets = self._checkpoints.get_next_offsets(checkpoint)
         self._replay_transaction(transaction, checkpoint)
         self._checkpoints.check_position(last, checkpoint, self._replay.state.seq, self._cursors.next_offsets)
         self._report.counts["transactions"] += 1
         if self._replay.state.seq == self._table.checkpoint_seq:
-            is_checkpoint_valid = self._report.findings_by_kind[FindingKind.CHECKPOINT] == findings_before
+            is_checkpoint_valid = self._report.findings_by_kind[FindingKind.CHECKPOINT] == checkpoint_faults_before
             self._report.table_calls += self._replay.compare_table(
                 self._table, checkpoint if is_checkpoint_valid else None
             )
@@ -172,12 +172,12 @@ class PartitionVerifier:
         replay = self._replay
         last = transaction[-1]
         assert last.decision is not None
-        clock_ms = last.decision.decided_at_ms  # read it now, because `_check_decision` clears it
+        clock_ms = last.decision.decided_at_ms  # read it now, before `strip_unhashed_fields` zeroes it
         parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         replay.begin_transaction(parameters)
         if _is_configuration_change(transaction, replay.state.parameters, parameters):
             self._report.add_parameter_change(
-                ParameterChange(self._partition, checkpoint.seq, parameters.retention_ms, parameters.max_body_bytes)
+                ParametersStated(self._partition, checkpoint.seq, parameters.retention_ms, parameters.max_body_bytes)
             )
         self._chain.detect_erasure(transaction, checkpoint)
         if self._chain.is_erased:  # archived without its user data, so it can be neither hashed nor replayed
@@ -206,7 +206,8 @@ class PartitionVerifier:
         self._counter.count(decision)
         opened_before = self._replay.begin_decision(logged, decision)
         chain = self._chain
-        chain.running.add_decision(chain.strip_unhashed_fields(logged, decision))
+        hashed_bytes = chain.strip_unhashed_fields(logged, decision)  # clears `decided_at_ms` and `checkpoint` in place
+        chain.running.add_decision(hashed_bytes)
         event = None
         if decision.reason is Reason.REPAIRED:  # written by `epochfence repair`, without an input
             self._repairs.add(logged, decision)
@@ -234,7 +235,7 @@ class PartitionVerifier:
         report = self._report
         replay = self._replay
         self._counter.finish()
-        report.replayed_count += replay.replayed_count
+        report.refolded += replay.replayed_count
         end = ReplayEnd(
             partition=self._partition,
             seq=replay.state.seq,

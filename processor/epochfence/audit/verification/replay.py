@@ -1,5 +1,6 @@
 """Replays each input of a partition, and reports where the result differs from the logged decision.
 
+To replay is to run the processor's state machine ("the fold") again. A difference is a finding of the kind REFOLD.
 A decision's `seq` counts within the partition. Its `call_seq` counts from 1 within its tool call, and is 0 if it has
 none, as for a request to a *ledger* (a named list that clients append to).
 
@@ -41,18 +42,19 @@ class ReplayChecker:
         self.state = Partition(Parameters())
         """The processor's state machine for one partition."""
         self._calls = ReplayedCalls(self.state, on_disk)
-        self._diverged_keys: set[str] = set()
+        self._diverged_keys: set[str] = set()  # calls and ledgers whose first difference is already reported
         self._unreplayable_ledgers = UnreplayableLedgers()
         self.unreplayable_calls = UnreplayableCalls(on_disk)
         self.inputs_by_unknown_schema: Counter[str] = Counter()
         self.start_seq = 0
         """The seq before the first verified decision; 0 if the log is complete from its beginning."""
         self._compare_table_after_seq = 0
+        """Stored records last changed at or before this seq may be absent from the replayed state."""
         # The *incarnation* of a call or ledger is the offset of the input that created it. Lower ones are unreplayable.
         self._min_call_incarnation = 0
         self._min_ledger_incarnation = 0
-        self._has_replayed_since_drop = False
-        """Only a replay adds ledgers. Without one, there are none to drop, which saves a full scan."""
+        self._may_hold_ledgers = False
+        """False if nothing was replayed since all ledgers were dropped from `_calls`. Saves a full scan."""
 
     def start_after(self, checkpoint: Checkpoint, next_offsets: list[int]) -> None:
         self.start_seq = self._compare_table_after_seq = self.state.seq = checkpoint.seq
@@ -65,10 +67,10 @@ class ReplayChecker:
         """Stop replaying all existing ledgers, since an erased request no longer shows which one it changed."""
         self._min_ledger_incarnation = next_offsets[INPUT_TOPICS.index("tool-calls")]
         self._compare_table_after_seq = checkpoint.seq
-        if self._has_replayed_since_drop:
+        if self._may_hold_ledgers:
             for key in [key for key in self._calls if is_ledger_key(key)]:
                 self._calls.drop_ledger(key)
-        self._has_replayed_since_drop = False
+        self._may_hold_ledgers = False
 
     def begin_transaction(self, parameters: Parameters) -> None:
         # A checkpoint's parameters apply from the next transaction on, except in the very first one.
@@ -90,7 +92,7 @@ class ReplayChecker:
         )
         if opened_before:
             self.unreplayable_calls.add_opened_before(decision.call_id)
-        if self.unreplayable_calls.was_used:
+        if self.unreplayable_calls.may_have_calls:
             self.unreplayable_calls.drop_if_expired(decision)
         return opened_before
 
@@ -132,7 +134,7 @@ class ReplayChecker:
             self.unreplayable_calls.add_missing_input(decision.call_id, self.state.get_record(decision.call_id))
         elif is_ledger_decision(decision):
             # A missing input makes a ledger of any age unreplayable, so `min_incarnation` is ignored.
-            can_replay = self._unreplayable_ledgers.track(decision, min_incarnation=0, is_input_missing=True)
+            can_replay = self._unreplayable_ledgers.update_and_check(decision, min_incarnation=0, is_input_missing=True)
             if not can_replay:
                 self._calls.drop_ledger(to_table_key(decision.call_id))
 
@@ -143,14 +145,14 @@ class ReplayChecker:
         if is_about_ledger:
             key = to_table_key(key)
             ledgers = self._unreplayable_ledgers
-            can_replay = ledgers.track(decision, self._min_ledger_incarnation, is_input_missing=False)
+            can_replay = ledgers.update_and_check(decision, self._min_ledger_incarnation, is_input_missing=False)
             if not can_replay:
                 return
         elif key in self.unreplayable_calls:
             return
         replayed = matched_input.replay(self.state, decision)
         self.replayed_count += 1
-        self._has_replayed_since_drop = True
+        self._may_hold_ledgers = True
         if replayed == decision or key in self._diverged_keys:
             return
         self._diverged_keys.add(key)

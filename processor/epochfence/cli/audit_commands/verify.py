@@ -111,10 +111,10 @@ def format_proof(proof: VerificationReport) -> Iterator[str]:
         f"{proof.prefix}*: {counts['decisions']:,} decisions in {counts['transactions']:,} transactions, "
         f"{counts['inputs']:,} inputs, {counts['calls']:,} calls"
     )
-    yield f"decided again {proof.replayed_count:,} events; compared {proof.table_calls:,} records of the epoch table"
+    yield f"decided again {proof.refolded:,} events; compared {proof.table_calls:,} records of the epoch table"
     yield (
-        f"not in the order of the broker's clock {proof.out_of_order_count:,} decisions, by up to "
-        f"{proof.max_out_of_order_ms:,} ms; not decided yet {proof.undecided:,} inputs"
+        f"not in the order of the broker's clock {proof.departures:,} decisions, by up to "
+        f"{proof.largest_departure_ms:,} ms; not decided yet {proof.undecided:,} inputs"
     )
     for change in proof.parameter_changes[:_MAX_SHOWN_FINDINGS]:
         yield (
