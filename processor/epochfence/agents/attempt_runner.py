@@ -14,7 +14,7 @@ from typing import Any
 
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import FencedTool
-from epochfence.agents.values.serialization import has_omitted_fields
+from epochfence.agents.values.shapes import has_omitted_fields
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.clients.function_runner import LoopBoundFunction, needs_thread, run_and_capture, with_early_slot_release
 from epochfence.clients.lazy_results import await_fully

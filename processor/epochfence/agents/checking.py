@@ -17,7 +17,7 @@ from epochfence.agents.identity.call_identity import list_key_call_ids
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.arguments import CallArguments
-from epochfence.agents.values.stored_arguments import MODEL_ARGUMENTS_KEY, StoredArguments
+from epochfence.agents.values.stored_arguments import NORMALIZED_INPUT_KEY, StoredArguments
 from epochfence.agents.values.undo_arguments import ArgumentMismatch, MismatchConsequence, recover_arguments
 from epochfence.audit import Archive, TimeRange, open_cluster, read_decisions
 from epochfence.calls.tools import PersonNeeded
@@ -224,7 +224,7 @@ def _find_mismatches(tool: FencedTool | None, call_id: str, dispatch: Dispatch) 
     mismatches: list[ArgumentMismatch] = []
     if tool.undo is not None or tool.lookup is not None:  # the callbacks that read the stored arguments
         mismatches += mismatch_by_parameter.values()
-    are_all_logged = stored.digests.keys() <= {MODEL_ARGUMENTS_KEY}  # other digests stand for unlogged values
+    are_all_logged = stored.digests.keys() <= {NORMALIZED_INPUT_KEY}  # other digests stand for unlogged values
     are_all_readable = all(mismatch.consequence not in _BLOCKS_UNDO for mismatch in mismatch_by_parameter.values())
     if are_all_logged and are_all_readable and _has_key_changed(tool, values, call_id, dispatch.tool):
         reason = "key= is new, has been removed, or gives another key for these values"

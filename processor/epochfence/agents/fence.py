@@ -545,7 +545,7 @@ class Fence(LegacyRunMixin):
         registered = self.tools.get(tool.name)
         if registered is tool:
             return True
-        if registered is None or not registered.is_defined_again_by(tool):
+        if registered is None or not registered.is_redefined_by(tool):
             return False
         tool.require_undo()
         self._replace_tool(tool)

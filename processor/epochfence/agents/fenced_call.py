@@ -194,7 +194,7 @@ class FencedCall:
         request.needs_thread = needs_thread(tool_body) or (tool.before is not None and needs_thread(tool.before))
         # The runtime first waits for aborted calls with an equal `target`, whose undo could remove the new effect.
         request.target = arguments.fingerprint.encode()
-        request.resources = {format_key(name, "resource", arguments.hidden_texts) for name in resource_names}
+        request.resources = {format_key(name, "resource", arguments.unlogged_texts) for name in resource_names}
         request.labels = {str(name): str(value) for name, value in labels.items()}
         request.before = None if tool.before is None else self._runner.read_before
         if site is not None:

@@ -38,8 +38,8 @@ from epochfence.agents.restoring import History, HistoryAdditions, Restore
 from epochfence.agents.scope.call_sites import ModelToolCall
 from epochfence.agents.tool_collection import list_tools
 from epochfence.agents.values.answers import NOT_STORED, serialize_result
+from epochfence.agents.values.codec import ValueCodec
 from epochfence.agents.values.model_arguments import InvalidArgumentsError, validate_arguments
-from epochfence.agents.values.serialization import ValueCodec
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.turn_order import TurnId, hash_turn_id
 from epochfence.clients.function_runner import run_in_owner_thread

@@ -31,12 +31,14 @@ from epochfence.agents.history.model_messages import (
 from epochfence.agents.identity.changed_tools import ToolChangedError
 from epochfence.agents.identity.repeat_checks import get_call_fingerprint, warn_key_conflict
 from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.tool_errors.model_messages import format_error_for_model, format_refusal
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
-from epochfence.agents.tool_errors.stored_errors import format_error_for_model, format_refusal
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.answers import AWAITED, CONVERTED, NOT_STORED, TOO_LARGE_PAYLOAD, AnswerNotStoredError
-from epochfence.agents.values.serialization import StoredValue, ValueChangedError, decode_bytes, has_omitted_fields
+from epochfence.agents.values.codec import StoredValue
+from epochfence.agents.values.serialization import ValueChangedError
+from epochfence.agents.values.shapes import decode_bytes, has_omitted_fields
 from epochfence.calls.advice.rules import AdviceInputs, ErrorSummary
 from epochfence.calls.request import CallResult
 from epochfence.calls.typed_ledger import parse_json_object

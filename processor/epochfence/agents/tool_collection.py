@@ -4,8 +4,8 @@ import inspect
 from collections.abc import Iterable
 
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
+from epochfence.agents.values.annotation_validator import resolve_annotation
 from epochfence.agents.values.answers import is_convertible
-from epochfence.agents.values.serialization import resolve_annotation
 from epochfence.clients.bodies import require_serializable_return
 from epochfence.errors import UsageError
 

@@ -155,7 +155,9 @@ class ToolInvocation:
         self.withhold_sensitive_message(error)
         logs_messages = should_record_messages(self._bridge.runtime.log.connection)
         unlogged = self._collect_unlogged_values()
-        return NoEffect(serialize_error(error, self.tool.no_effect, logs_messages=logs_messages, clients=unlogged))
+        return NoEffect(
+            serialize_error(error, self.tool.no_effect, logs_messages=logs_messages, unlogged_values=unlogged)
+        )
 
     def _record_and_serialize(self, value: Any, *, was_awaitable: bool = False) -> bytes:
         """Keep the return value and return its payload, or raise NoEffect as in the module's table."""

@@ -1,16 +1,10 @@
-"""What `@fenced` knows about a tool (`FencedTool`), and what the tool's undo receives (`Undo`).
+"""The options of a tool decorated with `@fenced` (`FencedTool`), and the argument that its undo receives (`Undo`).
 
-Take `@fenced(undo=cancel) def book(seat)`. If a booking times out, `cancel` may run in another process, even after a
-deployment has changed `book`. Its argument must therefore be rebuilt from what the log has stored about the call.
+Take `@fenced(undo=cancel) def book(seat)`. The decorator attaches a `FencedTool` to `book`. Each call of `book` then
+goes through a *fence*, the object that runs tools and logs their arguments and results.
 
-1. The decorator creates a `FencedTool`, and attaches it to the decorated function as `__fenced__`.
-2. The application opens a `Fence`, which runs tools and logs their calls. It gets each `FencedTool` from
-   `find_fenced_tool`, and registers itself in `OPEN_FENCES` and the tool's `fences`, where a call of `book` finds it.
-3. Each call's arguments and result are serialized with the tool's codecs, and stored.
-4. To undo a call, or to search the backend for its lost result, `build_undo` decodes the stored values into an `Undo`.
-
-An undo with altered values could change the wrong data. So if today's code cannot restore a value, `PersonNeeded` is
-raised, which escalates the call to an operator.
+If a booking times out, `cancel` may run in another process, even after a deploy has changed `book`. So `build_undo`
+rebuilds its argument from the log. If a value cannot be restored, it raises `PersonNeeded`, which alerts an operator.
 """
 
 import inspect
@@ -19,17 +13,13 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NoReturn, Protocol
 
-from epochfence.agents.values.answers import may_mean_absent
+from epochfence.agents.values.answers import extract_result_json, may_mean_absent
+from epochfence.agents.values.codec import StoredValue, ValueCodec
 from epochfence.agents.values.parameters import ToolParameters
-from epochfence.agents.values.serialization import (
-    StoredValue,
-    ValueChangedError,
-    ValueCodec,
-    decode_bytes,
-    iter_secrets,
-)
+from epochfence.agents.values.redaction import iter_secrets
+from epochfence.agents.values.serialization import ValueChangedError
 from epochfence.agents.values.stored_arguments import StoredArguments
-from epochfence.agents.values.undo_arguments import MismatchConsequence, UndoArguments, build_undo_arguments
+from epochfence.agents.values.undo_arguments import build_undo_arguments
 from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.compensator import CompensationRun
@@ -62,6 +52,7 @@ class Undo(HasUuid):
       value unrecoverable, reading it aborts the undo and escalates the call.
     - `result`: the tool's result as JSON values, or None if it never arrived or could not be stored.
     - `uuid`, `key`: the call's `this_call().uuid` and `this_call().idempotency_key`.
+    - `run`: this attempt to undo (compensate) the call, with its deadline and attempt number.
     - `before`, `labels`: the values returned by the tool's `before` and `labels` callbacks.
     """
 
@@ -77,10 +68,11 @@ class Undo(HasUuid):
 
     @classmethod
     def of(cls, run: CompensationRun, tool: "FencedTool") -> "Undo":
-        """Build an `Undo` from a compensation run."""
+        """Build an `Undo` from `run` alone, without `before` or `labels`."""
         arguments = run.arguments or b""
         key = run.call_idempotency_key
-        effect = Effect(run.call_id, arguments, key, answer=run.evidence, before=None, labels={}, is_last=True, run=run)
+        late_result = run.evidence
+        effect = Effect(run.call_id, arguments, key, late_result, before=None, labels={}, is_last=True, run=run)
         return tool.build_undo(effect)
 
 
@@ -89,7 +81,7 @@ class FenceInterface(Protocol):  # the subset of `Fence` that fenced calls depen
         """Whether the fence was opened with this tool, or with an earlier definition of it."""
 
     def qualify_name(self, tool: str) -> str:
-        """Return the tool's name as stored in the log, including the agent prefix."""
+        """Return the tool's name as stored in the log, prefixed with the agent's name."""
 
     def lacks_tool(self, name_in_log: str) -> bool:
         """Return whether a logged tool name belongs to this agent but matches none of its tools."""
@@ -117,30 +109,27 @@ class FencedTool:
     function: Callable[..., Any]
     undo: Callable[[Undo], Any] | None
     timeout_ms: int
-    key: ArgumentsCallback | None
-    no_effect: tuple[ErrorMatcher, ...]
+    key: ArgumentsCallback | None  # returns a business key, such as an order id, that identifies repeats
+    no_effect: tuple[ErrorMatcher, ...]  # exceptions that prove that the tool changed nothing
     idempotent: bool
     fences: list[FenceInterface] = field(default_factory=list, repr=False)
     """The open fences that have this tool, the newest last. Each adds itself when it opens."""
     settle_ms: int = SETTLE_MS  # how long after its deadline a request may still take effect
     max_timeout_ms: int | None = None
-    resource: ArgumentsCallback | None = None
+    resource: ArgumentsCallback | None = None  # names what the call modifies, such as a seat
     before: ArgumentsCallback | None = None  # reads the backend's prior state, for the undo
     lookup: Callable[[Undo], Any] | None = None  # searches the backend for the call's effect
     refused: Callable[[Any], object] | None = None  # recognizes a returned value that means "no effect"
     labels: ArgumentsCallback | None = None
-    unlogged: frozenset[str] = frozenset()
-    given_name: str | None = None
-    """The `name` option."""
-    warned: set[str] = field(default_factory=set, repr=False)
-    """Messages already logged by `warn_once`."""
+    unlogged: frozenset[str] = frozenset()  # parameters whose values must stay out of the log
+    given_name: str | None = None  # overrides the function's name
+    warned: set[str] = field(default_factory=set, repr=False)  # messages already logged by `warn_once`
     was: tuple[str, ...] = ()
     """Former names, whose logged calls this tool inherits."""
     former_names = Alias[tuple[str, ...]]("was")
-    in_doubt: InDoubt = "undo"
+    in_doubt: InDoubt = "undo"  # the policy for a call whose outcome is unknown
     max_attempts: int | None = None
-    has_settle: bool = False
-    """Whether `settle` was passed explicitly."""
+    has_settle: bool = False  # whether the user set `settle_ms`, rather than leaving the default
     returns_awaitable: bool = False
     """Set by the first call in which a sync wrapper of an `async def` returns the coroutine.
 
@@ -177,7 +166,7 @@ class FencedTool:
         """The matcher for the exceptions declared in `no_effect`."""
         return NoEffectDeclaration(self.name, self.no_effect)
 
-    def is_defined_again_by(self, other: "FencedTool") -> bool:
+    def is_redefined_by(self, other: "FencedTool") -> bool:
         """Return whether `other` is a new definition of this tool, e.g. after a script or a notebook cell reran.
 
         A function defined inside another never counts, since each definition may have captured different values.
@@ -216,11 +205,11 @@ class FencedTool:
 
     @cached_property
     def before_codec(self) -> ValueCodec:
-        """The codec for the value returned by `before`. If the tool has no `before`, it uses no type annotation."""
-        return ValueCodec(self.before or self.function, "return" if self.before else "")
+        """The codec for the value returned by `before`, which a deploy may have removed since the call."""
+        return ValueCodec(self.before, "return") if self.before else self.parameters.untyped_codec
 
     @property
-    def contexts(self) -> frozenset[str]:
+    def context_parameters(self) -> frozenset[str]:
         """The names of the parameters that receive a framework's context objects."""
         return self.parameters.contexts
 
@@ -233,7 +222,7 @@ class FencedTool:
         """Return a logged call's arguments with `**kwargs` flattened, and without metadata keys such as "@types"."""
         return self.parameters.flatten({name: value for name, value in logged.items() if not name.startswith("@")})
 
-    def arguments(self, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
+    def bind_arguments(self, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
         """Bind arguments to parameter names, dropping `self`. Raises TypeError on a signature mismatch."""
         arguments = dict(self.signature.bind(*args, **named).arguments)
         arguments.pop("self", None)
@@ -246,15 +235,18 @@ class FencedTool:
     # ---- rebuilding a call from the log ------------------------------------------------------------------------------
 
     def build_undo(self, effect: Effect) -> Undo:
-        """Decode `effect`, the serialized call, into the argument for `undo` and `lookup`.
+        """Decode a call's logged arguments and result into the argument for `undo` and `lookup`.
 
         Raises PersonNeeded if the current code cannot read the call.
         """
         args = build_undo_arguments(self.parameters, StoredArguments.parse(effect.arguments))
-        _warn_of_legacy_defaults(self, args)
-        stored_result = parse_json_object(effect.result)
-        # JSON has no bytes, so they were stored in base64. "shape" has the type information that locates them.
-        result = decode_bytes(stored_result.get("returned"), stored_result.get("shape"))
+        if args.assumed_defaults:
+            self.warn_once(
+                "an older version of epochfence made this call, and stored no defaults. Its undo gets today's defaults",
+                parameters=", ".join(args.assumed_defaults),
+                what_to_do="if a default has changed since, check the undos of the older calls",
+            )
+        result = extract_result_json(parse_json_object(effect.result))
         return Undo(args, result, effect.idempotency_key, effect.run, self.decode_before(effect.before), effect.labels)
 
     def decode_before(self, body: bytes | None) -> Any:
@@ -263,8 +255,7 @@ class FencedTool:
         if not stored:
             return None
         try:
-            value = StoredValue(stored["value"], stored.get("shape"), stored.get("kind"))
-            return self.before_codec.deserialize_checked(value)
+            return self.before_codec.deserialize_checked(StoredValue.from_json(stored))
         except ValueChangedError as error:
             raise PersonNeeded(f"the value of before= is in the log, but {error}") from None
 
@@ -286,11 +277,14 @@ class FencedTool:
         raise UsageError(f"the lookup of {self.name} has returned {what}: {advice}")
 
     # Released names.
+    arguments = bind_arguments
+    is_defined_again_by = is_redefined_by
     by_name = flatten_arguments
     undo_of = build_undo
     old_state = decode_before
     require_answer = validate_lookup_result
     reject_finding = reject_lookup_result
+    contexts = Alias[frozenset[str]]("context_parameters")
     forms = Alias[dict[str, ValueCodec]]("codecs")
     form_of_before = Alias[ValueCodec]("before_codec")
 
@@ -302,14 +296,3 @@ def find_fenced_tool(obj: object) -> FencedTool | None:
         if isinstance(tool, FencedTool):
             return tool
     return None
-
-
-def _warn_of_legacy_defaults(tool: FencedTool, args: UndoArguments) -> None:
-    mismatches = args.mismatches
-    assumed = [name for name in mismatches if mismatches[name].consequence is MismatchConsequence.DEFAULT_ASSUMED]
-    if assumed:
-        tool.warn_once(
-            "an older version of epochfence made this call, and stored no defaults. Its undo gets today's defaults",
-            parameters=", ".join(assumed),
-            what_to_do="if a default has changed since, check the undos of the older calls",
-        )

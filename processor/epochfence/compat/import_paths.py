@@ -507,6 +507,18 @@ SPLIT_OFF = {
         "create_tool_site": "agents.scope.site_builders",
         "create_transaction_site": "agents.scope.site_builders",
     },
+    "agents.values.arguments": {
+        "fingerprint_target": "agents.values.fingerprints",
+        "to_json_value": "agents.values.fingerprints",
+    },
+    "agents.values.serialization": {
+        "ValueCodec": "agents.values.codec",
+        "resolve_annotation": "agents.values.annotation_validator",
+        "decode_bytes": "agents.values.shapes",
+        "has_omitted_fields": "agents.values.shapes",
+        "needs_annotation": "agents.values.shapes",
+        "iter_secrets": "agents.values.redaction",
+    },
     "audit.report": {"make_report": "audit.report_builder"},
     "audit.timeline": {"read_timeline": "audit.timeline_reader"},
     "audit.what_if": {"what_if": "audit.what_if_replay"},

@@ -10,7 +10,7 @@ from pydantic import BaseModel, SecretStr
 from epochfence.agents import fenced
 from epochfence.agents.tool_errors.masking import Mask, collect_secret_fragments
 from epochfence.agents.tool_invocation import ToolInvocation
-from epochfence.agents.values.serialization import iter_secrets
+from epochfence.agents.values.redaction import iter_secrets
 from epochfence.testing import MemoryFence, run
 from epochfence.text.secret_masking import mask_credentials
 

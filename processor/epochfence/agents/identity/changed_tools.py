@@ -22,9 +22,10 @@ from typing import Any
 from epochfence.agents.identity.argument_diffs import diff_arguments, diff_parameter, has_same_signature, secrets_differ
 from epochfence.agents.identity.instance_tags import is_digest_tag, parse_instance_id
 from epochfence.agents.legacy.identities import is_equal_in_0_2_0
-from epochfence.agents.values.arguments import CallArguments, fingerprint_arguments
+from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.differences import Difference
-from epochfence.agents.values.stored_arguments import INSTANCE_KEY, MODEL_ARGUMENTS_KEY, StoredArguments
+from epochfence.agents.values.fingerprints import fingerprint_arguments
+from epochfence.agents.values.stored_arguments import INSTANCE_KEY, NORMALIZED_INPUT_KEY, StoredArguments
 from epochfence.calls.key_conflicts import find_differing_keys
 from epochfence.errors import UsageError
 from epochfence.protocol.events import ToolCall
@@ -121,8 +122,8 @@ def _iter_differing_names(arguments: CallArguments, logged: StoredArguments) -> 
             yield from find_differing_keys(current_json or {}, logged_json or {})
         elif not _are_equivalent(arguments, name, current_json, logged_json):
             yield name
-    if same_signature and arguments.hidden_names and secrets_differ(current, logged):
-        yield " or ".join(arguments.hidden_names)  # they share one digest
+    if same_signature and arguments.unlogged_names and secrets_differ(current, logged):
+        yield " or ".join(arguments.unlogged_names)  # they share one digest
 
 
 def _are_equivalent(arguments: CallArguments, name: str, current: Any, logged: Any) -> bool:
@@ -183,11 +184,11 @@ def _match_instance(logged: str | None, current: str | None, same_signature: boo
 def _has_equal_model_input(arguments: CallArguments, logged: StoredArguments) -> bool:
     """Compare what the model sent. The log has digests of that if the framework changed it, and else the values."""
     current = arguments.stored
-    if arguments.model_arguments is None or secrets_differ(current, logged):
+    if arguments.model_input is None or secrets_differ(current, logged):
         return False
-    normalized_digest = current.digests.get(MODEL_ARGUMENTS_KEY)
-    if normalized_digest is not None and normalized_digest == logged.digests.get(MODEL_ARGUMENTS_KEY):
+    normalized_digest = current.digests.get(NORMALIZED_INPUT_KEY)
+    if normalized_digest is not None and normalized_digest == logged.digests.get(NORMALIZED_INPUT_KEY):
         return True
-    if logged.model_digest:  # of the verbatim input, so changed defaults do not affect it
-        return logged.model_digest == arguments.model_digest
-    return MODEL_ARGUMENTS_KEY not in logged.digests and logged.explicit == arguments.model_json
+    if logged.verbatim_input_digest:  # changed defaults do not affect it
+        return logged.verbatim_input_digest == arguments.model_input.compute_verbatim_digest()
+    return NORMALIZED_INPUT_KEY not in logged.digests and logged.explicit == arguments.model_input.to_json()

@@ -32,7 +32,7 @@ def derive_key_ids(
     model_call: ModelToolCall | None,
 ) -> KeyIds:
     """`keys[0]` is the key. The rest are what `key_function` returns for the arguments as old releases passed them."""
-    secrets = arguments.hidden_texts  # must not appear in an id
+    secrets = arguments.unlogged_texts  # must not appear in an id
     key = keys[0]
     ids = []
     legacy_ids = []
@@ -63,5 +63,5 @@ def _list_raw_argument_key_texts(
     if model_call is not None and model_call.was_unconverted:
         with suppress(Exception):  # the key function may need the converted values
             raw_values = CallbackArguments({**arguments.values, **(model_call.arguments or {})}, arguments.instance)
-            return [format_key(key_function(raw_values), name, arguments.hidden_texts)]
+            return [format_key(key_function(raw_values), name, arguments.unlogged_texts)]
     return []

@@ -21,7 +21,7 @@ from epochfence.agents.scope.site import CallSite
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.context_parameters import is_context
-from epochfence.agents.values.serialization import iter_secrets
+from epochfence.agents.values.redaction import iter_secrets
 from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import UsageError
 from epochfence.system.threads import digest_threads
@@ -53,7 +53,7 @@ async def precompute_digests(tool: FencedTool, name_in_log: str, arguments: dict
 def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
     if tool.unlogged:  # the names of arguments that are declared secret
         return True
-    values = (value for name, value in arguments.items() if name != "self" and name not in tool.contexts)
+    values = (value for name, value in arguments.items() if name != "self" and name not in tool.context_parameters)
     objects = (value for value in values if not isinstance(value, str | int) and not is_context(value))
     return any(list(iter_secrets(value)) for value in objects)
 

@@ -6,7 +6,8 @@ A keyed call's id is derived from the text of its key, which those releases form
 from typing import Any
 
 from epochfence.agents.identity.key_text import SECRET_PREFIX, format_key
-from epochfence.agents.values.arguments import CallArguments, to_json_value
+from epochfence.agents.values.arguments import CallArguments
+from epochfence.agents.values.fingerprints import to_json_value
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
@@ -19,7 +20,7 @@ def is_older_than_0_4_0(call: ToolCall) -> bool:
 
 def list_legacy_key_texts(arguments: CallArguments, keys: list[Any], tool_name: str, current_text: str) -> list[str]:
     """Return the key's legacy texts. `keys[0]` is the current key; the rest come from legacy argument layouts."""
-    secrets = arguments.hidden_texts
+    secrets = arguments.unlogged_texts
     texts = []
     if arguments.tool.parameters.kwargs_name is not None:
         texts += [format_key(key, tool_name, secrets) for key in keys[1:]]

@@ -33,11 +33,11 @@ from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelT
 from epochfence.agents.scope.current_site import enter_site
 from epochfence.agents.scope.model_calls import unwrap_result
 from epochfence.agents.scope.site_builders import create_model_call_site
+from epochfence.agents.tool_errors.model_messages import format_error_for_model
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
-from epochfence.agents.tool_errors.stored_errors import format_error_for_model
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
 from epochfence.agents.values.answers import serialize_result
-from epochfence.agents.values.serialization import decode_bytes
+from epochfence.agents.values.shapes import decode_bytes
 from epochfence.calls.request import CallResult
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.calls.typed_ledger import parse_json_object

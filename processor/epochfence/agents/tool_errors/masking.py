@@ -19,7 +19,8 @@ from types import ModuleType
 from typing import Any, Literal
 from uuid import UUID
 
-from epochfence.agents.values.serialization import is_secret, pack_value
+from epochfence.agents.values.classes import is_secret
+from epochfence.agents.values.serialization import pack_value
 from epochfence.clients.bodies import NoBodyError
 from epochfence.text.secret_masking import is_secret_name, mask_credentials
 

@@ -16,7 +16,9 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sized
 from contextlib import suppress
 from typing import Any, get_args
 
-from epochfence.agents.values.serialization import ValueCodec, pack_value
+from epochfence.agents.values.codec import ValueCodec
+from epochfence.agents.values.serialization import pack_value
+from epochfence.agents.values.shapes import decode_bytes
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import PortableError
 from epochfence.wire.jsonl import canonical_json
@@ -41,6 +43,11 @@ def serialize_result(codec: ValueCodec, returned: Any) -> tuple[dict[str, Any], 
         with suppress(Exception):  # the user's serializers run here
             return _serialize(codec, returned, (*_RECORD_METHODS, *_RESPONSE_METHODS))
     return _with_bytes({NOT_STORED: f"this {type(returned).__name__} has no JSON form"})
+
+
+def extract_result_json(payload: dict[str, Any]) -> Any:
+    """Return the result as JSON values with bytes decoded, or None if it was not stored."""
+    return decode_bytes(payload.get("returned"), payload.get("shape"))
 
 
 def mark_awaited(payload: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
@@ -72,7 +79,7 @@ def may_mean_absent(value: object) -> bool:
 
 def _serialize(codec: ValueCodec, value: Any, methods: tuple[str, ...]) -> tuple[dict[str, Any], bytes]:
     with suppress(NoBodyError):
-        json_form, shape, type_tag = codec.serialize(value, exact=codec.is_annotated)
+        json_form, shape, type_tag = codec.serialize(value, preserve_classes=codec.is_annotated)
         payload = {"returned": json_form}
         if shape is not None:
             payload["shape"] = shape

@@ -13,8 +13,8 @@ from inspect import Parameter
 from typing import Any
 
 from epochfence.agents.values.classes import get_class_fields, get_field_values, is_secret, iter_classes
+from epochfence.agents.values.codec import StoredValue, ValueCodec
 from epochfence.agents.values.context_parameters import declares_context, is_context
-from epochfence.agents.values.serialization import StoredValue, ValueCodec
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.system.annotations import get_signature
 

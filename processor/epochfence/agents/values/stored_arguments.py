@@ -21,19 +21,20 @@ Version 0.3.0 ignores non-list values in `@types` when it compares calls, which 
 from dataclasses import dataclass, field
 from typing import Any
 
-from epochfence.agents.values.serialization import Shape, StoredValue
+from epochfence.agents.values.codec import StoredValue
+from epochfence.agents.values.shapes import Shape
 from epochfence.calls.typed_ledger import parse_json_object
 
 CURRENT_FORMAT = 4
 TYPES_KEY = "@types"
 UNLOGGED_KEY = "@unlogged"
 INSTANCE_KEY = "@object"
-MODEL_ARGUMENTS_KEY = "@asked"
+NORMALIZED_INPUT_KEY = "@asked"
 _FORMAT_KEY = "@format"
 _SIGNATURE_KEY = "@signature"
 _DEFAULTS_KEY = "@defaults"
 _TYPE_TAGS_KEY = "@kinds"
-_MODEL_DIGEST_KEY = "@sent"
+_VERBATIM_INPUT_KEY = "@sent"
 _LEGACY_FORMAT = 3
 
 
@@ -47,7 +48,7 @@ class StoredArguments:
     defaults: dict[str, StoredValue | None] = field(default_factory=dict)
     digests: dict[str, str] = field(default_factory=dict)
     signature: str = ""
-    model_digest: str = ""
+    verbatim_input_digest: str = ""
     format: int = CURRENT_FORMAT
 
     @classmethod
@@ -55,7 +56,7 @@ class StoredArguments:
         logged = parse_json_object(body)
         stored = cls({key: value for key, value in logged.items() if not key.startswith("@")})
         stored.digests = {
-            key: logged[key] for key in (UNLOGGED_KEY, INSTANCE_KEY, MODEL_ARGUMENTS_KEY) if key in logged
+            key: logged[key] for key in (UNLOGGED_KEY, INSTANCE_KEY, NORMALIZED_INPUT_KEY) if key in logged
         }
         metadata = logged.get(TYPES_KEY, {})
         stored.format = metadata.get(_FORMAT_KEY, _LEGACY_FORMAT)
@@ -64,7 +65,7 @@ class StoredArguments:
         stored.shapes = {key: shape for key, shape in metadata.items() if not key.startswith("@")}
         stored.type_tags = metadata.get(_TYPE_TAGS_KEY, {})
         stored.signature = metadata.get(_SIGNATURE_KEY, "")
-        stored.model_digest = metadata.get(_MODEL_DIGEST_KEY, "")
+        stored.verbatim_input_digest = metadata.get(_VERBATIM_INPUT_KEY, "")
         for key, default in metadata.get(_DEFAULTS_KEY, {}).items():
             stored.defaults[key] = None if default is None else StoredValue(*default)
         return stored
@@ -74,7 +75,7 @@ class StoredArguments:
             _SIGNATURE_KEY: self.signature,
             _DEFAULTS_KEY: self.defaults,
             _TYPE_TAGS_KEY: self.type_tags,
-            _MODEL_DIGEST_KEY: self.model_digest,
+            _VERBATIM_INPUT_KEY: self.verbatim_input_digest,
         }
         non_empty = {name: value for name, value in metadata.items() if value}
         return {**self.explicit, **self.digests, TYPES_KEY: {**self.shapes, **non_empty, _FORMAT_KEY: self.format}}
@@ -94,6 +95,6 @@ class StoredArguments:
 
     @property
     def json_values(self) -> dict[str, Any]:
-        """The JSON of every logged argument, including defaults (`form` is a value's JSON)."""
-        defaults = {name: default.form for name, default in self.defaults.items() if default is not None}
+        """The JSON of every logged argument, including defaults."""
+        defaults = {name: default.as_json for name, default in self.defaults.items() if default is not None}
         return defaults | self.explicit

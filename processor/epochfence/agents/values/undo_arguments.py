@@ -14,8 +14,9 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Any, NamedTuple, NoReturn
 
+from epochfence.agents.values.codec import StoredValue
 from epochfence.agents.values.parameters import ToolParameters
-from epochfence.agents.values.serialization import StoredValue, ValueChangedError
+from epochfence.agents.values.serialization import ValueChangedError
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.calls.tools import PersonNeeded
 
@@ -47,6 +48,11 @@ class UndoArguments(dict[str, Any]):
         super().__init__(values)
         self.mismatches = mismatches
         self.escalation: PersonNeeded | None = None
+
+    @property
+    def assumed_defaults(self) -> list[str]:
+        assumed = MismatchConsequence.DEFAULT_ASSUMED
+        return [name for name, mismatch in self.mismatches.items() if mismatch.consequence is assumed]
 
     def _escalate(self, name: str) -> NoReturn:
         self.escalation = PersonNeeded(self.mismatches[name].reason)
@@ -82,16 +88,16 @@ class UndoArguments(dict[str, Any]):
 class FlattenedArguments(dict[str, Any]):
     """Arguments with the `**kwargs` entries merged into the top level.
 
-    Keys in `nested` can be looked up but are not iterated. This keeps `args["kwargs"]` working as in 0.3.0.
+    Keys in `lookup_only` can be looked up but are not iterated. This keeps `args["kwargs"]` working as in 0.3.0.
     """
 
-    nested: dict[str, Any]
+    lookup_only: dict[str, Any]
 
     def __missing__(self, name: str) -> Any:
-        return self.nested[name]
+        return self.lookup_only[name]
 
     def get(self, name: str, default: Any = None) -> Any:
-        if name in self or name in self.nested:
+        if name in self or name in self.lookup_only:
             return self[name]
         return default
 
@@ -161,5 +167,5 @@ def build_undo_arguments(parameters: ToolParameters, stored: StoredArguments) ->
         raise PersonNeeded(mismatches[parameters.kwargs_name].reason)
     kwargs = values.pop(parameters.kwargs_name, {})
     arguments = _FlattenedUndoArguments(values | kwargs, mismatches)
-    arguments.nested = {parameters.kwargs_name: kwargs}
+    arguments.lookup_only = {parameters.kwargs_name: kwargs}
     return arguments

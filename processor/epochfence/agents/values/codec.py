@@ -1,0 +1,219 @@
+"""Serialize a tool's argument or result, so that another process can restore it with its original types.
+
+A value is logged as JSON. Its types come back from the function's annotation, or else from a *shape*: a description of
+the types that is logged with it, such as `{"dict": {"price": "Decimal"}}`. `_Encoding` lists the combinations.
+
+A deploy may change the annotation before the value is read. `deserialize_checked` detects that by comparing the
+restored value with the logged JSON, and with the logged *type tag*, a checksum of the value's types.
+"""
+
+from collections import ChainMap
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from enum import Enum, auto
+from functools import cached_property
+from inspect import unwrap
+from typing import Any, NamedTuple
+
+from epochfence.agents.values.annotation_validator import INVALID, AnnotationValidator, resolve_annotation
+from epochfence.agents.values.classes import (
+    iter_classes,
+)
+from epochfence.agents.values.differences import Difference, iter_differences
+from epochfence.agents.values.serialization import JSON_PRIMITIVES, ValueChangedError, pack_value, unpack_value
+from epochfence.agents.values.shapes import (
+    PLAIN_JSON,
+    Shape,
+    Snapshot,
+    get_snapshot,
+    has_bytes,
+    has_omitted_fields,
+    needs_annotation,
+)
+from epochfence.agents.values.type_tags import compute_type_tag, matches_type_tag
+from epochfence.clients.bodies import NoBodyError
+from epochfence.system.annotations import get_raw_annotations
+
+_PLAIN_JSON_TAG = ""  # only for values without a shape
+_UNTAGGED = ""  # only for values with a shape
+
+
+class StoredValue(NamedTuple):
+    """A serialized value. Its repr is hashed into the log, so the class and its fields cannot be renamed."""
+
+    form: Any
+    shape: Shape
+    kind: str | None = None
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> "StoredValue":
+        return cls(stored["value"], stored.get("shape"), stored.get("kind"))
+
+    @property
+    def as_json(self) -> Any:
+        return self.form
+
+    @property
+    def type_tag(self) -> str | None:
+        """The tag that the restored value must match, or None if there is none to check."""
+        is_untagged = self.shape is not None and self.kind == _UNTAGGED
+        return None if is_untagged else self.kind
+
+
+class _Encoding(Enum):
+    """What restores a value's types. `serialize` uses the first that works."""
+
+    ANNOTATION = auto()  # a date passed to `day: date`; no shape is stored
+    SHAPE = auto()  # a Decimal inside `options: dict`
+    SHAPE_THEN_ANNOTATION = auto()  # a Pydantic model that holds bytes
+    SNAPSHOT = auto()  # a subclass of the annotated model; the shape embeds its class name and raw fields
+
+    @classmethod
+    def detect(cls, shape: Shape) -> "_Encoding":
+        if shape is None:
+            return cls.ANNOTATION
+        if get_snapshot(shape):
+            return cls.SNAPSHOT
+        return cls.SHAPE_THEN_ANNOTATION if needs_annotation(shape) else cls.SHAPE
+
+
+class ValueCodec:
+    """Serializes and restores the values of one function parameter, or of "return"."""
+
+    def __init__(self, function: Callable[..., Any], name: str) -> None:
+        self._function = function
+        self._name = name
+
+    @cached_property
+    def annotation(self) -> Any:
+        """Resolved lazily, because it may name a class that is defined after the function."""
+        return resolve_annotation(self._function, self._name)
+
+    @cached_property
+    def _validator(self) -> AnnotationValidator:
+        return AnnotationValidator(self.annotation)
+
+    @cached_property
+    def is_annotated(self) -> bool:
+        declared = get_raw_annotations(unwrap(self._function)).get(self._name, Any)
+        return declared not in (Any, object, "Any", "object", "typing.Any")
+
+    @cached_property
+    def _annotated_classes(self) -> dict[str, type]:
+        return {cls.__name__: cls for cls in iter_classes(self.annotation)}
+
+    @property
+    def class_namespace(self) -> Mapping[str, Any]:
+        """Where to look up a class that has moved: in the annotation, then in the function's module."""
+        return ChainMap(self._annotated_classes, getattr(unwrap(self._function), "__globals__", {}))
+
+    def serialize(self, value: Any, *, preserve_classes: bool = True) -> StoredValue:
+        """Raises NoBodyError if the value is not serializable. Without `preserve_classes`, objects may become dicts."""
+        if type(value) is self.annotation and type(value) in JSON_PRIMITIVES:
+            return StoredValue(value, None, _PLAIN_JSON_TAG)
+        try:
+            as_json, shape = pack_value(value)
+        except RecursionError:
+            raise NoBodyError(value, "it is nested too deep") from None
+        is_plain_json = shape is None
+
+        # Try ANNOTATION, except for bytes, whose base64 Pydantic would not decode.
+        if not has_bytes(shape):
+            validated = self._validator.validate(as_json, fallback_json=as_json)
+            if _is_strictly_equal(validated, value):
+                return StoredValue(as_json, None, _PLAIN_JSON_TAG if is_plain_json else compute_type_tag(validated))
+
+        # SHAPE suffices unless the value contains custom objects.
+        if not preserve_classes or not needs_annotation(shape):
+            return StoredValue(as_json, PLAIN_JSON if is_plain_json else shape, _UNTAGGED)
+
+        # Use SHAPE_THEN_ANNOTATION, unless it alters the value and a SNAPSHOT can do better.
+        restored = self.deserialize(as_json, shape)
+        if not _is_strictly_equal(restored, value):
+            with suppress(NoBodyError, RecursionError):  # the raw fields may not be serializable
+                snapshot = Snapshot(shape, *pack_value(value, with_classes=True))
+                if (snapshot.as_json, snapshot.shape) != (as_json, shape):
+                    return _store_snapshot(as_json, snapshot)
+        return StoredValue(as_json, shape, compute_type_tag(restored))
+
+    def is_lossless(self, value: Any, as_json: Any, shape: Shape) -> bool:
+        if has_omitted_fields(shape):
+            return False
+        return not needs_annotation(shape) or _is_strictly_equal(self.deserialize(as_json, shape), value)
+
+    def deserialize(self, as_json: Any, shape: Shape) -> Any:
+        """Restore a value on a best-effort basis. Parts that fail validation stay JSON."""
+        encoding = _Encoding.detect(shape)
+        if encoding is _Encoding.SNAPSHOT:
+            return unpack_value(as_json, shape, self.class_namespace)
+        value = unpack_value(as_json, shape)
+        if encoding is _Encoding.SHAPE:
+            return value
+        if has_bytes(shape):  # the JSON holds them in base64, so it is no fallback
+            validated = self._validator.validate(value)
+        else:
+            validated = self._validator.validate(value, fallback_json=as_json)
+        return value if validated is INVALID else validated
+
+    def deserialize_checked(self, stored: StoredValue) -> Any:
+        """Restore a value, or raise ValueChangedError if the current annotation would alter it."""
+        as_json, shape = stored.as_json, stored.shape
+        encoding = _Encoding.detect(shape)
+        if encoding is _Encoding.ANNOTATION:
+            if as_json is None:
+                return None
+            value = self._validator.validate(as_json, fallback_json=as_json)
+            _require_same_json(value, as_json)
+        elif encoding is _Encoding.SHAPE_THEN_ANNOTATION and has_bytes(shape):
+            value = self._validator.validate(unpack_value(as_json, shape))
+            _require_same_json(value, as_json)
+        else:
+            # The annotation is either not used, or did not reproduce this value even when it was logged.
+            value = self.deserialize(as_json, shape)
+        if stored.type_tag is not None and not matches_type_tag(value, stored.type_tag, self._annotated_classes):
+            raise ValueChangedError("today's code gives it another type, or another member of an enum")
+        return value
+
+    def normalize(self, as_json: Any) -> Any:
+        """Round-trip JSON through the current annotation, if that accepts it."""
+        value = self._validator.validate(as_json, fallback_json=as_json)
+        if value is INVALID:
+            return as_json
+        try:
+            return pack_value(value)[0]
+        except NoBodyError:
+            return as_json
+
+
+def _store_snapshot(as_json: Any, snapshot: Snapshot) -> StoredValue:
+    shape = list(snapshot)
+    try:
+        return StoredValue(as_json, shape, compute_type_tag(unpack_value(as_json, shape)))
+    except ValueChangedError:
+        return StoredValue(as_json, shape, _UNTAGGED)
+
+
+def _is_strictly_equal(left: Any, right: Any) -> bool:
+    """Compare values and types recursively, so that 1 differs from 1.0."""
+    if type(left) is not type(right):
+        return False
+    if type(left) is dict:
+        return left.keys() == right.keys() and all(_is_strictly_equal(item, right[key]) for key, item in left.items())
+    if type(left) in (list, tuple):
+        return len(left) == len(right) and all(map(_is_strictly_equal, left, right))
+    return (left == right) is True
+
+
+def _require_same_json(validated: Any, logged_json: Any) -> None:
+    """Raise ValueChangedError unless validation succeeded, and its result serializes back to the logged JSON."""
+    if validated is INVALID:
+        raise ValueChangedError("today's annotation does not accept it")
+    try:
+        current_json, _ = pack_value(validated)
+    except NoBodyError:
+        raise ValueChangedError(f"today's code {Difference.TYPE_CHANGED.value}") from None
+    # A new field whose value is None changes nothing.
+    harmful = set(iter_differences(logged_json, current_json, validated)) - {Difference.ADDED_NONE}
+    for difference in Difference:
+        if difference in harmful:
+            raise ValueChangedError(f"today's code {difference.value}")
