@@ -53,7 +53,12 @@ print(json.dumps({"count": len(names), "missing": missing}))
 """
 OF_AN_EXTRA = {
     "agents.fastmcp": "fastmcp",
+    "agents.scope.fastmcp_background": "fastmcp",
     "agents.google_adk": "google",
+    "agents.google_adk_toolset": "google",
+    "agents.identity.adk_identity": "google",
+    "agents.scope.adk_exclusive_runs": "google",
+    "agents.history.adk_history": "google",
     "agents.history.adk_events": "google",
     "agents.history.adk_restoring": "google",
     "agents.langchain": "langchain_core",
@@ -92,6 +97,8 @@ OF_AN_EXTRA = {
     "mcp_proxy.transport.url_exchange": "httpx2",
     "mcp_proxy.transport.url_server": "httpx2",
     "agents.pydantic_ai": "pydantic_ai",
+    "agents.pydantic_ai_toolset": "pydantic_ai",
+    "agents.history.pydantic_ai_restoring": "pydantic_ai",
     "agents.history.pydantic_ai_edits": "pydantic_ai",
     "agents.history.pydantic_ai_history": "pydantic_ai",
     "agents.identity.pydantic_ai_identity": "pydantic_ai",

@@ -1,5 +1,6 @@
 """Explain a framework adapter that is missing, or that was given the wrong kind of argument."""
 
+import inspect
 import sys
 from collections.abc import Iterable
 from types import CoroutineType, FunctionType, MethodType
@@ -76,3 +77,8 @@ def warn_if_not_functions(tools: object) -> None:
                 f"ToolLoop got a {type(tool).__name__} as the tool {name!r:.60}: "
                 'pass the functions themselves, as {"book": book}'
             )
+
+
+def warn_if_wrong_render(render: object) -> None:
+    if inspect.isfunction(render) and render.__code__.co_argcount < 2 and not inspect.getfullargspec(render).varargs:
+        warn_of_argument("render must take two arguments: write render=lambda name, answer: str(answer)")

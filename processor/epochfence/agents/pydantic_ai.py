@@ -7,8 +7,6 @@ that, Pydantic AI calls two hooks of `FenceCapability`:
 2. `wrap_model_request` *restores* what the log has and the history lacks: lost results, lost calls, and a text *notice*
    about rollbacks. A *bookmark* in the message metadata records how much of the log the history now reflects.
 
-An application may not save edits to older messages, so they are also stored in metadata and reapplied on each request.
-
 If a tool may raise ModelRetry before it has any effect, declare that with `@fenced(no_effect=ModelRetry, …)`.
 
 Example:
@@ -29,34 +27,23 @@ Example:
         assert "booked" in asyncio.run(agent.run("Seat 12, please", conversation_id="trip-7")).output
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from copy import copy
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from pydantic import TypeAdapter
-
 from epochfence.agents import restoring
-from epochfence.agents.adapter import MissedCall
 from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
-from epochfence.agents.framework_tools import call_fenced_stub
 from epochfence.agents.history import matching, recorded_result
-from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.pydantic_ai_edits import (
     FILLED_RESULTS_KEY,
     NOTICE_KEY,
-    add_notice,
-    build_call_messages,
-    insert_before_prompt,
-    insert_results,
     reapply_notices,
     reapply_results,
-    replace_message,
     set_metadata,
-    store_successes,
 )
 from epochfence.agents.history.pydantic_ai_history import (
     build_history,
@@ -65,17 +52,16 @@ from epochfence.agents.history.pydantic_ai_history import (
     find_turn,
     find_unanswered_calls,
     is_restored,
-    list_results,
-    to_list,
     wrap_message,
 )
+from epochfence.agents.history.pydantic_ai_restoring import HistoryRestorer, rebuild_result
 from epochfence.agents.history.rules import RequestedCall
 from epochfence.agents.history.turns import TurnIds, is_exclusive
 from epochfence.agents.identity.pydantic_ai_identity import build_identity, legacy_list_identities
-from epochfence.agents.restoring import BOOKMARK, History, HistoryAdditions, Restore
+from epochfence.agents.pydantic_ai_toolset import FencedToolset as FencedToolset
+from epochfence.agents.pydantic_ai_toolset import find_tool_function
+from epochfence.agents.restoring import BOOKMARK, History, Restore
 from epochfence.agents.scope.call_sites import create_model_tool_call
-from epochfence.agents.tool_options import FencedTool, find_fenced_tool
-from epochfence.agents.toolset_support import FENCED_NAME_KEY, build_unknown_tool_error
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.clients.misuse import require_attribute
@@ -83,7 +69,7 @@ from epochfence.errors import extra
 from epochfence.system.usage_hints import explain_arguments
 
 with extra("pydantic-ai"):
-    from pydantic_ai import ModelRetry, RunContext, ToolReturn
+    from pydantic_ai import ModelRetry, RunContext
     from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
     from pydantic_ai.exceptions import (
         ApprovalRequired,
@@ -93,24 +79,12 @@ with extra("pydantic-ai"):
         ToolFailedError,
         ToolRetryError,
     )
-    from pydantic_ai.messages import (
-        ModelMessage,
-        ModelMessagesTypeAdapter,
-        ModelRequest,
-        ModelResponse,
-        ToolCallPart,
-        ToolReturnContent,
-        ToolReturnPart,
-    )
+    from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, ToolCallPart
     from pydantic_ai.models import ModelRequestContext
-    from pydantic_ai.tool_manager import ValidatedToolCall
     from pydantic_ai.tools import ToolDefinition
-    from pydantic_ai.toolsets import ToolsetTool, WrapperToolset
 
 _INTERRUPT_TYPES = (ApprovalRequired, CallDeferred)
 _CONTROL_FLOW_ERRORS = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
-_TOOL_RETURN_ADAPTER: TypeAdapter[Any] = TypeAdapter(ToolReturn)
-_CONTENT_ADAPTER: TypeAdapter[Any] = TypeAdapter(ToolReturnContent)
 
 
 class FenceCapability(AbstractCapability[Any]):
@@ -119,7 +93,9 @@ class FenceCapability(AbstractCapability[Any]):
     Before each model request, it adds calls missing from the history and reports rollbacks. `restore="notes"` adds the
     calls as text, and `restore="nothing"` leaves the history unchanged.
 
-    To identify a run's turn, set `turn` (its id), `after` (the previous one) and optionally `exclusive` in `metadata`.
+    A turn is one user message and the replies to it. To name it, pass `{"turn": "msg-8", "after": "msg-7"}` as
+    the agent run's `metadata`: its id, and that of the last stored turn or None. Add `"exclusive": True` to make the
+    agent run raise SupersededError once a newer one starts.
     """
 
     _exclusive_run: ExclusiveRun | None = None
@@ -128,7 +104,7 @@ class FenceCapability(AbstractCapability[Any]):
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         warn_if_not_fence("FenceCapability", fence)
         self._fence = fence
-        self._restore = restoring.validate_mode(restore)
+        self._restore_mode = restoring.validate_mode(restore)
 
     def get_ordering(self) -> CapabilityOrdering:
         """The fence is innermost, so that retries happen outside of it."""
@@ -155,7 +131,7 @@ class FenceCapability(AbstractCapability[Any]):
         return await handler()
 
     async def _is_prompt_after_crash(self, ctx: RunContext[Any]) -> bool:
-        if self._restore == "nothing" or ctx.prompt is None or ctx.conversation_id is None:
+        if self._restore_mode == "nothing" or ctx.prompt is None or ctx.conversation_id is None:
             return False
         unanswered = find_unanswered_calls(ctx.messages[-1:])
         if not unanswered:
@@ -164,25 +140,26 @@ class FenceCapability(AbstractCapability[Any]):
         calls_in_effect = [
             RequestedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.may_have_effect
         ]
-        return any(matching.is_same_call(pending, logged) for pending in unanswered for logged in calls_in_effect)
+        return any(matching.is_same_call(call, logged) for call in unanswered for logged in calls_in_effect)
 
     async def wrap_tool_execute(
         self, ctx: RunContext[Any], *, call: ToolCallPart, tool_def: ToolDefinition, args: dict[str, Any], handler: Any
     ) -> Any:
-        """Run a tool call through the fence, unless it comes from `_replay_through_hooks` and so is already logged."""
+        """Run a tool call through the fence."""
+        # A restored result passes through the tool hooks too, but its call is already logged.
         if recorded_result.RECORDED_RESULT.get() is not None:
             return await handler(args)
-        tool = self._fence.tool_of(_find_tool_function(ctx, call.tool_name) or call.tool_name)
+        tool = self._fence.tool_of(find_tool_function(ctx, call.tool_name) or call.tool_name)
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
         model_call = create_model_tool_call(
-            partial(build_identity, ctx, call, is_renamed=is_renamed),
-            call.tool_name,
-            call.tool_call_id,
-            args,
+            identity=partial(build_identity, ctx, call, is_renamed=is_renamed),  # the same for every retry
+            name=call.tool_name,
+            tool_call_id=call.tool_call_id,
+            arguments=args,
             tool=tool,
             interrupt_types=_INTERRUPT_TYPES,  # raised to ask for user input, before any effect
-            rebuild_result=_rebuild_result,
-            legacy_identities=partial(legacy_list_identities, ctx, call, is_renamed=is_renamed),
+            rebuild_result=rebuild_result,
+            legacy_identities=partial(legacy_list_identities, ctx, call, is_renamed=is_renamed),  # of older releases
             conversation=lambda: ctx.conversation_id,
             turn=lambda: find_turn(ctx.messages, self._get_turn_ids(ctx)),
             exclusive_run=self._exclusive_run,
@@ -202,136 +179,34 @@ class FenceCapability(AbstractCapability[Any]):
         # The model is continuing a paused response.
         if not isinstance(last_message, ModelRequest):
             return await handler(request_context)
+        # An application may save only new messages. So edits to older ones are stored in metadata, and repeated here.
         reapply_results(ctx.messages, request_context)
         reapply_notices(ctx.messages, request_context)
         history = self._describe_history(ctx, request_context)
-        additions = await restoring.fetch_additions(self._fence, history, self._restore)
-        filled_results = await self._fill_in_results(history.unanswered_calls, additions, ctx, request_context)
-        await self._add_calls_and_notice(additions, last_message, ctx, request_context)
+        additions = await restoring.fetch_additions(self._fence, history, self._restore_mode)
+        restorer = HistoryRestorer(self._fence, additions, ctx, request_context)
+        filled_results_json = await restorer.fill_in_results(history.unanswered_calls)
+        await restorer.add_calls_and_notice(last_message.instructions)
         set_metadata(BOOKMARK, additions.bookmark, ctx.messages[-1])
-        set_metadata(FILLED_RESULTS_KEY, filled_results, ctx.messages[-1])
+        set_metadata(FILLED_RESULTS_KEY, filled_results_json, ctx.messages[-1])
 
         # A UI adapter sends the response's metadata to the browser, but not restored messages. If there are any, a
         # bookmark on the response would wrongly mark the browser's history as up to date.
         has_restored = any(message.run_id == ctx.run_id and is_restored(message) for message in ctx.messages)
         response: ModelResponse = await handler(request_context)
         set_metadata(NOTICE_KEY, additions.notice, response)
-        set_metadata(FILLED_RESULTS_KEY, filled_results, response)
+        set_metadata(FILLED_RESULTS_KEY, filled_results_json, response)
         if not has_restored:
             set_metadata(BOOKMARK, additions.bookmark, response)
-        if self._restore != "nothing" and _ends_turn(response, request_context):
+        if self._restore_mode != "nothing" and _is_final_reply(response, request_context):
             await restoring.end_turn(self._fence, history, additions.bookmark, reply=response.text or "")
         return response
 
     def _describe_history(self, ctx: RunContext[Any], outgoing: ModelRequestContext) -> History:
         tools = {tool.name for tool in outgoing.model_request_parameters.function_tools}
-        history = build_history(ctx.conversation_id, ctx.messages, tools, self._get_turn_ids(ctx))
-        is_first_request_of_run = ctx.messages[find_last_response_index(ctx.messages)].run_id != ctx.run_id
-        if is_first_request_of_run:
-            return replace(history, answers_to=partial(list_results, ctx.messages), begins_run=True)
-        return history
-
-    async def _add_calls_and_notice(
-        self,
-        additions: HistoryAdditions,
-        last_message: ModelRequest,
-        ctx: RunContext[Any],
-        outgoing: ModelRequestContext,
-    ) -> None:
-        """Append lost calls. Those of an earlier turn go before the prompt, or they would look like its response."""
-        before_prompt: list[ModelMessage] = []
-        after_prompt: list[ModelMessage] = []
-        for call in additions.calls:
-            messages = before_prompt if call.is_from_earlier_turn else after_prompt
-            result = await self._restore_result(call, additions, ctx)
-            messages += build_call_messages(call, result, ctx, last_message.instructions)
-        if before_prompt:
-            insert_before_prompt(before_prompt, ctx, outgoing)
-        if additions.notice:
-            add_notice(len(ctx.messages) - 1, additions.notice, ctx.messages, outgoing)
-        outgoing.messages = [*outgoing.messages, *after_prompt]
-        ctx.messages.extend(after_prompt)
-
-    async def _fill_in_results(
-        self,
-        unanswered: Sequence[RequestedCall],
-        additions: HistoryAdditions,
-        ctx: RunContext[Any],
-        outgoing: ModelRequestContext,
-    ) -> str | None:
-        """If a lost result was recovered, complete the last response's unanswered calls. Return the results' JSON."""
-        if not additions.recovered_results:
-            return None
-        results = []
-        for model_call, call in additions.pair_with_results(unanswered):
-            if call is None:
-                text = history_rules.get_placeholder_result()
-                results.append(ToolReturnPart(model_call.name, text, model_call.tool_call_id, outcome="interrupted"))
-            else:
-                results.append(await self._restore_result(call, additions, ctx))
-        index = find_last_response_index(ctx.messages)
-        insert_results(index, results, ctx.messages, outgoing)
-        response = replace(ctx.messages[index])
-        store_successes(additions.recovered_results, response)
-        replace_message(index, response, ctx.messages, outgoing)
-        without_metadata = [replace(result, metadata=None) for result in results]
-        return ModelMessagesTypeAdapter.dump_json([ModelRequest(without_metadata)]).decode()
-
-    async def _restore_result(
-        self, call: MissedCall, additions: HistoryAdditions, ctx: RunContext[Any]
-    ) -> ToolReturnPart:
-        """Build a restored call's result. `ToolReturn.content` is merged in, to keep it out of the user role."""
-        make_part = partial(ToolReturnPart, call.name, tool_call_id=call.tool_call_id)
-        if call.error is not None:
-            return make_part(str(call.error), outcome="failed")
-        tool = self._fence.tool_of(_find_tool_function(ctx, call.name))
-        # If the name now refers to a different function, replaying would actually execute it.
-        if tool is None or tool.name != call.tool:
-            return make_part(additions.describe_without_result(call))
-        try:
-            result = await _replay_through_hooks(call, ctx)
-        except Exception as error:  # noqa: BLE001 - a hook may raise anything
-            restoring.warn_hook_failed(call, error)
-            return make_part(additions.describe_without_result(call))
-        if not isinstance(result, ToolReturn):
-            return make_part(result)
-        if not result.content:
-            return make_part(result.return_value, metadata=result.metadata)
-        return make_part([*to_list(result.return_value), *to_list(result.content)], metadata=result.metadata)
-
-
-@dataclass
-class FencedToolset(WrapperToolset[Any]):
-    """Returned by `fenced(name=…)(toolset)`. Fences the named tool and passes the others through."""
-
-    tool_name: str
-    stub: Callable[..., Awaitable[Any]]
-
-    @property
-    def __fenced__(self) -> FencedTool | None:
-        return find_fenced_tool(self.stub)
-
-    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
-        """Return the tools, tagging the fenced one in its metadata. Raises UsageError if it is missing."""
-        tools = dict(await self.wrapped.get_tools(ctx))
-        if self.tool_name not in tools:
-            raise build_unknown_tool_error(self.tool_name, tools)
-        tool = tools[self.tool_name]
-        metadata = {**(tool.tool_def.metadata or {}), FENCED_NAME_KEY: self.tool_name}
-        tools[self.tool_name] = replace(tool, tool_def=replace(tool.tool_def, metadata=metadata))
-        return tools
-
-    async def call_tool(
-        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
-    ) -> Any:
-        """Call a tool, routing the fenced one through its stub function."""
-
-        async def send(arguments: dict[str, Any]) -> Any:
-            return await self.wrapped.call_tool(name, arguments, ctx, tool)
-
-        if name != self.tool_name:
-            return await send(tool_args)
-        return await call_fenced_stub(self.stub, tool_args, send)
+        is_first_request = ctx.messages[find_last_response_index(ctx.messages)].run_id != ctx.run_id
+        turn_ids = self._get_turn_ids(ctx)
+        return build_history(ctx.conversation_id, ctx.messages, tools, turn_ids, is_first_request=is_first_request)
 
 
 @explain_arguments("await rollback_to(fence, messages), with all_messages() of an earlier result")
@@ -351,40 +226,6 @@ async def rollback_to(
     return await restoring.rollback_to(fence, replace(build_history(conversation, messages), messages=recent_messages))
 
 
-def _rebuild_result(result: Any) -> Any:
-    """Convert stored JSON back to the framework's result types, such as images. Other values stay JSON."""
-    if isinstance(result, dict) and result.get("kind") == "tool-return" and "return_value" in result:
-        return _TOOL_RETURN_ADAPTER.validate_python(result)
-    return _CONTENT_ADAPTER.validate_python(result)
-
-
-def _find_tool_function(ctx: RunContext[Any], name: str) -> object:
-    """Return a tool's underlying function, its name if a FencedToolset tagged it, or None."""
-    tool: Any = (getattr(ctx.tool_manager, "tools", None) or {}).get(name)
-    if tool is not None and FENCED_NAME_KEY in (tool.tool_def.metadata or {}):
-        return tool.tool_def.metadata[FENCED_NAME_KEY]
-    while hasattr(tool, "source_tool"):
-        tool = tool.source_tool
-    schema = getattr(getattr(tool, "call_func", None), "__self__", None)
-    return getattr(schema, "function", None)
-
-
-def _ends_turn(response: ModelResponse, outgoing: ModelRequestContext) -> bool:
+def _is_final_reply(response: ModelResponse, outgoing: ModelRequestContext) -> bool:
     output_tools = {tool.name for tool in outgoing.model_request_parameters.output_tools}
     return all(call.tool_name in output_tools for call in response.tool_calls)
-
-
-async def _replay_through_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
-    """Run the call through all toolsets and capabilities, with the tool's function returning the recorded result.
-
-    Validation is skipped because unlogged arguments are unavailable, and approval because the call has already run.
-    """
-    manager: Any = ctx.tool_manager
-    call_part = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
-    context = replace(ctx, tool_name=call.name, tool_call_id=call.tool_call_id, tool_call_approved=True)
-    validated = ValidatedToolCall(
-        call_part, manager.tools[call.name], context, args_valid=True, validated_args=dict(call.arguments)
-    )
-    result = _rebuild_result(call.result) if isinstance(call.result, dict | list) else call.result
-    with recorded_result.replay_result(call.tool, result):
-        return await manager.execute_tool_call(validated, wrap_validation_errors=False)

@@ -25,6 +25,8 @@ _ABORTED_ERROR_CODE = "INVOCATION_ABORTED"
 _CONFIRMATION_TOOL = "adk_request_confirmation"
 IS_NOTICE_KEY = "epochfence_note"
 FOR_OTHER_AGENTS_KEY = "epochfence_for_other_agents"
+SUCCESSES_KEY = "epochfence_successes"
+"""Event metadata: the call_ids of the successful calls whose results the event fills in."""
 
 
 def drop_rewound(events: Sequence[Event]) -> list[Event]:
@@ -111,6 +113,13 @@ def classify_event(event: Event) -> MessageKind:
     if event.content is None or {IS_NOTICE_KEY, FOR_OTHER_AGENTS_KEY} & set(event.custom_metadata or ()):
         return MessageKind.OTHER
     return to_message(event.content, notices=()).kind
+
+
+def ends_with_final_reply(events: Sequence[Event]) -> bool:
+    last_event = next((event for event in reversed(events) if event.content or event.error_code), None)
+    if last_event is None or last_event.error_code:
+        return False
+    return classify_event(last_event) in (MessageKind.MODEL, MessageKind.TOOL_RESULT) and last_event.is_final_response()
 
 
 def to_message(content: Content, notices: Collection[str]) -> Message[Content]:

@@ -1,13 +1,13 @@
 """Writes calls that a crash has lost back into a Google ADK session, and into the pending model request.
 
 `agents/google_adk.py` finds out from the log what the session lacks, and passes it here as `additions`: the missing
-calls, and a *notice* (`note`), which is a text that tells the model about other changes such as a rollback.
+calls, and a *notice*, which is a text that tells the model about other changes such as a rollback.
 
 Agents can share a session, and ADK quotes one agent's events to the others as user text. Restored tool output must not
 gain the user's authority, so:
 
-1. `append_event` stores it as a "thought", which ADK does not quote.
-2. `notify_other_agents` gives the others a notice without the output.
+1. `_append_event` stores it as a "thought", which ADK does not quote.
+2. `_notify_other_agents` gives the others a notice without the output.
 3. `prepare_agent_contents` reverses both in each model request of the agent that owns the calls.
 """
 
@@ -23,11 +23,12 @@ from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.adk_events import (
     FOR_OTHER_AGENTS_KEY,
     IS_NOTICE_KEY,
+    SUCCESSES_KEY,
     build_text_content,
     list_tagged_texts,
     to_message,
 )
-from epochfence.agents.history.rules import Message, MessageKind
+from epochfence.agents.history.rules import Message, MessageKind, RequestedCall
 from epochfence.agents.restoring import HistoryAdditions
 from epochfence.errors import extra
 
@@ -55,13 +56,13 @@ async def add_to_session_and_request(additions: HistoryAdditions, context: Conte
     if additions.notice:
         new_contents.append(notice)
     for call in additions.calls:
-        result = await restore_result(call, additions, context, request.tools_dict)
+        result = await _restore_result(call, additions, context, request.tools_dict)
         new_contents += _build_call_contents(call, result)
 
     for content in new_contents:
-        await append_event(content, context, {IS_NOTICE_KEY: True} if content is notice else None)
+        await _append_event(content, context, {IS_NOTICE_KEY: True} if content is notice else None)
     current_turn_calls = [call for call in additions.calls if not call.is_from_earlier_turn]
-    await notify_other_agents(current_turn_calls, context)
+    await _notify_other_agents(current_turn_calls, context)
 
     # ADK has already built this request, so it lacks the events that were just appended.
     messages = map(convert, [*request.contents, *new_contents])
@@ -69,7 +70,27 @@ async def add_to_session_and_request(additions: HistoryAdditions, context: Conte
     request.contents = [_to_content(message) for message in arranged]
 
 
-async def append_event(content: Content, context: Context, metadata: dict[str, Any] | None) -> None:
+async def fill_in_results(
+    unanswered: Sequence[RequestedCall], additions: HistoryAdditions, context: Context, tools: Mapping[str, BaseTool]
+) -> None:
+    """If the log has a result for any of the unanswered calls, store one for each: the real one or a placeholder."""
+    logged_calls = additions.recovered_results
+    if not logged_calls:
+        return
+    parts = []
+    for model_call, logged_call in additions.pair_with_results(unanswered):
+        if logged_call is None:
+            result = {"error": history_rules.get_placeholder_result()}
+        else:
+            result = await _restore_result(logged_call, additions, context, tools)
+        parts.append(_build_result_part(model_call.tool_call_id, model_call.name, result))
+    successes = [call.call_id for call in logged_calls if call.error is None]
+    await _append_event(Content(role="user", parts=parts), context, {SUCCESSES_KEY: successes})
+    # Needed even with a single agent: if a result were the last event, ADK would drop the user's message.
+    await _notify_other_agents(logged_calls, context)
+
+
+async def _append_event(content: Content, context: Context, metadata: dict[str, Any] | None) -> None:
     stored = content.model_copy(deep=True)
     for part in stored.parts or ():
         if part.function_call or part.function_response:
@@ -84,14 +105,14 @@ async def append_event(content: Content, context: Context, metadata: dict[str, A
     await invocation.session_service.append_event(context.session, event)
 
 
-async def notify_other_agents(calls: Sequence[MissedCall], context: Context) -> None:
+async def _notify_other_agents(calls: Sequence[MissedCall], context: Context) -> None:
     if calls:
         notice = history_rules.build_notice([call.notice for call in calls])
-        await append_event(build_text_content("model", notice), context, {FOR_OTHER_AGENTS_KEY: True})
+        await _append_event(build_text_content("model", notice), context, {FOR_OTHER_AGENTS_KEY: True})
 
 
 def prepare_agent_contents(contents: Sequence[Content], session: Session) -> list[Content]:
-    """Remove notices meant for other agents, and clear the thought flags set by `append_event`."""
+    """Remove notices meant for other agents, and clear the thought flags set by `_append_event`."""
     foreign_notices = list_tagged_texts(session, FOR_OTHER_AGENTS_KEY)
     retained = []
     for content in contents:
@@ -127,7 +148,7 @@ def _to_content(message: Message[Content]) -> Content:
     return Content(role=content.role, parts=parts)
 
 
-async def restore_result(
+async def _restore_result(
     call: MissedCall, additions: HistoryAdditions, context: Context, tools: Mapping[str, BaseTool]
 ) -> Any:
     if call.error is not None:
@@ -157,10 +178,10 @@ def _build_call_contents(call: MissedCall, result: Any) -> list[Content]:
     function_call = FunctionCall(id=call.tool_call_id, name=call.name, args=dict(call.arguments))
     return [
         Content(role="model", parts=[Part(function_call=function_call, thought_signature=_PLACEHOLDER_SIGNATURE)]),
-        Content(role="user", parts=[build_result_part(call.tool_call_id, call.name, result)]),
+        Content(role="user", parts=[_build_result_part(call.tool_call_id, call.name, result)]),
     ]
 
 
-def build_result_part(tool_call_id: str, name: str, result: Any) -> Part:
+def _build_result_part(tool_call_id: str, name: str, result: Any) -> Part:
     response = result if isinstance(result, dict) else {"result": result}
     return Part(function_response=FunctionResponse(id=tool_call_id, name=name, response=response))

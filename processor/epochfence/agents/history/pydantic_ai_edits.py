@@ -60,7 +60,8 @@ def set_metadata(name: str, value: object, message: ModelMessage) -> None:
         message.metadata = {**(message.metadata or {}), name: value}
 
 
-def store_successes(restored: Sequence[MissedCall], response: ModelMessage) -> None:
+def mark_successes_restored(restored: Sequence[MissedCall], response: ModelMessage) -> None:
+    """Store the ids of the successful calls, so that a later request does not restore them again."""
     set_metadata(SUCCESSES_KEY, [call.call_id for call in restored if call.error is None], response)
 
 
@@ -108,7 +109,7 @@ def build_call_messages(
     run_fields: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
     call_part = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
     call_message = ModelResponse([call_part], metadata={RESTORED_KEY: True}, **run_fields)
-    store_successes([call], call_message)
+    mark_successes_restored([call], call_message)
     result_message = ModelRequest([result], instructions=instructions, metadata={RESTORED_KEY: True}, **run_fields)
     return [call_message, result_message]
 

@@ -5,6 +5,7 @@ a *bookmark* in a message's metadata, so that only the results after that messag
 """
 
 from collections.abc import Collection, Sequence
+from functools import partial
 from typing import Any, TypeGuard
 
 from epochfence.agents.history import rules as history_rules
@@ -39,6 +40,8 @@ def build_history(
     messages: Sequence[ModelMessage],
     tools: Collection[str] | None = None,
     ids: TurnIds | None = None,
+    *,
+    is_first_request: bool = False,
 ) -> History:
     bookmark_index, bookmark = find_last_bookmark(messages)
     after_bookmark = [part for message in messages[bookmark_index + 1 :] for part in message.parts]
@@ -58,7 +61,10 @@ def build_history(
             call_id for message in messages for call_id in (message.metadata or {}).get(SUCCESSES_KEY, ())
         ],
         turn=find_turn(messages, ids),
-        inserts_earlier_calls=ends_with_prompt,
+        inserts_earlier_calls=ends_with_prompt,  # calls of earlier turns are restored before that prompt
+        is_first_request=is_first_request,
+        # Results from before this agent run may not come from the tool, so they are verified against the log.
+        get_unverified_results=partial(list_results, messages) if is_first_request else None,
         unverified_result_ids={denial.tool_call_id for denial in denials},
         list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
     )

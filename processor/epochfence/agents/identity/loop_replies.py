@@ -1,0 +1,63 @@
+"""Identify the model reply to which a `ToolLoop` call belongs.
+
+A tool call is deduplicated by its conversation, its reply and its tool_call_id. The provider's response id is not
+enough to identify the reply, because some servers send a constant one. So the reply's key also has its turn (the user
+message being answered) and its sequence number: "<response id> <turn hash> 2".
+"""
+
+from typing import Any, NamedTuple
+
+from epochfence.agents.history.provider_messages import CONTENT_READER, MessageFormat
+from epochfence.agents.history.rules import Message, MessageKind
+from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
+from epochfence.calls.turn_order import hash_turn_id
+
+
+class Reply(NamedTuple):
+    key: str
+    turn: Turn | None
+    response_id: str
+    messages_snapshot: list[Any]
+
+
+class ReplyCache:
+    """Computes a reply's key once for all its tool calls. `messages` is the list that the application appends to."""
+
+    def __init__(
+        self, conversation: str, messages: list[Any], message_format: MessageFormat, turn_ids: TurnIds | None
+    ) -> None:
+        self._conversation = conversation
+        self._messages = messages
+        self._format = message_format
+        self._turn_ids = turn_ids
+        self._reply: Reply | None = None
+
+    def get(self, response_id: str) -> Reply:
+        reply = self._reply
+        if reply is None or reply.response_id != response_id or not self._has_only_new_results(reply.messages_snapshot):
+            messages = self._format.wrap_all(self._messages)
+            turn = find_current_turn(messages, CONTENT_READER, self._turn_ids)
+            key = f"{response_id} {self._format_position(messages, turn)}"
+            reply = self._reply = Reply(key, turn, response_id, list(self._messages))
+        return reply
+
+    def clear(self) -> None:
+        self._reply = None
+
+    def _has_only_new_results(self, snapshot: list[Any]) -> bool:
+        added = self._format.wrap_all(self._messages[len(snapshot) :])
+        is_unchanged = self._messages[: len(snapshot)] == snapshot
+        return is_unchanged and all(message.kind is MessageKind.TOOL_RESULT for message in added)
+
+    def _format_position(self, messages: list[Message[Any]], turn: Turn | None) -> str:
+        kinds = [message.kind for message in messages]
+        if self._turn_ids is None:  # the application gave the turn no id, so its text has to identify it
+            return f"{self._hash_turn_text(turn)} {kinds.count(MessageKind.MODEL)}"
+        last_user_index = max((index for index, kind in enumerate(kinds) if kind is MessageKind.USER), default=0)
+        turn_hash = hash_turn_id(self._conversation, self._turn_ids.turn)
+        return f"{turn_hash} {kinds[last_user_index:].count(MessageKind.MODEL)}"
+
+    def _hash_turn_text(self, turn: Turn | None) -> str | None:
+        if turn is None or (digests := turn.get_digests()) is None:
+            return None
+        return digests.without_older_turns().with_salt(self._conversation).current.turn_digest
