@@ -118,7 +118,8 @@ FORMER_NAMES = {
     "compat.import_paths": "keep_earlier_names=install_legacy_import_hooks",
     "audit.console.dashboard": "Counts=DashboardCounts",
     "demo.naive": "Scene=ScenarioContext now_ms=wall_clock_ms",
-    "engine.closed_calls_on_disk": "is_late=has_lingering_effect keep=write_to_store",
+    "engine.closed_calls_on_disk": """is_late=has_lingering_effect keep=write_to_store
+        ClosedStore=TransactionalCallStore""",
     "engine.kafka.consumer_errors": "fetch_fault=classify_fetch_error place_of_bug=describe_bug",
     "engine.kafka.transaction_size": """FIRST_BYTES=INITIAL_BYTES Pace=TransactionPacer
         THROTTLED_FOR_S=THROTTLE_EXPIRY_S""",
