@@ -7,7 +7,7 @@ lease, which shows that it is alive.
 
 After an error, `choose_failure_action` picks one of:
 
-    REPEAT         execute the tool again within this attempt, as after a rate limit
+    REPEAT         invoke the tool again within this attempt, as after a rate limit
     FAIL           the tool did nothing (it raised `NoEffect`), so the call fails
     CONTINUE       the caller may start another attempt. Also returned after a success
     LOOKUP_ONLY    the caller keeps searching the backend, but starts no attempt
@@ -65,15 +65,15 @@ class RecoveryAttempt:
         self._services = services
         self._caller = caller
         self._call = call
-        self._context = context
+        self._context = context  # the tool's argument. Its `execution` is the call's state in this process
         self._is_earlier_attempt_in_doubt = is_earlier_attempt_in_doubt
         self._lease = AttemptLease(call.call_log, call.ledger, context.execution)
         self._before_state = before_state  # the backend's state before the call, for `lookup`
 
         # Unlike `_is_earlier_attempt_in_doubt`, this also covers repeats within this attempt.
         self._may_have_earlier_effect = is_earlier_attempt_in_doubt
-        earlier_executions = 0 if previous is None else previous._execution_count
-        self._execution_count: int = max(context.attempt, earlier_executions + 1)  # over all attempts
+        earlier_invocations = 0 if previous is None else previous._invocation_count
+        self._invocation_count: int = max(context.attempt, earlier_invocations + 1)  # over all attempts
         self._is_found_by_lookup = False
         self.schedule = RetrySchedule()
         self.error_reason = ""
@@ -98,13 +98,13 @@ class RecoveryAttempt:
         return action
 
     async def _run_tool(self) -> _ToolOutcome:
-        """Execute the tool. REPEAT it after a rate limit, or a 404 from a read that may lag behind its own write."""
+        """Invoke the tool. REPEAT it after a rate limit, or a 404 from a read that may lag behind its own write."""
         has_lookup = self._call.options.has_lookup
         while True:
             result, error = await run_and_capture(self._caller.request.execute, self._context)
             if error is None:
                 return _ToolOutcome(result)
-            self.schedule = schedule_retry(self._call, self._caller, error, self._execution_count, self.schedule)
+            self.schedule = schedule_retry(self._call, self._caller, error, self._invocation_count, self.schedule)
             failure = self._describe_failure(error)
             action = choose_failure_action(failure, has_lookup=has_lookup)
             is_last_chance = action in (FailureAction.GIVE_UP, FailureAction.STOP_WAITING)
@@ -122,17 +122,21 @@ class RecoveryAttempt:
                 return _ToolOutcome(error=error, action=action)
 
     async def _look_up(self, error: BaseException, verdict: AttemptVerdict) -> bytes | None:
-        """Search the backend for the result. If a rejection is about to trigger the undo, poll until an abort."""
+        """Search the backend for the result before giving up, normally just once.
+
+        But say the tool writes an order, reads it back, and gets a 404 from a lagging replica. That looks like a
+        refusal, and would get the order undone. So keep searching, until this call or its parent is aborted.
+        """
         tool = self._call.tool
-        should_poll = verdict is AttemptVerdict.REFUSED and not self._is_earlier_attempt_in_doubt
+        may_be_false_refusal = verdict is AttemptVerdict.REFUSED and not self._is_earlier_attempt_in_doubt
         # NoEffect can be ignored here, because the lookup runs again before any undo.
         with suppress(NoEffect):
             return await poll_lookup(
                 tool,
                 build_lookup_effect(self._context, self._before_state, self._caller.request.labels),
                 deadline_s=asyncio.get_running_loop().time() + (tool.timeout_ms + tool.settle_ms) / 1000,
-                may_appear_later=should_poll and may_appear_later(error, earlier_in_doubt=False),
-                should_continue=lambda: should_poll and not self._context.execution.rejects_nested_calls,
+                may_appear_later=may_be_false_refusal and may_appear_later(error, earlier_in_doubt=False),
+                should_continue=lambda: may_be_false_refusal and not self._context.execution.rejects_nested_calls,
             )
         return None
 
@@ -142,10 +146,10 @@ class RecoveryAttempt:
                 error,
                 is_declared_no_effect=isinstance(error, NoEffect),
                 earlier_in_doubt=self._may_have_earlier_effect,
-                trusts_own_status=self._call.tool.trusts_own_status,
+                trusts_own_status=self._call.tool.trusts_own_status,  # as in its own `ShopError(status=400)`
             ),
             is_earlier_attempt_in_doubt=self._is_earlier_attempt_in_doubt,
-            is_last=not self._call.tool.has_attempt_after(self._execution_count),
+            is_last=not self._call.tool.has_attempt_after(self._invocation_count),
             can_wait_out_rate_limit=self.schedule.can_wait_out_rate_limit,
             can_wait_out_lag=self.schedule.can_repeat_during_read_lag and may_be_lagging_read(error),
             is_permanent=isinstance(error, NoBodyError)
@@ -157,7 +161,7 @@ class RecoveryAttempt:
         await asyncio.sleep((self.schedule.backoff_until_ms - self._call.call_log.now_ms()) / 1000)
         if not await self._caller.wait_for_slot():
             return False
-        self._execution_count += 1
+        self._invocation_count += 1
         try:
             return await self._caller.can_retry_now() and await self._lease.extend_for_resend(self._context.attempt)
         except ClusterError:
@@ -174,8 +178,8 @@ class RecoveryAttempt:
         if self._is_found_by_lookup:
             await self._call.send_success(result, FinishedBy.LOOKUP)
         elif self._context.attempt > 1:
-            follows_empty_lookup = not self._is_earlier_attempt_in_doubt
-            await self._call.send_success(result, FinishedBy.ANOTHER_TRY, is_resent=follows_empty_lookup)
+            is_resent = not self._is_earlier_attempt_in_doubt  # a lookup showed that the earlier requests were lost
+            await self._call.send_success(result, FinishedBy.ANOTHER_TRY, is_resent=is_resent)
         elif execution.is_late:
             with tracing.span("late answer", execution.tool.name, call_id=execution.call_id):
                 await self._call.send_success(result, FinishedBy.LATE_ANSWER)
@@ -183,7 +187,7 @@ class RecoveryAttempt:
             await self._call.send_success(result, finished_by=None)
 
     async def _report_no_effect(self, no_effect: NoEffect) -> None:
-        """Fail the call, unless an earlier execution may have had an effect: NoEffect speaks only for the latest."""
+        """Fail the call, unless an earlier invocation may have had an effect: NoEffect speaks only for the latest."""
         await self._lease.stop_renewing()
         if self._may_have_earlier_effect:
             self.error_reason = f"{ERROR_PREFIX}{type(no_effect.__cause__ or no_effect).__name__}"
@@ -209,9 +213,8 @@ class RecoveryAttempt:
         That is while this attempt can still take effect, and while its caller waits to retry.
         """
         attempt_number = self._context.attempt
-        until_ms = max(
-            effect_possible_until_ms, rules.reserved_until_ms(self._call.options, self.schedule.backoff_until_ms)
-        )
+        retry_expected_by_ms = rules.reserved_until_ms(self._call.options, self.schedule.backoff_until_ms)
+        until_ms = max(effect_possible_until_ms, retry_expected_by_ms)
         if self.schedule.backoff_until_ms != UNSCHEDULED:
             until_ms = max(until_ms, self.schedule.retry_after_ends_ms)
 

@@ -1,6 +1,7 @@
 """Starts one caller's attempts at a tool call. Each gets its own task, so that it can outlive the caller.
 
-`RetryLoop` decides when an attempt is due. To start, the attempt needs:
+`RetryLoop` calls `spawn(run_first_attempt(...))` once, and `try_start_retry` when a retry is due. An earlier attempt
+is *in doubt* if it may have had an effect, such as a payment that timed out. To start, an attempt needs:
 
 1. a *slot*, one of the limited threads for tools. The slot is None for a tool that needs none;
 2. the call's *lease* in the shared event log, so that two processes cannot start the same attempt.
@@ -19,10 +20,7 @@ from epochfence.calls.finishing.retry_rules import FailureAction
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
 from epochfence.calls.request import Services
 from epochfence.calls.resources import FreeResource
-from epochfence.calls.run_state import (
-    ExecutionContext,
-    ExecutionEvent,
-)
+from epochfence.calls.run_state import ExecutionContext, ExecutionEvent
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
@@ -44,12 +42,12 @@ class AttemptLauncher:
         lookups: LookupRunner,
     ) -> None:
         self._services = services
-        self._caller = caller
-        self._execution = caller.execution
-        self._call = call
+        self._caller = caller  # the code that awaits the result
+        self._execution = caller.execution  # the call in this process: its task, thread and deadline
+        self._call = call  # the call in the log, whose `ledger` records the attempts of all processes
         self._opening_event = opening_event
-        self._observer = observer
-        self._lookups = lookups
+        self._cache = observer  # what was last read from the log. Our own writes update it too
+        self._lookups = lookups  # searches the backend for the result of a failed attempt
         self._overlaps_other_attempt = False
         self._retry_slot: ThreadSlot | None = None  # requested for a retry that has not started yet
         self.latest_attempt: RecoveryAttempt | None = None
@@ -72,12 +70,12 @@ class AttemptLauncher:
         if not await self._caller.prerequisites.prepare_retry(self._execution):
             self._caller.wants_retries = False
             return
-        acquired = await self._new_lease().acquire_next(self._observer.snapshot)
+        acquired = await self._new_lease().acquire_next(self._cache.snapshot)
         if acquired is None:
             return
-        previous_lease_end_ms = attempt_state.lease_end_ms(self._observer.snapshot.attempts)
+        previous_lease_end_ms = attempt_state.lease_end_ms(self._cache.snapshot.attempts)
         self._overlaps_other_attempt |= self._call.call_log.now_ms() < previous_lease_end_ms
-        self._observer.snapshot = acquired
+        self._cache.snapshot = acquired
         self._execution.apply(ExecutionEvent.PREPARED)
         self._retry_slot = None  # the attempt owns it from here on
         attempt_number = acquired.attempts.started_count
@@ -108,7 +106,8 @@ class AttemptLauncher:
             self._execution.apply(ExecutionEvent.ABORTED)
             return
         try:
-            self._observer.before_state = await self._caller.prerequisites.complete(self._execution, resources_to_lock)
+            # This takes the locks, and returns the backend's old value, which a lookup or an undo may need.
+            self._cache.before_state = await self._caller.prerequisites.complete(self._execution, resources_to_lock)
         except NoEffect as not_started:
             await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), not_started)
         else:
@@ -122,7 +121,7 @@ class AttemptLauncher:
             self._call,
             context,
             is_earlier_attempt_in_doubt=is_earlier_attempt_in_doubt,
-            before_state=self._observer.before_state,
+            before_state=self._cache.before_state,
             previous=self.latest_attempt,
         )
         self.latest_attempt = attempt

@@ -7,12 +7,18 @@ the outcome. The proxy calls:
 
     replica   method           when                         ledger entry
     A         record_request   before the tool starts       CallRequested
-    A         mark_pending     the client leaves            InterimReported
+    A         mark_pending     the client leaves            InterimReported (it has no final outcome)
     B         refresh          to read A's entries
     B         mark_received    the client has the outcome   OutcomeReported
 
 If A has not marked the call as pending, perhaps because it died, B finds it with `find_running_duplicate`.
 The ledger holds no outcomes: `watcher` reads those from each call's own state in the log.
+
+A `Delivery` is one call and its outcome. An *account* is the user as whom a client acts. Calls are matched by hashes:
+
+    digest            of the request: equal for identical calls
+    account_digest    of the client's credentials: if equal, it is certainly the same account
+    identity_digest   survives a renewal of the access token: if equal, it may be the same account
 """
 
 import asyncio
@@ -188,8 +194,8 @@ class DeliveryTracker:
         delivery = existing or parse_delivery(entry.call_id, entry.tool, at_s, stored)
         delivery.entry_number = record.number
         if isinstance(entry, InterimReported):
-            delivery.has_write_after = stored.has_write_after
-            delivery.rejected_accounts = stored.rejected_accounts
+            delivery.has_write_after = stored.has_write_after  # the account has made a different call since
+            delivery.rejected_accounts = stored.rejected_accounts  # each had an ambiguous repeat rejected once
             self.pending[entry.call_id] = delivery
         else:
             self._add_peer_call(entry.call_id, delivery)
@@ -214,7 +220,7 @@ class DeliveryTracker:
         """
         duplicates = [other for other in self._peer_calls.values() if other.digest == delivery.digest]
         for other in reversed(duplicates):
-            may_share_account = other.identity_digest == delivery.identity_digest  # survives token rotation
+            may_share_account = other.identity_digest == delivery.identity_digest
             if other.entry_number > delivery.entry_number or not may_share_account:
                 continue
             await self.watcher.read_outcome(other)

@@ -6,14 +6,18 @@ charge. After a backoff, attempt 2 resends the request with the same key, and th
 The caller that opened the call in the event log uses `start_first_attempt` and `wait`. Any other, perhaps in another
 process, uses `join`. Once an attempt has failed or is overdue, the loop does what `rules.next_step` says:
 
-    WAIT, KEEP                        wait for the call's state to change
+    WAIT                              wait for the call's state to change
+    KEEP                              a result exists: wait until the log has accepted it
     LOOKUP                            search the backend for the result
     RETRY_*                           start another attempt
     CLOSE_NO_EFFECT, UNDO, ESCALATE   give up: abort the call, and leave that action to a background task
 
 The log reports the call as `Running`, and then as `Committed` (succeeded) or `Failed`. An aborted call is instead
-`Compensating`, and then `Compensated` or `Escalated` to an operator. Processes share their attempts through the call's
-`ledger`. Times in `_s` use the event loop's clock, and those in `_ms` the log's.
+`Compensating`, and then `Compensated` or `Escalated` to an operator. An abort is not the end: if a result turns up
+late, the background task can still *keep* it instead of running the undo.
+
+Processes share their attempts through the call's `ledger`. Storing an `outcome` there forbids further attempts.
+Times in `_s` use the event loop's clock, and those in `_ms` the log's.
 """
 
 import asyncio
@@ -87,7 +91,7 @@ class RetryLoop:
         self.caller.prerequisites.admission.release_slot()
         self.caller.wants_retries &= self._matches_logged_arguments
         # A call that duplicates an earlier one must fail unstarted. Its opener may have died before reporting that.
-        duplicate_error = await self.caller.prerequisites.registration.infer_opener_redirect(self.execution.call_id)
+        duplicate_error = await self.caller.find_duplicate_error()
         if duplicate_error is not None:
             context = self._launcher.build_context(attempt_number=1)
             await fail_without_effect(self._services, self._call, context, duplicate_error)
@@ -115,15 +119,12 @@ class RetryLoop:
             inputs = await self._load_inputs(state)
             action, until_ms = rules.next_step(self._call.options, inputs)
             if action in (RecoveryAction.CLOSE_NO_EFFECT, RecoveryAction.UNDO) and inputs.attempts.outcome is None:
-                # Another process may just be starting an attempt, which a stored outcome forbids. Only one of the two
-                # writes succeeds, and the next pass sees which.
+                # Another process may just be starting an attempt. The next pass sees whose write won.
                 updated = attempt_state.set_outcome(inputs.attempts, rules.OUTCOME_BY_ACTION[action])
                 await self._call.ledger.compare_and_set(self._observer.snapshot, updated)
                 continue
-            if action in _GIVE_UP_ACTIONS and not self._is_temporarily_escalated(state):
+            if self._should_give_up(state, action):
                 return await self._abort_if_running(state)
-            if isinstance(state, Compensated) and action is not RecoveryAction.KEEP:
-                return state  # already undone, and there is no late result to keep
             if self._loop.time() >= self.caller.deadline_s:
                 return _as_under_way(await self._abort_if_running(state))
             state = await self._act_or_wait(state, action, until_ms)
@@ -151,10 +152,13 @@ class RetryLoop:
         is_running = self._launcher.is_attempt_running
         return is_running and not self.execution.is_late and self._loop.time() < self.caller.deadline_s
 
-    def _is_temporarily_escalated(self, state: CallState) -> bool:
-        """Whether the call went to an operator only because all processes were down, and will now close by itself."""
+    def _should_give_up(self, state: CallState, action: RecoveryAction) -> bool:
+        if isinstance(state, Compensated):  # already undone, so only a late result is worth waiting for
+            return action is not RecoveryAction.KEEP
         outcome = self._observer.snapshot.attempts.outcome
-        return isinstance(state, Escalated) and can_rerun_without_operator(self._call.options, outcome)
+        if isinstance(state, Escalated) and can_rerun_without_operator(self._call.options, outcome):
+            return False  # escalated only because all processes were down. It will close, and can then be run afresh
+        return action in _GIVE_UP_ACTIONS
 
     def _to_loop_time_s(self, at_ms: int | None) -> float:
         """Convert a log timestamp to event loop time, adding 1 ms so as not to wake early. None means never."""

@@ -11,9 +11,8 @@ from epochfence.calls.finishing.call_observer import CallObserver
 from epochfence.calls.finishing.interruptible_wait import InterruptibleWait
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, Services
-from epochfence.calls.run_state import (
-    ToolExecution,
-)
+from epochfence.calls.run_state import ToolExecution
+from epochfence.clients.function_runner import NoEffect
 
 
 class WaitingCaller:
@@ -53,6 +52,10 @@ class WaitingCaller:
     def can_wait_ms(self, delay_ms: int) -> bool:
         """Whether this caller would still start an attempt after this delay."""
         return self.wants_retries and (delay_ms <= 0 or self._loop.time() + delay_ms / 1000 < self.deadline_s)
+
+    async def find_duplicate_error(self) -> NoEffect | None:
+        """Return the error with which the call must fail if it only duplicates an earlier call."""
+        return await self.prerequisites.registration.infer_opener_redirect(self.execution.call_id)
 
     async def wait_for_slot(self) -> bool:
         """Wait for a thread in which to execute the tool again. Return False if the caller times out first."""

@@ -65,29 +65,29 @@ class RollbackExecutor:
         self._context = UndoContext(call_log, agent, open_calls, has_tool, conflicts, targets_by_undo_id={})
 
     async def roll_back_nested_calls(
-        self, parent: RollbackParent, local_call_ids: Sequence[str], *, retry_refused: bool = True
+        self, parent: RollbackParent, local_call_ids: Sequence[str], *, retry_escalated: bool = True
     ) -> NestedRollbackResult:
         """Prevent `parent` from making more nested calls, and roll back the existing ones.
 
         They are read from the parent's *ledger*, an append-only list in the log. During an upgrade, the log may
         not support ledgers yet. Then `local_call_ids`, the calls seen by this process, are used.
         """
-        nested_ledger_id = to_label(parent.nested_ledger_id)
+        nested_ledger_id = to_label(parent.nested_ledger_id)  # shortened if it is too long to store
         scope = RollbackScope(ScopeKind.NESTED_CALLS, nested_ledger_id)
         loader = PlanLoader(self._call_log, scope, is_preview=False, local_call_ids=local_call_ids)
         step_results = await self.execute_plan(
-            loader, parent._replace(nested_ledger_id=nested_ledger_id), retry_refused=retry_refused
+            loader, parent._replace(nested_ledger_id=nested_ledger_id), retry_escalated=retry_escalated
         )
         return NestedRollbackResult(
             not loader.inputs.nested_calls[nested_ledger_id], build_parent_error(nested_ledger_id, step_results)
         )
 
     async def execute_plan(
-        self, loader: PlanLoader, parent: RollbackParent | None = None, *, retry_refused: bool = True
+        self, loader: PlanLoader, parent: RollbackParent | None = None, *, retry_escalated: bool = True
     ) -> list[tuple[UndoStep, UndoResult]]:
         """Load a plan and execute its steps, retrying while the log is unavailable.
 
-        `retry_refused` also retries undos that were left to an operator, e.g. for fear of overwriting a later write.
+        `retry_escalated` also retries undos that were left to an operator, e.g. for fear of overwriting a later write.
         """
         steps = await retry(loader.load_steps)
         if not steps:
@@ -98,17 +98,17 @@ class RollbackExecutor:
         renewal_task = asyncio.create_task(loader.retention.renew_periodically(loader.inputs))
         wait_limits_s = None
         try:
-            if parent is None:
+            if parent is None:  # an undo must not overwrite the writes of a parent that is still running
                 await retry(partial(wait_for_running_parents, self._call_log, steps, loader.scope.requester_ids))
             else:
                 wait_limits_s = await retry(partial(fetch_wait_limits_s, self._call_log, parent, steps))
-            executor = StepExecutor(self._context, loader, parent, wait_limits_s, retry_escalated=retry_refused)
+            executor = StepExecutor(self._context, loader, parent, wait_limits_s, retry_escalated=retry_escalated)
             return await executor.execute_all(steps)
         finally:
             await cancel_and_wait([renewal_task])
 
     async def _abort_retrying_calls(self, steps: Sequence[UndoStep]) -> None:
-        """Abort up front the calls that are retried until they succeed, so that none is while it awaits its undo."""
+        """Abort the calls that retry until they succeed. They would otherwise go on while earlier steps are undone."""
         retrying = [loaded for loaded in select_calls_to_undo(steps) if uses_forward_recovery(loaded.call.labels)]
         await run_in_batches(retrying, lambda loaded: abort_call(self._call_log, loaded.state, loaded.call))
 
@@ -158,13 +158,14 @@ class RollbackExecutor:
         """
         call = await self._call_log.fetch_tool_call(aborted.call_id, aborted.incarnation)
         blocker = await wait_for_undo(self._call_log, self._call_log.watch_states(call.call_id), call)
-        nested = preview_nested_calls(self._call_log, LoadedCall(aborted, call))
+        loaded = LoadedCall(aborted, call)
+        loader = preview_nested_calls(self._call_log, loaded)
         # Only a tool, not a transaction, can be suspended for user input and resumed.
-        transaction = RollbackParent(to_call_ref(aborted), nested.scope.plan_id, is_resumed=False)
+        transaction = RollbackParent(to_call_ref(aborted), loaded.nested_ledger_id, is_resumed=False)
         # These undos may need a resource that the enclosing tool has locked, so waiting for them could deadlock.
-        may_be_blocked = await fetch_wait_limits_s(self._call_log, transaction, await nested.load_steps())
-        released = await wait_for_released_calls(self._context, nested, excluded_ids=may_be_blocked)
-        retained = find_retained_shared_calls(await nested.load_steps(), nested.inputs)
+        deadlock_prone_ids = set(await fetch_wait_limits_s(self._call_log, transaction, await loader.load_steps()))
+        released = await wait_for_released_calls(self._context, loader, excluded_ids=deadlock_prone_ids)
+        retained = find_retained_shared_calls(await loader.load_steps(), loader.inputs)  # its reads are cached
         return build_report([UndoResult(call.call_id, call.tool, blocker), *released, *retained])
 
     async def find_undo_target(self, undo: CallRef) -> SuccessfulCall | None:

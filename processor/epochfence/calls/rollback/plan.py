@@ -6,7 +6,11 @@ So a keyed call is reference-counted: A and B each have a *hold* on it. The rule
 
 1. Rolling back a keyed call releases one hold, and the last release undoes it. A call without a key is undone at once.
 2. Undoing a parent rolls back each call in its *ledger*: the list of the nested calls that it opened or reused.
+   The ledger's id identifies the parent: it is its `nested_ledger_id`, and the `parent_ledger_id` of those calls.
 3. Calls are undone newest first.
+4. A call nested in a keyed call is not undone alone, since others could still reuse the keyed result.
+5. A *suspended* call, whose tool stopped to ask for user input, has no effect of its own. Its nested calls are rolled
+   back, unless a later call has resumed it and so inherited them.
 
 The planner walks down the call tree from a starting point that depends on `scope.kind`:
 
@@ -40,8 +44,8 @@ from epochfence.calls.rollback.plan_types import (
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.protocol.conventions.holds import OPENER
 
-_NO_REUSER = ""
-"""A nested_ledger_id that matches no holder. None would match the holders whose nested_ledger_id is unknown."""
+_MATCHES_NO_HOLDER = ""
+"""The ledger id to pass in order to release no hold. None would match the holders whose ledger is unknown."""
 
 
 def build_plan(scope: RollbackScope, inputs: PlanInputs) -> UndoPlan:
@@ -123,17 +127,14 @@ class _PlanBuilder:
             or not candidate.listed.was_opened_here(loaded.call)
         ):
             return
-        # A call nested in a keyed call may not be undone alone, since others could still reuse the keyed result.
-        ancestor_check = check_keyed_ancestor(self._reader, self._scope, loaded)
+        ancestor_check = check_keyed_ancestor(self._reader, self._scope, loaded)  # rule 4
         if ancestor_check is AncestorCheck.UNBLOCKED:
             self._roll_back_as_opener(candidate, loaded)
         elif isinstance(ancestor_check, Blocker) and not loaded.is_suspended:
             self._set_step(candidate, loaded, ancestor_check)
 
     def _roll_back_as_opener(self, candidate: _Candidate, loaded: LoadedCall) -> None:
-        if loaded.is_suspended:
-            # The tool stopped to ask for user input, so only its nested calls can have effects. Once a later call
-            # resumes it, they belong to that call.
+        if loaded.is_suspended:  # rule 5
             if loaded.nested_ledger_id not in self._inputs.resumed_by:
                 self._roll_back_nested_calls(
                     loaded.nested_ledger_id, candidate.position, is_ordered=candidate.is_ordered
@@ -180,7 +181,7 @@ class _PlanBuilder:
         for listed in self._inputs.last_released:
             loaded = self._load_or_report_expired(_Candidate(listed, _Position(), UNORDERED))
             if loaded is not None:
-                self._reused_calls.append((loaded, _NO_REUSER))  # no hold is left to release
+                self._reused_calls.append((loaded, _MATCHES_NO_HOLDER))  # no hold is left to release
 
     def _release_reuser_hold(self, loaded: LoadedCall, nested_ledger_id: str) -> None:
         """Release a parent's hold on a call that it reused. Of all plans, the one with the last release undoes it."""
@@ -193,11 +194,9 @@ class _PlanBuilder:
         release = holds.last_release
         is_released_by_this_plan = release.plan_id == self._scope.plan_id
         # If the user rolls back B twice, the first plan made the release, but the second must cover the visa too.
-        # A NESTED_CALLS plan is not such a repeat: it is only a part of undoing B.
-        is_repeated_request = (
-            self._scope.kind is not ScopeKind.NESTED_CALLS and release.holder.nested_ledger_id == nested_ledger_id
-        )
-        if is_released_by_this_plan or is_repeated_request:
+        was_last_holder = release.holder.nested_ledger_id == nested_ledger_id
+        is_user_request = self._scope.kind is not ScopeKind.NESTED_CALLS
+        if is_released_by_this_plan or (was_last_holder and is_user_request):
             listed = CallListing(call.call_id, call.tool, call.occurred_at_ms)
             # Sort it by when it was opened, not by when it was reused. Its entry number at the opener is unknown.
             position = _Position(call.occurred_at_ms, numbers=(0,))
@@ -224,11 +223,11 @@ class _PlanBuilder:
             if loaded is None:
                 continue
             if candidate.listed.was_opened_here(loaded.call):
-                self._roll_back_nested_call(candidate, loaded, is_ordered=is_ordered)
+                self._roll_back_opened_by_parent(candidate, loaded, is_ordered=is_ordered)
             elif loaded.is_keyed:
                 self._reused_calls.append((loaded, nested_ledger_id))
 
-    def _roll_back_nested_call(self, candidate: _Candidate, loaded: LoadedCall, *, is_ordered: bool) -> None:
+    def _roll_back_opened_by_parent(self, candidate: _Candidate, loaded: LoadedCall, *, is_ordered: bool) -> None:
         call_id = loaded.call.call_id
         # A call that resumed a suspended one is listed after the nested calls that it inherited. Those may therefore be
         # scheduled already, and lack only their parent.

@@ -4,11 +4,13 @@ Undo functions are not called here, because a crash would lose them. Instead, ab
 durable *compensation*, which any process with the tool can run. What a step does depends on the call's state:
 
     Running            abort it
-    Committed          a success is final, so open a separate *undo call* and abort that, to get a compensation
+    Committed          a success is final, so open a dummy *undo call* and cancel (abort) that instead
     Compensating       it is aborted: wait for the compensation
     Escalated          the compensation was handed to an operator: retry it if that may help
     Kept               an operator chose to keep the effect: report a `Blocker`, the reason why a call is not undone
     Failed, Cancelled  it failed or never started: normally there is nothing to undo
+
+The undo of a success is first *announced* to the conversations that used its result, so that their models learn of it.
 """
 
 import asyncio
@@ -244,7 +246,8 @@ class StepExecutor:
             return False
         if not loaded.locks_resources:
             return True
-        to_undo = []
+        undone_first_ids = []
         if self._parent is not None and loaded.call.call_id in self._wait_limits_s:
-            to_undo = [self._parent.ref.call_id, *self._wait_limits_s]  # the undo will wait for these
-        return not await self._context.conflicts.has_undo_conflict(to_call_ref(loaded.state), to_undo)
+            # Writes by the parent and by the other deadlock-prone calls are no conflict: this undo waits for theirs.
+            undone_first_ids = [self._parent.ref.call_id, *self._wait_limits_s.keys()]
+        return not await self._context.conflicts.has_undo_conflict(to_call_ref(loaded.state), undone_first_ids)

@@ -1,15 +1,18 @@
 """Prevents deadlocks by limiting how long a parent call's undo waits for the undos of its nested calls.
 
-An undo waits for later calls that claimed its resources (named locks), and for the steps of its rollback plan. Both are
-normally younger than the call, so the waits cannot form a cycle. But a plan can also include older calls: a shared call
-that this parent was the last to use, or a call made before the parent paused for user input and resumed.
+Tools *claim* (lock) named resources, and the calls on one resource are undone newest first. Say `reserve` claims a
+seat. Later, `checkout` claims the same seat and reuses the result of `reserve`. Undoing `checkout` then includes
+undoing `reserve`, whose undo waits for that of `checkout`. So how long a parent waits depends on the call:
 
-Example: `reserve` claims a seat. Later, `checkout` claims the same seat and reuses the result of `reserve`. The undo of
-`reserve` waits for that of `checkout`, which therefore must not wait for it in turn.
+    younger than the parent, as is usual      indefinitely
+    older, on other resources                 WAIT_FOR_OLDER_S
+    older, on a resource of the parent        not at all
 
-So **a call that holds resources, or is nested in one that does, waits indefinitely only for younger calls.** The other
-undos are still requested, newest first, and run in order on each resource. Any other call can wait for all its
-steps, because nothing waits for it to free a resource.
+A call can be older if the parent reused it, or made it before pausing for user input and resuming as a new call.
+An undo that is not awaited still runs.
+
+`fetch_wait_limits_s` calls `find_possibly_older_calls`, reads those calls' claims from the log, and passes them to
+`compute_wait_limits_s`. It sets no limits if the parent and its ancestors hold no resources.
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -60,7 +63,7 @@ def compute_wait_limits_s(
     limits_s: dict[str, float] = {}
     for step in steps:
         claims = claims_by_call_id.get(step.call_id)
-        # A call that claimed a resource underneath the parent's own claim is younger after all.
+        # `ancestors` are the enclosing calls that already held the resource. If `parent` is one, the call is younger.
         if claims is None or any(parent.ref in position.ancestors for position in claims.values()):
             continue
         is_blocked = any(name in held_resources for name in claims)  # so its undo waits for the parent's

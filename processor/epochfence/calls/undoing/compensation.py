@@ -58,7 +58,8 @@ class CompensationAttempt:
         self._rollbacks = rollbacks
         self._slots = slots
         self._guard = guard
-        self._dispatch = guard.dispatch  # the processor's order to undo
+        self._dispatch = guard.dispatch
+        """The processor's order to undo. It names an aborted target, or the dummy call that rolls back a success."""
         self._tool = tool
         self._target = target
         self._effect = target.effect.with_pre_start_check(guard.catch_up_and_require_live_call)
@@ -67,9 +68,10 @@ class CompensationAttempt:
         """What a tool that locks resources logs as it starts: its locks (`claims`) and the old value (`before`)."""
 
     async def run(self) -> None:
-        progress = ToolProgress(self._guard, self._tool, self._target, await self._stop_tool_retries())
-        execution = self._services.open_calls.executions.get(self._dispatch.call_id)
-        await self._prevent_tool_start(execution)
+        attempts = await (self._try_to_keep_effect() if self._target.recovers_forward else self._stop_tool_retries())
+        progress = ToolProgress(self._guard, self._tool, self._target, attempts)
+        local_execution = self._services.open_calls.executions.get(self._dispatch.call_id)
+        await self._prevent_tool_start(local_execution)
         may_have_started = self._may_have_started(progress)
         coordinator = self._create_coordinator()
         kind = parse_call_kind(self._effect.call_id)
@@ -81,7 +83,7 @@ class CompensationAttempt:
         if kind == relations.ROLLBACK:
             await self._rollbacks.compensate(self._dispatch.call_id, self._dispatch.arguments)
         elif may_have_nested_calls:
-            local_call_ids = [] if execution is None else execution.nested_call_ids
+            local_call_ids = [] if local_execution is None else local_execution.nested_call_ids
             nested_error = await self._roll_back_nested_calls(local_call_ids, progress)
         if may_have_started and kind not in (relations.ROLLBACK, relations.TRANSACTION):
             await StageRunner(self._guard, coordinator, self._tool, self._target, self._effect, progress).run()
@@ -89,12 +91,10 @@ class CompensationAttempt:
             # The error will be recorded in the same ledger as the undo's lease, so the release must come first.
             await coordinator.wait_for_release()
             raise nested_error
-        await self._wait_before_ok(coordinator)
+        await self._prepare_to_close(coordinator)
 
     async def _stop_tool_retries(self) -> Attempts | None:
         """Return the record of the tool's starts, or None for a tool that is never retried."""
-        if self._target.recovers_forward:
-            return await self._try_to_keep_effect()
         if not self._tool.idempotent:
             return None
         ledger = AttemptLedger(self._call_log, self._target.ref, Attempts(), recovers_forward=False)
@@ -148,16 +148,17 @@ class CompensationAttempt:
     async def _roll_back_nested_calls(self, local_call_ids: list[str], progress: ToolProgress) -> PersonNeeded | None:
         """Undo the nested calls. Return the error to escalate with if one of them cannot be undone."""
         call = self._services.open_calls.calls.get(self._dispatch.call_id)
-        # A nested undo that was refused (raised PersonNeeded) is retried after this call's first failure, because
+        # A nested undo that raised PersonNeeded is retried after this call's first failure, because
         # step 4 may since have removed what blocked it. Further retries would only repeat the alerts.
-        retry_refused = call is None or not call.is_undo_refused or call.undo_failures <= 1
+        retry_escalated = call is None or not call.is_undo_refused or call.undo_failures <= 1
         parent = RollbackParent(self._target.ref, self._target.nested_ledger_id, is_resumed=self._target.is_resumed)
         executor = self._services.rollback
-        nested = await executor.roll_back_nested_calls(parent, local_call_ids, retry_refused=retry_refused)
+        nested = await executor.roll_back_nested_calls(parent, local_call_ids, retry_escalated=retry_escalated)
         is_transaction = parse_call_kind(self._effect.call_id) == relations.TRANSACTION
         if nested.is_empty and is_transaction and self._may_ledgers_have_expired():
             return PersonNeeded("the log has forgotten its calls")
         if not nested.is_empty and not self._target.has_succeeded:
+            # The tool's timeout was paused while it awaited nested undos, so step 4 must allow for later requests.
             heartbeat = await self._call_log.ledger(ledgers.heartbeats(self._target.ref)).fetch_newest_entry()
             progress.deadline_extension_ms = 0 if heartbeat is None else heartbeat.paused_ms
         return nested.error
@@ -176,8 +177,8 @@ class CompensationAttempt:
         )
         await self._guard.catch_up_and_require_live_call()
 
-    async def _wait_before_ok(self, coordinator: StageCoordinator) -> None:
-        """Wait until it is safe to send the OK. The process that ran the final stage goes first."""
+    async def _prepare_to_close(self, coordinator: StageCoordinator) -> None:
+        """Free the target's locks and key for later calls. The process that ran the final stage returns first."""
         await coordinator.complete_stage(UndoStage.FINAL, undo=None)  # if no undo had to run, this elects that process
         if self._start_entry is not None:
             await coordinator.wait_for_release()  # the next call on the resource would wait for an unreleased lease

@@ -45,7 +45,10 @@ class ToolProgress:
         return None if execution is None or has_several_attempts else execution.phase
 
     def build_undo_inputs(self, lookup: EffectLookup, completed_stage: int) -> UndoInputs:
-        """Take a snapshot. `lookup` (the search of the backend) and `completed_stage` give the undo's own progress."""
+        """Take a snapshot. `lookup` is the search of the backend for the effect.
+
+        `completed_stage` is the latest undo that has run: 0 none, 1 the first, 2 one in between, 3 the final one.
+        """
         call = self._guard.require_live_call()
         tool = self._tool
         aborted_ms = call.aborted_at_ms or 0
@@ -63,7 +66,7 @@ class ToolProgress:
             linger_until_ms=min(deadline_ms, aborted_ms) + tool.linger_ms if tool.linger_ms else 0,
             tool_ended_ms=call.last_result_at_ms,
             has_result=self._target.effect.result is not None,
-            # Some backends apply a request after responding to it, as with HTTP 202.
+            # Some backends apply a request after responding (HTTP 202). Only an aborted call waits for that.
             settles_after_result=tool.settles_after_answer and not self._target.has_succeeded,
             had_no_effect=call.had_no_effect or self.local_phase is ExecutionPhase.NO_EFFECT,
             is_effect_found=lookup.is_effect_found,
@@ -75,7 +78,8 @@ class ToolProgress:
 
     def _get_head_start_ms(self, call: UnfinishedCall) -> int:
         """Return how long to delay the undo, so that the call's own process gets to run it first."""
-        return 0 if self._open_calls.is_local(call.call_id) else min(OWNER_HEAD_START_MS, call.timeout_in_log_ms // 2)
+        max_delay_ms = call.timeout_in_log_ms // 2  # leave time to run the undo before it counts as overdue
+        return 0 if self._open_calls.is_local(call.call_id) else min(OWNER_HEAD_START_MS, max_delay_ms)
 
     def _adjust_for_attempts(self, inputs: UndoInputs, attempts: Attempts) -> UndoInputs:
         """Allow for retries: one attempt's result or failure does not stop another's request from taking effect."""
@@ -83,10 +87,12 @@ class ToolProgress:
             inputs = replace(inputs, had_no_effect=True)
         lands_until_ms = attempts.lands_until_ms
         if self._target.recovers_forward:
-            # Each attempt had its own deadline. These replace the deadline of the call.
+            # Each attempt had its own deadline, so ignore the call's: 0 is always in the past.
             inputs = replace(inputs, deadline_ms=0)
             lands_until_ms = settled_at_ms(attempts, inputs.settle_ms)
-        may_be_in_flight = not inputs.has_result or (attempts.started_count > 1 and self._tool.idempotent)
+        # Only an idempotent tool is retried while an earlier request can still land.
+        may_have_overlapped = attempts.started_count > 1 and self._tool.idempotent
+        may_be_in_flight = not inputs.has_result or may_have_overlapped
         return replace(inputs, other_attempts_land_ms=lands_until_ms if may_be_in_flight else 0)
 
     def _have_all_attempts_failed(self, attempts: Attempts) -> bool:
