@@ -3,7 +3,7 @@
 If `book(12)` times out and the model repeats it at once, the first call's undo could cancel the second booking. The two
 are duplicates: they have the same *target*, by default the tool and its arguments. So the second must wait.
 
-A request may instead declare its conflicts: `resources` are named locks in the log, and `exclusive_targets` are targets
+A request may instead declare its conflicts: `resources` are named locks in the log, and `alone_on` are targets
 on which no other call may be unfinished.
 """
 
@@ -37,9 +37,9 @@ class ConflictWait:
     async def wait_until_clear(self, call_id: str, deadline_s: float | None) -> bool:
         """Return True once nothing conflicts. Raise BusyError at the deadline, or with NO_WAIT return False at once."""
         request = self._request
-        if not request.exclusive_targets and not request.resources:
+        if not request.alone_on and not request.resources:
             return await self._wait_for_duplicates(call_id, deadline_s)
-        if request.exclusive_targets and not await self._wait_for_exclusive_targets(call_id, deadline_s):
+        if request.alone_on and not await self._wait_for_exclusive_targets(call_id, deadline_s):
             return False
         free_resources = await self._resource_wait.wait_for_all(call_id, deadline_s)
         if free_resources is None:
@@ -59,7 +59,7 @@ class ConflictWait:
 
     async def _wait_for_exclusive_targets(self, call_id: str, deadline_s: float | None) -> bool:
         """Wait until no other unfinished call has one of the targets, of which the first is this call's own."""
-        targets = [hash_target(self._request.tool, value) for value in self._request.exclusive_targets]
+        targets = [hash_target(self._request.tool, value) for value in self._request.alone_on]
         # `open_calls` cannot show requests that have not opened yet, so those in this process queue up per target.
         namespace, digest = targets[0]
         queue_key = digest.hex(), namespace

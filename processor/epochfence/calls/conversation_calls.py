@@ -4,6 +4,10 @@ A chat history can lose a call in a crash, so the log keeps its own list of each
 A *bookmark*, saved with the history, marks how much of it the model has seen.
 
 A call's *parent* is the call whose tool made it. Undoing `book_trip` also undoes the `book_hotel` that it called.
+
+A call is *settled* once neither its tool nor its undo has work left, and *final* once it is settled, has succeeded
+(`Committed`) or has failed. *Forward recovery* completes a timed-out call instead of undoing it. A `Kept` call was
+aborted, but its effect stays.
 """
 
 from collections.abc import Callable, Container, Iterable
@@ -40,15 +44,21 @@ async def record_reported(
         state = reported.state
         if isinstance(state, Committed | Kept) and uses_forward_recovery(reported.call.labels):
             # Until the model knows of the success, an equal request counts as a retry, and shares this call.
+            # There is no request metadata, because a notice delivered the outcome, not a tool result.
             await ledger.append(OutcomeReported(reported.call.call_id, agent, metadata=None))
         elif not isinstance(state, Running) and not is_final(state):
             # The model heard, say, "is being undone". The entry makes a later turn report how that ended.
-            request = ledgers.conversation(conversation).parse(reported.entry)
-            assert isinstance(request, CallRequested), "only a missing call is reported in an interim state"
-            interim = InterimReported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
-            effect = classify_effect(state, reported.advice_inputs) if isinstance(state, AbortedState) else None
-            is_escalated = effect is ReportedEffect.ESCALATED
-            await ledger.append(replace(interim, expects_escalation=is_escalated, expects_undo=effect in NOT_DONE))
+            await ledger.append(_build_interim_entry(agent, conversation, reported))
+
+
+def _build_interim_entry(agent: str, conversation: str, reported: LoggedCall) -> InterimReported:
+    """Record whether the model heard "needs an operator" or "was not done", so that it is not told so again."""
+    request = ledgers.conversation(conversation).parse(reported.entry)
+    assert isinstance(request, CallRequested), "only a missing call is reported in an interim state"
+    interim = InterimReported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
+    state = reported.state
+    effect = classify_effect(state, reported.advice_inputs) if isinstance(state, AbortedState) else None
+    return replace(interim, expects_escalation=effect is ReportedEffect.ESCALATED, expects_undo=effect in NOT_DONE)
 
 
 async def fetch_calls(
@@ -110,7 +120,7 @@ async def find_unsettled_parent(
         if state is None or isinstance(state, Cancelled):
             break
         latest = undo or state
-        if isinstance(latest, Kept):  # aborted, but its effect is not undone
+        if isinstance(latest, Kept):
             break
         if not is_settled(latest):
             return latest

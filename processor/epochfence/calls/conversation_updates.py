@@ -120,6 +120,6 @@ async def _collect_rolled_back(
             return
         if is_settled(undo) or not scan.was_progress_reported(record):
             call = await scan.call_log.fetch_tool_call(call_id, state.incarnation)
-            scan.updates.rolled_back.append(LoggedCall(record.entry.to_fields(), call, state, undo))
+            scan.updates.taken_back.append(LoggedCall(record.entry.to_fields(), call, state, undo))
     if undo is not None and not is_settled(undo):
         scan.report_again_when_final(record)

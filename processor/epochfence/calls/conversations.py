@@ -1,9 +1,9 @@
-"""The types that describe a conversation's tool calls: `LoggedCall` and `ConversationUpdates`.
+"""A tool call as seen in the log (`Seen`), and the changes that the model has not seen yet (`Unseen`).
 
 A chat history can lose a call in a crash, so the log keeps its own list of each conversation's requests, the *ledger*.
 A *bookmark*, saved with the history, marks how much of it the model has seen.
 
-Both classes and their fields keep the names under which they were released. Code uses the aliases next to them.
+These class and field names are fixed by the public API. Where an alias follows, our code uses that.
 """
 
 from dataclasses import dataclass, field
@@ -48,9 +48,6 @@ class Seen(NamedTuple):
     def advice_inputs(self) -> AdviceInputs:
         return self.facts
 
-    def with_advice_inputs(self, advice_inputs: AdviceInputs) -> "LoggedCall":
-        return self._replace(facts=advice_inputs)
-
     @property
     def may_stand(self) -> bool:  # the released name of `may_have_effect`
         return self.may_have_effect
@@ -70,13 +67,11 @@ class Unseen:
     """Calls missing from the history that succeeded and were rolled back. An earlier notice may mention them."""
     taken_back: list[LoggedCall] = field(default_factory=list)
     """Successful calls whose rollback has started or completed."""
-    rolled_back = Alias[list[LoggedCall]]("taken_back")
     ends: list[LoggedCall] = field(default_factory=list)
     """Calls that the history shows in an interim state, and that have since completed or been escalated."""
     new_outcomes = Alias[list[LoggedCall]]("ends")
     made_again: set[str] = field(default_factory=set)
     """The ids in `new_outcomes` that left no effect, but have a later duplicate whose effect may exist."""
-    retried_ids = Alias[set[str]]("made_again")
 
     def add_lost(self, lost: LoggedCall, outer: OpenedState | None) -> None:
         """Add a call that is missing from the history. `outer` is the state of a parent being undone, if any."""

@@ -1,8 +1,8 @@
 """Find the final outcome of the calls for which a model only got an *interim result*, such as "in progress".
 
-Each such result leaves an `InterimReported` entry in the conversation's ledger (its list of calls in the log). Every
-scan of the ledger checks on the call, and reports at most two things: that it was escalated to an operator, and how it
-ended. Nothing is reported that the model already knows.
+Say `book(12)` returns "in progress". That leaves an `InterimReported` entry in the conversation's *ledger*, its list of
+calls in the log. Each later turn scans the ledger, and reports at most two things, once each: that the booking was
+escalated to an operator, and how it ended. A *bookmark* carries the entries to revisit from one scan to the next.
 """
 
 import math
@@ -31,7 +31,7 @@ async def collect_outcomes(
 ) -> list[_InterimRecord]:
     """Add to `scan.updates.new_outcomes`. Return the calls left out because another conversation is undoing them.
 
-    `lost_ids` are the calls whose result the history lacks. They are reported separately.
+    The chat history has the final result of `delivered_ids`, and no result of `lost_ids`.
     """
     foreign_rollbacks: list[_InterimRecord] = []
     escalated_ids = _find_reported_escalations(scan, records)
@@ -39,8 +39,9 @@ async def collect_outcomes(
         if call_id in delivered_ids or _is_reported_as_lost(scan, interim, lost_ids):
             continue
         state = await scan.call_log.fetch_state(call_id)
-        if interim.entry.expects_undo and call_id not in escalated_ids and has_no_effect(state):
-            continue  # it was reported as not done, which is now true
+        was_reported_as_not_done = interim.entry.expects_undo and call_id not in escalated_ids
+        if was_reported_as_not_done and has_no_effect(state):
+            continue
         if isinstance(state, Committed) and await _is_shared_by_other_conversation(scan, state):
             # That conversation may roll the call back. Register, so that this ledger then gets an entry too.
             reuse = await record_reuse(scan.call_log, state, scan.conversation, parent=None)
@@ -65,6 +66,7 @@ def _index_interim_results(records: list[ConversationRecord]) -> dict[str, _Inte
 
 def _find_reported_escalations(scan: ConversationScan, records: list[ConversationRecord]) -> set[str]:
     """Return the calls that, as the model was told, have gone or may go to an operator."""
+    # Either the interim result said so, or an earlier scan did: escalation is the only progress that it reports.
     return {
         record.entry.call_id
         for record in records
@@ -74,12 +76,13 @@ def _find_reported_escalations(scan: ConversationScan, records: list[Conversatio
 
 
 def _is_reported_as_lost(scan: ConversationScan, interim: _InterimRecord, lost_ids: Container[str]) -> bool:
+    """Whether the separate report of lost calls makes a report of this outcome needless."""
     call_id = interim.entry.call_id
     has_model_seen_interim = interim.number <= scan.old_bookmark.seen_count
-    if has_model_seen_interim:
-        # The model awaits the outcome, even "no effect". Only lost calls that may have an effect are reported.
-        return any(lost.call.call_id == call_id for lost in scan.updates.lost)
-    return call_id in lost_ids
+    if not has_model_seen_interim:
+        return call_id in lost_ids
+    # That report omits calls without an effect. But a model that saw "in progress" must hear of a failure too.
+    return any(lost.call.call_id == call_id for lost in scan.updates.lost)
 
 
 async def _is_shared_by_other_conversation(scan: ConversationScan, state: Committed) -> bool:
@@ -107,13 +110,13 @@ async def _collect_outcome(
     if is_escalation_reported or is_new_escalation:
         scan.report_again_when_final(interim)
     else:
-        scan.revisit_next_time(interim)
+        scan.revisit_next_time(interim)  # either an escalation or the end is still news
 
 
 async def mark_retried_calls(scan: ConversationScan, requests: list[RequestRecord]) -> None:
     for ended in scan.updates.new_outcomes:
         if not ended.may_have_effect and await _was_retried(scan, ended, requests):
-            scan.updates.retried_ids.add(ended.call.call_id)
+            scan.updates.made_again.add(ended.call.call_id)
 
 
 async def _was_retried(scan: ConversationScan, original: LoggedCall, requests: list[RequestRecord]) -> bool:

@@ -7,6 +7,8 @@ booking times out and is undone. A later request should book again, but the call
 
 A run is `Running` until it is `Committed` (succeeded), `Failed` (had no effect) or aborted, e.g. by a timeout. An
 aborted run is undone, unless the tool uses *forward recovery*, which tries to complete it instead.
+
+`identity.is_key` means that a key names the call: either a *business key*, like `order-42`, or a transaction's key.
 """
 
 from collections.abc import Callable
@@ -53,13 +55,13 @@ class Call:
         self._call_log = services.call_log
         self._on_open = on_open
 
-        self._runs = runs = RunSequence(services.call_log, request.identity)
-        self._admission = admission = Admission(services, request)
-        self._registration = registration = Registration(services, request, runs)
-        self._wait = wait = RequestWait(services, registration)
+        self._runs = runs = RunSequence(services.call_log, request.identity)  # tracks the current run
+        self._admission = admission = Admission(services, request)  # waits for conflicting calls and a thread
+        self._registration = registration = Registration(services, request, runs)  # lets rollbacks find the call
+        self._wait = wait = RequestWait(services, registration)  # the timeout and cancellation of waits
         self._opener = RunOpener(services, request, runs, admission, registration, wait)
         self._key_check = KeyConflictCheck(services.call_log, request, runs, self._opener, registration, wait)
-        self._prerequisites = Prerequisites(services, request, runs, admission, registration)
+        self._prerequisites = Prerequisites(services, request, runs, admission, registration)  # writes before a start
         self._reuse = OutcomeReuse(services, request, runs, wait)
 
         self.call_id: str | None = None
@@ -163,6 +165,7 @@ class Call:
         assert subscription is not None, "the run is watched"
         request = self.request
         execution = ToolExecution(request.tool, state.call_id, request.parent, self._services.record_heartbeat)
+        # A tool that stopped for user input resumes in a new run. Its `lineage` is the run in which it began.
         execution.mark_opened(state.incarnation, self._runs.inherits_from)
         execution.resources = frozenset(request.resources)
         execution.is_rerun = execution.lineage.call_id != self._runs.identity.base_id
@@ -173,7 +176,7 @@ class Call:
         return SingleAttempt(self._services, request, self._prerequisites, event, execution, subscription, state)
 
     async def _wait_for_outcome(self, response: OpenResponse, runner: _Runner | None) -> CallResult:
-        """Wait for the outcome and record it on the parent call, unless a late result could still change it."""
+        """Wait for the outcome, then record it under the call's key and on its parent."""
         state = response.state
         if runner is not None:
             self.call_id = state.call_id
@@ -184,6 +187,7 @@ class Call:
             self._cache_success(state)
         assert not isinstance(state, Running), "an open run is waited for"
         self._release_run()
+
         if runner is not None and self._runs.has_business_key and isinstance(state, Failed):
             await used_keys.record_no_effect(self._call_log, to_call_ref(state))
         if not self.is_cancelled:
@@ -192,9 +196,10 @@ class Call:
         if recovers_forward:
             # Time spent on retries does not count against the timeout for waiting on other calls.
             self._wait.restart_timeout()
-        may_still_change = recovers_forward and not repetition_rules.is_final(state)
+        may_still_change = recovers_forward and not repetition_rules.is_final(state)  # by a late result
         if self.request.parent is not None and not may_still_change:
             await record_nested_outcome(self._call_log, self.request.parent, self.request.tool.name, state)
+
         if self._prerequisites.error is not None:  # it kept the tool from starting, in the runner's task
             raise self._prerequisites.error
         # A request that joined may have taken over from a dead process.

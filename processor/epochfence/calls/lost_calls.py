@@ -2,6 +2,7 @@
 
 An agent books a flight, and crashes before it saves the result. Unless the model is told, it will book again. If the
 booking is still running, it is waited for until a deadline, and then left for the next scan of the conversation.
+A scan reads the log's list of requests (the *ledger*), starting at the *bookmark* that the previous scan left.
 """
 
 import asyncio
@@ -46,8 +47,9 @@ class LostCallCollector:
     async def collect(
         self, requests: list[RequestRecord], delivered_ids: set[str], is_request_missing: _IsRequestMissing
     ) -> dict[str, OpenedState | None]:
-        """Return the ids of the lost calls, each with the state of its undo if one was found.
+        """Update the scan, and return the lost calls' ids, which the caller leaves out of its report of rollbacks.
 
+        Each id maps to the state of its undo, or to None if it has none or was left for the next scan.
         Calls in `delivered_ids` are not lost, because the model repeated the request and got the result.
         """
         scan = self._scan
@@ -59,6 +61,7 @@ class LostCallCollector:
             elif is_result_missing and request.entry.call_id not in delivered_ids:
                 await self._collect_lost(request)
                 lost_requests.append(request)
+        # Treat these as not lost after all, so that the caller does report their rollback.
         known_ids = await _find_calls_known_by_key(scan, lost_requests, is_request_missing)
         undone = scan.updates.lost_and_undone
         scan.updates.lost_and_undone = [lost for lost in undone if lost.call.call_id not in known_ids]
@@ -138,12 +141,12 @@ async def _find_calls_known_by_key(
     """Return the calls that only seem lost, because the model knows them through another request.
 
     Two requests with the business key `order-42` share one call. If the history has the first one's success and
-    lacks only the second, the model believes that the order exists. An undo of it must be reported as a rollback.
+    lacks only the second, the model believes that the order exists.
     """
     # A lost call whose effect may exist is reported in any case.
-    reported_ids = {lost.call.call_id for lost in scan.updates.lost}
+    ids_with_effect = {lost.call.call_id for lost in scan.updates.lost}
     position_by_id = {record.entry.call_id: record.number for record in lost_requests}
-    shared_ids = {call_id for call_id in position_by_id if call_id.startswith(ledgers.KEY_PREFIX)} - reported_ids
+    shared_ids = {call_id for call_id in position_by_id if call_id.startswith(ledgers.KEY_PREFIX)} - ids_with_effect
     if not shared_ids:
         return set()
     known_ids = set()
@@ -153,7 +156,7 @@ async def _find_calls_known_by_key(
         entry = record.entry
         if isinstance(entry, CallRequested) and entry.call_id in shared_ids:
             is_other_request = record.number != position_by_id[entry.call_id]
-            was_reported = record.number <= bookmark.seen_count and record.number not in bookmark.unreported
-            if is_other_request and (was_reported or is_request_missing(entry) is False):
+            was_handled_earlier = record.number <= bookmark.seen_count and record.number not in bookmark.unreported
+            if is_other_request and (was_handled_earlier or is_request_missing(entry) is False):
                 known_ids.add(entry.call_id)
     return known_ids

@@ -4,8 +4,9 @@ Suppose a replica calls `reserve(seat=12)` and crashes. Another replica must not
 undo it, or complete it if the tool uses *forward recovery*. Meanwhile a duplicate call, with the same *target* (seat
 12), has to wait, or the undo could release the new reservation.
 
-Each replica therefore passes all of the processor's decisions to `OpenCalls.apply`. A *dispatch*, the instruction to
-execute a tool or its undo, adds the call and uses up one of its epochs. The decision that ends the call removes it.
+A central *processor* answers each event with a decision, and each replica passes them all to `OpenCalls.apply`. A
+*dispatch*, the decision to execute a tool or its undo, adds the call. The decision that ends the call removes it.
+A call's dispatches are numbered by *epoch*, up to a limit. Its *incarnation* tells it from other uses of its call_id.
 """
 
 from collections import Counter
@@ -98,7 +99,7 @@ class OpenCalls:
         self, call: UnfinishedCall, tool: Tool, committed: CommittedDecision, arguments: bytes | None
     ) -> None:
         call.opening = to_decision_metadata(committed)
-        self.targets.record_duplicate(call, arguments, committed.timestamp_ms)
+        self.targets.record_if_duplicate(call, arguments, committed.timestamp_ms)
         # Duplicates wait only for a call that may get undone. Another replica can crash unnoticed at any time, but
         # a call running here need not be indexed until it is aborted.
         if call.call_id not in self.local_task_counts:
@@ -135,7 +136,7 @@ class OpenCalls:
 
     def drop(self, call: UnfinishedCall) -> None:
         """Stop tracking a call that needs no more work from any process."""
-        self.targets.record_if_at_risk(call)
+        self.targets.watch_if_undone_early(call)  # a late result would trigger a second undo
         del self.calls[call.call_id]
         self.evict_if_finished(call.call_id)
 
@@ -145,11 +146,11 @@ class OpenCalls:
             self.executions.pop(call_id, None)
             self.targets.discard(call_id)
 
-    def follow(self, call_id: str) -> None:
-        """Mark the call as handled by a local task, so that recovery does not time it out. Pair with `unfollow`."""
+    def add_local_task(self, call_id: str) -> None:
+        """Count a task that enforces the call's timeout itself, so that crash recovery does not."""
         self.local_task_counts[call_id] += 1
 
-    def unfollow(self, call_id: str) -> None:
+    def remove_local_task(self, call_id: str) -> None:
         self.local_task_counts[call_id] -= 1
         if not self.local_task_counts[call_id]:
             del self.local_task_counts[call_id]

@@ -4,18 +4,15 @@ A request for the booking `order-42` finds an earlier *run* of that call in the 
 reused. If it is being undone, the request waits for that and books again. `repetition_rules` makes these choices, and
 this module does the I/O for them.
 
-All requests with one key share its success, so one caller's rollback must not undo what another relies on. Each
-therefore acquires a *hold* on the success, as in reference counting. A success is rolled back by a separate *undo
-call*.
+A *key* such as `order-42` (`identity.is_key`) asks for the effect to exist once, so its call may run again if a run
+left none. All requests with the key share its success, and one caller's rollback must not undo what another relies on.
+Each therefore acquires a *hold* on it, as in reference counting. A success is rolled back by a separate *undo call*.
 """
 
 from dataclasses import replace
 
 from epochfence.calls import repetition_rules, undo_refusals
-from epochfence.calls.call_states import (
-    CallState,
-    to_call_ref,
-)
+from epochfence.calls.call_states import CallState, to_call_ref
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.finishing.opened_call import to_recovery_options
 from epochfence.calls.finishing.rerun_rules import can_rerun
@@ -49,7 +46,8 @@ class OutcomeReuse:
             may_rerun = self._runs.identity.is_key or self._request.tool.recovers_forward
             self.record_permanent_failure(CompletedRun(outcome, may_rerun=may_rerun))
             return True
-        # The request that opened the run has a hold already. After a delayed start, that may be another request.
+        # The request that opened the run has a hold already. Usually it also starts the tool. But if the permission
+        # to start came late, another request may have opened the run and left that permission unused.
         is_known_opener = response.has_start_right and not response.is_delayed
         if is_known_opener or not self._runs.identity.is_key:
             return True
@@ -93,7 +91,7 @@ class OutcomeReuse:
     async def _hold_or_wait_for_undo_call(self, success: Committed) -> None:
         """Acquire a hold, or else wait for the rollback's undo call to open.
 
-        Raise TakenBackInPartError if none opens, because the result can then be neither reused nor produced again.
+        If none opens, raise: the call is partly rolled back, so its result can be neither reused nor produced again.
         """
         if await self._try_acquire_hold(success):
             return
@@ -124,7 +122,9 @@ class OutcomeReuse:
             return False
         if not await has_later_effect(self._call_log, outcome, self._runs.identity, self._request.conversation):
             return False
-        return await self._call_log.fetch_state(self._runs.identity.run_id(self._runs.number + 1)) is None
+        # If the call was already made again, this failure is not its last outcome, so the replay must go on.
+        next_run_id = self._runs.identity.run_id(self._runs.number + 1)
+        return await self._call_log.fetch_state(next_run_id) is None
 
     async def load_caller_outcome(self, completed: CompletedRun) -> RunOutcome:
         state = completed.effective_state

@@ -46,23 +46,27 @@ class Prerequisites:
             start_entry = await self._prepare_start(execution, resources_to_lock)
         except Exception as error:  # noqa: BLE001 - `before` is the user's
             self.error = error
+        # Advance the execution's state machine. The tool may start only if that reaches RUNNING.
         if execution.is_late:  # aborted, or past its deadline
             execution.apply(ExecutionEvent.ABORTED)
         elif start_entry is None:
             execution.apply(ExecutionEvent.REFUSED)
         else:
-            execution.apply(ExecutionEvent.PREPARED)  # moves the phase to RUNNING
+            execution.apply(ExecutionEvent.PREPARED)
         if start_entry is not None and execution.phase is ExecutionPhase.RUNNING:
             return start_entry.before
-        if self.registration.redirect.original_id is not None:  # the request gets an earlier call's result
-            raise self.registration.redirect.build_error()
+        redirect = self.registration.redirect
+        if redirect.original_id is not None:
+            # A duplicate. This NoEffect closes it and names the original call, whose result the request then fetches.
+            raise redirect.build_error()
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
     async def prepare_retry(self, execution: ToolExecution) -> bool:
         """Return whether another attempt may start."""
         # A rollback cancels this call only after undoing newer ones, so the call may still look live. But it closes the
         # call's list of nested calls first.
-        is_in_rollback = await self._call_log.ledger(ledgers.nested_calls(str(execution.lineage))).is_closed()
+        nested_ledger_id = str(execution.lineage)
+        is_in_rollback = await self._call_log.ledger(ledgers.nested_calls(nested_ledger_id)).is_closed()
         if is_in_rollback or not await self.registration.try_register(execution.call_id):
             return False
         # The process that opened the call may have died before recording this.
@@ -93,9 +97,9 @@ class Prerequisites:
         before = None if self._request.before is None else await self._request.before()
         start_entry = StartEntry(claims, before)
         start_ledger = self._call_log.ledger(ledgers.tool_start(execution.ref))
-        response = await start_ledger.append(
-            start_entry, keep_ms=max(ancestor.tool.effect_window_ms for ancestor in execution.chain)
-        )
+        # Keep the entry for as long as this call, or any call that encloses it, can be undone.
+        keep_ms = max(enclosing.tool.effect_window_ms for enclosing in execution.chain)
+        response = await start_ledger.append(start_entry, keep_ms=keep_ms)
         return start_entry if response is not None and response.accepted else None
 
     async def _record_key_use(self, execution: ToolExecution) -> None:

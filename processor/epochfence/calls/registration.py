@@ -32,6 +32,13 @@ from epochfence.protocol.conventions.ledgers import (
 
 
 class Registration:
+    """Registers one request. The usual order is:
+
+    1. `check_for_duplicate` and `record_waiting`, only if other calls block the request.
+    2. `start_early`, while the call is being opened in the log.
+    3. `complete` before the tool's first attempt, or `try_register` before a retry.
+    """
+
     def __init__(self, services: Services, request: Request, runs: RunSequence) -> None:
         self._services = services
         self._call_log = services.call_log
@@ -40,8 +47,8 @@ class Registration:
         self._runs = runs
         self.redirect = DuplicateRedirect(services, request, runs)
         self._task: asyncio.Task[bool] | None = None
-        self._has_ever_started = False
-        self._sent_s = 0.0
+        self._has_started_early = False
+        self._entry_sent_s = 0.0
         self._wait_entry_number: int | None = None
 
     def reset(self) -> None:
@@ -71,26 +78,27 @@ class Registration:
             await self.redirect.find_original(request_entry, head)
         return self.redirect.original_id is not None
 
-    def start(self, call_id: str) -> None:
+    def start_early(self, call_id: str) -> None:
         """Register in the background while the call is being opened, which saves a round trip.
 
         Only the request's first call_id is registered this early. If that was taken, the next may be taken too, so it
         is registered only when the tool is about to start.
         """
         self._task = None
-        if not self._has_ever_started:
+        if not self._has_started_early:
             self._task = self._services.spawn(self._register_and_check(call_id))
-        self._has_ever_started = True
+        self._has_started_early = True
 
     async def register_if_deferred(self, call_id: str) -> None:
-        if not self._has_ever_started:
-            self.start(call_id)
+        """Register now, if `start_early` was skipped to compare arguments with an existing call first."""
+        if not self._has_started_early:
+            self.start_early(call_id)
             await self.try_register(call_id)
 
     async def complete(self, call_id: str) -> bool:
         """Return whether the tool may start. Raises OuterCallEndedError or SupersededError."""
         may_start = await (self._task or self._register_and_check(call_id))
-        if may_start and asyncio.get_running_loop().time() - self._sent_s > CALL_OPEN_TIMEOUT_S / 2:
+        if may_start and asyncio.get_running_loop().time() - self._entry_sent_s > CALL_OPEN_TIMEOUT_S / 2:
             # A newer turn that sees the entry waits only CALL_OPEN_TIMEOUT_S for the call to open. It may have gone on
             # without this call, so check again.
             await self._raise_if_superseded(head=None)
@@ -125,17 +133,18 @@ class Registration:
 
     async def _register_and_check(self, call_id: str) -> bool:
         """Register the call, and return whether the tool may start."""
-        writes: list[Awaitable[Any]] = []
+        round_trips: list[Awaitable[Any]] = []
         if self._request.parent is not None:
-            writes.append(self._register_with_parent(call_id, self._request.parent))
+            round_trips.append(self._register_with_parent(call_id, self._request.parent))
         if self._request.conversation is not None:
-            writes.append(self._register_in_conversation(call_id, self._request.conversation))
+            round_trips.append(self._register_in_conversation(call_id, self._request.conversation))
         if self._runs.identity.is_key and self._runs.number == 0:
-            writes.append(self._runs.load_newest_number())
-        if len(writes) == 1:
-            await writes[0]  # this saves a task
-        elif writes:
-            await asyncio.gather(*writes)
+            # Run 0 of a key such as `order-42` looks unused once it has expired, although later runs may exist.
+            round_trips.append(self._runs.load_newest_number())
+        if len(round_trips) == 1:
+            await round_trips[0]  # this saves a task
+        elif round_trips:
+            await asyncio.gather(*round_trips)
         has_newer_run = self._runs.newest_stored_number > self._runs.number
         return not has_newer_run and self.redirect.original_id is None
 
@@ -151,7 +160,7 @@ class Registration:
     async def _register_in_conversation(self, call_id: str, name: str) -> None:
         conversation = self._call_log.ledger(ledgers.conversation(name))
         request_entry = self._build_request_entry(call_id)
-        self._sent_s = asyncio.get_running_loop().time()
+        self._entry_sent_s = asyncio.get_running_loop().time()
         head = await conversation.append(request_entry, keep_ms=self._tool.effect_window_ms)
         await self._raise_if_superseded(head)
         if self._wait_entry_number is not None:

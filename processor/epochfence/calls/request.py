@@ -1,7 +1,9 @@
-"""The `Request` and `CallResult` of a fenced call, and the `Services` shared by a process's calls.
+"""The request and result of a fenced call, and the `Services` shared by a process's calls.
 
 The `@fenced` wrapper or the MCP proxy passes a `Request` to `CallRuntime.run`, which waits for conflicting calls,
 opens the call in the log, and awaits `execute`. Requests with the same `identity` share one call and its outcome.
+
+Where something has two names, the first is fixed by the public API, and our code uses the second.
 """
 
 import asyncio
@@ -60,12 +62,10 @@ class Request:
     undo_if_cancelled: bool = False
     """Abort the call when the last request waiting for it is cancelled."""
     alone_on: Sequence[bytes] = ()
-    """Wait for unfinished calls whose `target` is one of these. Put this call's own first. Unlike `resources`, this
-    locks nothing in the log, so two processes can miss each other."""
-    exclusive_targets = Alias[Sequence[bytes]]("alone_on")
+    """Wait until no unfinished call acts on one of these targets (see `target` below), this call's own listed first.
+    Unlike `resources`, this locks nothing in the log, so two processes can miss each other."""
     last_arguments: Callable[[], Awaitable[bytes]] | None = None
     """Recomputes `arguments` once nothing blocks the call."""
-    refresh_arguments = Alias[Callable[[], Awaitable[bytes]] | None]("last_arguments")
     target: bytes | None = None
     """The key of what the call's undo would affect: `tool.target(arguments)`, if already computed."""
     needs_thread: bool = False
@@ -108,7 +108,7 @@ class Services:
             return None
         # Each depth has its own slots, or parents could hold them all while waiting for their nested calls.
         ancestors = [] if request.parent is None else request.parent.chain
-        depth = sum(run.slot is not None for run in ancestors)
+        depth = sum(ancestor.slot is not None for ancestor in ancestors)
         return self.thread_slots.request(request.tool.name, depth, has_priority=is_retry)
 
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":

@@ -3,7 +3,8 @@
 Two replicas that request the same booking both send a ToolCall event with the same call_id. The log gives one of them
 the *start right*: only that one may start the tool. The other just learns the call's state.
 
-A call that left no effect can be made again under a new call_id. These are its *runs*, numbered from 0.
+A call that left no effect can be made again under a new call_id. These are its *runs*, numbered from 0. The request's
+`Identity` supplies their ids. If it `is_key`, a key such as `order-42` identifies the call, whatever its arguments.
 """
 
 import asyncio
@@ -13,10 +14,7 @@ from typing import NamedTuple
 
 from epochfence.calls import used_keys
 from epochfence.calls.admission import Admission
-from epochfence.calls.call_states import (
-    CallState,
-    require_known,
-)
+from epochfence.calls.call_states import CallState, require_known
 from epochfence.calls.finishing.attempt_ledger import MAX_START_DELAY_MS
 from epochfence.calls.opening_event import build_opening_event
 from epochfence.calls.registration import Registration
@@ -24,10 +22,7 @@ from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.request_wait import RequestWait
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.clients.call_state import CallHistory
-from epochfence.clients.outcomes import (
-    Cancelled,
-    Running,
-)
+from epochfence.clients.outcomes import Cancelled, Running
 from epochfence.clients.planner_call import CallDriver
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.protocol.events import ToolCall
@@ -74,7 +69,8 @@ class RunOpener:
         A request may not open a run while conflicting calls block it, or after the enclosing call has ended. It may
         still reuse an existing run, so it looks for one before it waits or fails.
 
-        For run 0, `identity` proposes call_ids until one is unused or belongs to this call. Later ids derive from it.
+        Run 0 also settles the call_id, from which later ids derive: `identity.choose` proposes one, `is_ours` checks a
+        call that already has it, and `opened` confirms it.
         """
         identity = self._runs.identity
         must_choose_id = self._runs.number == 0
@@ -92,7 +88,7 @@ class RunOpener:
                 response = await self._send_tool_call(call_id) if may_open else await self._find_run(call_id)
                 if response is not None:
                     if must_choose_id and not await self._try_confirm_id(response):
-                        continue
+                        continue  # a different call has this id, so try the next
                     return response
             # The run does not exist, and this request may not open it now.
             if has_parent_ended:
@@ -119,16 +115,16 @@ class RunOpener:
         return None if state is None else OpenResponse(state)
 
     async def _send_tool_call(self, call_id: str) -> OpenResponse:
-        if self._request.refresh_arguments is not None:  # they may depend on the calls that it waited for
-            self._request.arguments = await self._request.refresh_arguments()
+        if self._request.last_arguments is not None:  # recompute them, as they may depend on the awaited calls
+            self._request.arguments = await self._request.last_arguments()
         idempotency_key = None
-        if self._runs.number > 0 and self._runs.has_business_key:
+        if self._runs.number > 0 and self._runs.has_business_key:  # a failed run may have passed its key on
             idempotency_key = await used_keys.fetch_inherited_key(self._call_log, call_id)
         driver = self._services.create_driver(self.subscribe(call_id))
         # With `refuses_conflicts`, a call with this key but other arguments counts as someone else's. It must not be
         # listed in this conversation, so registration waits until the arguments have been compared.
         if not self._runs.identity.refuses_conflicts:
-            self._registration.start(call_id)
+            self._registration.start_early(call_id)
         build_event = partial(
             build_opening_event, self._call_log, self._request, self._runs.identity, self._runs.number
         )
@@ -152,8 +148,9 @@ class RunOpener:
             if (existing_state := error.standing) is None:
                 raise
             return OpenResponse(require_known(existing_state))
-        if not isinstance(state, Running) or not driver.has_started:
-            return OpenResponse(state, event)  # the run has ended, or this request did not win the start right
+        has_start_right = driver.has_started
+        if not isinstance(state, Running) or not has_start_right:
+            return OpenResponse(state, event)
         is_delayed = not state.opened_here or (loop.time() - sent_s) * 1000 > MAX_START_DELAY_MS
         return OpenResponse(state, event, has_start_right=True, is_delayed=is_delayed)
 
@@ -173,7 +170,7 @@ class RunOpener:
     def subscribe(self, call_id: str, *, supervise: bool = True) -> CallHistory:
         """Subscribe to a run's state. With `supervise`, this request enforces its timeout, and crash recovery won't."""
         if supervise:
-            self._services.open_calls.follow(call_id)
+            self._services.open_calls.add_local_task(call_id)
             self._supervised_call_id = call_id
         self.subscription = CallHistory(self._call_log.connection, call_id)
         return self.subscription
@@ -182,7 +179,7 @@ class RunOpener:
         if self.subscription is not None:
             self.subscription.close()
         if self._supervised_call_id is not None:
-            self._services.open_calls.unfollow(self._supervised_call_id)
+            self._services.open_calls.remove_local_task(self._supervised_call_id)
         self.subscription = None
         self._supervised_call_id = None
 

@@ -1,4 +1,6 @@
-"""`CallRuntime`, the per-process runtime that runs tool calls and undoes those that were aborted or rolled back.
+"""The per-process runtime that runs tool calls and undoes those that were aborted or rolled back.
+
+The name `Calls` and its parameter names are fixed by the public API. Our code imports it as `CallRuntime`.
 
 If `book_flight` times out or its process dies, the booking may exist although the agent never hears of it. So each call
 is recorded in a durable log (*opened*) before its tool runs. If it is later *aborted*, by a timeout or a cancellation,
@@ -48,11 +50,7 @@ from epochfence.calls.transactions import Transaction
 from epochfence.calls.turn_order import TurnId
 from epochfence.calls.undoing.runner import CompensationRunner
 from epochfence.clients.attention import AttentionFunction
-from epochfence.clients.connections.interface import (
-    Connection,
-    ConnectionClosedError,
-    check_acls,
-)
+from epochfence.clients.connections.interface import Connection, ConnectionClosedError, check_acls
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.clients.journal.recent import RecentDoneKeys
 from epochfence.clients.ledgers import LedgerHead
@@ -89,7 +87,7 @@ def _wake(waiter: "asyncio.Future[None]", _: object) -> None:
 
 
 class Started(NamedTuple):
-    """A handle to a running request, returned by `CallRuntime.start`."""
+    """A handle to a running request, returned by `Calls.start`."""
 
     call: Call
     task: "asyncio.Task[CallResult]"
@@ -126,7 +124,7 @@ class Calls:
     """
 
     def __init__(self, shared: Services, tools: dict[str, Tool], caretaker: CallRecovery) -> None:
-        services, recovery = shared, caretaker  # the keywords are released, so they cannot change
+        services, recovery = shared, caretaker
         self.log = services.call_log
         self.open_calls = services.open_calls
         self._services = services
@@ -156,7 +154,7 @@ class Calls:
         answer_timeout_ms: int = 60_000,
         wait_timeout_ms: int = WAIT_TIMEOUT_MS,
         on_attention: AttentionFunction | None = None,
-    ) -> "AsyncIterator[CallRuntime]":
+    ) -> "AsyncIterator[Calls]":
         """Start a runtime for these tools. On exit, wait for running tools and undos.
 
         - `name`: the source and runner name in events. All replicas use the same one.
@@ -317,7 +315,8 @@ class Calls:
     async def undo(self, call_id: str, *, wait: bool = True, asking: Iterable[str] = ()) -> RollbackReport:
         """Undo a call in any state, idempotently. With `wait=False`, return once the undo is durably requested.
 
-        `asking` lists the calls whose tools request this undo. A tool that undoes its own nested call keeps its result.
+        `asking` lists the calls whose tools request this undo. If `book_trip` undoes the `book_hotel` that it called,
+        the result of `book_trip` stays valid.
         """
         require_type(str, call_id=call_id)
         return await self._services.rollback.undo(call_id, wait=wait, requester_ids=set(asking))
@@ -381,7 +380,7 @@ class Calls:
         tool = self._services.open_calls.tools.get(seen.call.tool)
         if tool is None or not isinstance(seen.state, AbortedState):
             return seen
-        return seen.with_advice_inputs(await load_call_inputs(self._services, tool, seen.state))
+        return seen._replace(facts=await load_call_inputs(self._services, tool, seen.state))
 
     async def record_reported(self, conversation: str, told: Iterable[conversations.LoggedCall]) -> None:
         """Record that these missing calls and new outcomes from `fetch_updates` were reported to the model.
@@ -391,7 +390,7 @@ class Calls:
         """
         await conversation_calls.record_reported(self.log, self._services.agent, conversation, told)
 
-    # Released names.
+    # Backward-compatible aliases.
     take_back = abort_or_undo
     take_back_later = abort_or_undo_later
     give_up = abort

@@ -154,11 +154,11 @@ class SingleAttempt:
         self._start_attempt(acquired.attempts.started_count, resources_to_lock=[], is_delayed=False)
         # This process's background recovery times out calls that no local task follows. The new attempt has a later
         # deadline, so follow the call until `join` cancels this task.
-        self._services.open_calls.follow(self.execution.call_id)
+        self._services.open_calls.add_local_task(self.execution.call_id)
         try:
             await asyncio.Future()
         finally:
-            self._services.open_calls.unfollow(self.execution.call_id)
+            self._services.open_calls.remove_local_task(self.execution.call_id)
 
     def _start_attempt(self, attempt_number: int, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
         self._has_own_attempt = True

@@ -7,7 +7,7 @@ processor raises on a Timeout event: it then rejects the tool's result and order
 2. Overdue. Replica A dies during a booking with a 30 s timeout. At 32 s, replica B finds no heartbeat and sends the
    Timeout. The processor's own watchdog would do so too, but too late for a short-lived program.
 3. Out of epochs. A late success needs an undo, but the call has reached `max_epochs`, so the processor cannot order one
-   (`call.has_unhandled_result`). If the tool can undo or keep that result, the sweep requests an extra epoch.
+   (`call.has_unhandled_result`). If the tool can undo or accept that result, the sweep requests an extra epoch.
 """
 
 import asyncio
@@ -112,25 +112,29 @@ class CallSweeper:
 
     async def _request_extra_epoch(self, call: UnfinishedCall) -> None:
         """Send a Timeout with cause OPERATOR, the only event that can raise the epoch beyond `max_epochs`."""
-        # If the late result reopened a closed call, an operator may have closed it to keep the effect. The result
-        # probably reports that same effect, which must then not be undone.
-        has_ordered_undo = call.undo_decision is not None
-        late_decision = None if has_ordered_undo else call.reopened_by
-        may_be_kept = late_decision is not None and await may_be_kept_by_operator(self._connection, late_decision)
+        must_not_undo = await self._may_be_kept_by_operator(call)
         if not call.has_unhandled_result or self._open_calls.calls.get(call.call_id) is not call:
             return  # another replica or an operator was first
-        if may_be_kept:
+        if must_not_undo:
             self._open_calls.drop(call)
             return
-        token = call.token
-        # Forward recovery keeps a late result. Without the reason code, it would take the Timeout for a cancellation.
+        epoch_token = call.token
+        # A tool that `recovers_forward` accepts a late result instead of undoing it. Without the reason code, the
+        # Timeout would look like a cancellation.
         reason_code = ReasonCode.LATE_RESULT.value if call.recovers_forward else ""
         await self._send_timeout(call, Cause.OPERATOR, reason_code)
-        if call.token == token:  # the new epoch has not been read yet, so keep the next sweep from asking again
+        if call.token == epoch_token:  # the new epoch has not been read yet, so the next sweep would ask again
             call.has_unhandled_result = False  # only now, so that an outage merely delays the request
 
+    async def _may_be_kept_by_operator(self, call: UnfinishedCall) -> bool:
+        """Whether an operator may have closed the call to keep the effect that its late result now reports."""
+        late_result = call.reopened_by  # None unless it arrived after the call was closed
+        if late_result is None or call.undo_decision is not None:
+            return False
+        return await may_be_kept_by_operator(self._connection, late_result)
+
     async def _send_timeout(self, call: UnfinishedCall, cause: Cause, reason_code: str = "") -> None:
-        self._open_calls.adopted_ids.add(call.call_id)
+        self._open_calls.adopted_ids.add(call.call_id)  # from now on, it counts as this process's call
         incarnation, epoch = call.token
         source = self._call_log.source
         event = Timeout(new_id(reason_code), call.call_id, epoch, incarnation, cause, source, self._connection.now_ms())

@@ -68,7 +68,7 @@ class TargetIndex:
         """Return whether a call with this target was undone before its tool returned."""
         return bool(self._at_risk_targets) and compute_target(tool, arguments) in self._at_risk_targets
 
-    def record_if_at_risk(self, call: UnfinishedCall) -> None:
+    def watch_if_undone_early(self, call: UnfinishedCall) -> None:
         """If the call was undone before its tool returned, start recording its duplicates."""
         if call.undo_decision is None or call.last_result_at_ms is not None:
             return
@@ -82,7 +82,7 @@ class TargetIndex:
             # Assign even if the target is present, because the least recently written one is evicted first.
             self._at_risk_targets[target] = self._at_risk_targets.get(target, [])
 
-    def record_duplicate(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
+    def record_if_duplicate(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
         if not self._at_risk_targets or is_undo(call.call_id):
             return
         target = compute_target(call.tool, arguments)

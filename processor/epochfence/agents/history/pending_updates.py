@@ -46,7 +46,7 @@ def draft_updates(unseen: ConversationUpdates, depth: int) -> list[_UpdateDraft]
         # The failure of a nested call concerns only the tool that made it.
         if has_succeeded or not _is_nested_in_fenced_tool(completed, depth):
             drafts.append(_UpdateDraft(completed, _make_completion_formatter(completed, unseen), Audience.EVERY))
-    drafts += [_draft_rollback(undone, Audience.EVERY) for undone in unseen.rolled_back]
+    drafts += [_draft_rollback(undone, Audience.EVERY) for undone in unseen.taken_back]
     # The history lacks these calls, so their undo matters only if an earlier notice has mentioned them.
     drafts += [_draft_rollback(undone, Audience.HAS_NOTE) for undone in unseen.lost_and_undone]
     return drafts
@@ -95,7 +95,7 @@ def _is_nested_in_fenced_tool(logged: LoggedCall, agent_depth: int) -> bool:
 
 
 def _make_completion_formatter(logged: LoggedCall, unseen: ConversationUpdates) -> Callable[[str], str]:
-    if logged.call.call_id in unseen.retried_ids:
+    if logged.call.call_id in unseen.made_again:
         return describe_retried_call
     return lambda call: describe_completion(call, logged.state, logged.advice_inputs)
 

@@ -7,7 +7,7 @@ If the application supplies turn ids, those decide. Otherwise the message texts 
 finished turn leaves one in the log, with digests of its messages and a *bookmark*, its position in the list of calls.
 
 The history lacks the calls in `lost` and `lost_and_undone`, and shows those
-in `new_outcomes` as still pending. The model will be told of the undos in `rolled_back`.
+in `new_outcomes` as still pending. The model will be told of the undos in `taken_back`.
 """
 
 from collections.abc import Callable, Container
@@ -57,5 +57,5 @@ async def assign_turns(
 
 def report_undos_if(changes: ConversationUpdates, may_know: Callable[[LoggedCall], bool]) -> None:
     """Report a lost call's undo only if the model `may_know` of its success, for example from a saved reply."""
-    changes.rolled_back += filter(may_know, changes.lost_and_undone)
+    changes.taken_back += filter(may_know, changes.lost_and_undone)
     changes.lost_and_undone = [logged for logged in changes.lost_and_undone if not may_know(logged)]

@@ -146,7 +146,7 @@ class Rollbacks:
         """Roll back the selected calls. Cancelling this coroutine does not stop the rollback."""
         existing = await self.find_matching_rollback(entry_range, supersedes=supersedes)
         rollback_id = new_rollback_id() if existing is None else existing.call_id
-        self._open_calls.follow(rollback_id)  # so that crash recovery does not time it out
+        self._open_calls.add_local_task(rollback_id)  # so that crash recovery does not time it out
         try:
             rollback = existing or await self.open(entry_range, rollback_id, supersedes=supersedes)
             joins_running_task = existing is not None and rollback_id in self._tasks_by_id
@@ -157,7 +157,7 @@ class Rollbacks:
             report.complete_since = await retry(lambda: fetch_history_cutoff(self._call_log, entry_range))
             return report
         finally:
-            self._open_calls.unfollow(rollback_id)
+            self._open_calls.remove_local_task(rollback_id)
 
     async def compensate(self, call_id: str, arguments: bytes | None) -> None:
         """Execute a rollback as its call's compensation. Escalate to an operator if calls expired after it started."""

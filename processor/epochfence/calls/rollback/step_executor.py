@@ -113,13 +113,13 @@ class StepExecutor:
             return UndoResult(step.call_id, step.tool, step.blocker)
         call_id = step.call_id
         for tracked_id in (call_id, to_undo_id(call_id)):
-            self._context.open_calls.follow(tracked_id)  # so that background recovery does not time it out
+            self._context.open_calls.add_local_task(tracked_id)  # so that background recovery does not time it out
         try:
             return await self._abort_and_undo(step, step.loaded)
         finally:
             self._context.targets_by_undo_id.pop(to_undo_id(call_id), None)
             for tracked_id in (call_id, to_undo_id(call_id)):
-                self._context.open_calls.unfollow(tracked_id)
+                self._context.open_calls.remove_local_task(tracked_id)
 
     async def _abort_and_undo(self, step: UndoStep, planned: LoadedCall) -> UndoResult | None:
         """Act on the call's current state, which may differ from `planned` because the earlier steps took time."""

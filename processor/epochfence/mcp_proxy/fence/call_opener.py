@@ -120,7 +120,7 @@ class CallOpener:
         )
         request.resources = call.resources
         # Calls with the same undo request must not overlap: undoing one would remove the other's effect.
-        request.exclusive_targets = [digest for digest in (undo_digest, legacy_digest) if digest is not None]
+        request.alone_on = [digest for digest in (undo_digest, legacy_digest) if digest is not None]
         call.undo_digests = [] if undo_digest is None else [undo_digest]
         if call.tool_config.before is not None:
             # The old state is logged on its own, so it is added to an empty body.
@@ -155,5 +155,5 @@ class CallOpener:
         request.resources = call.resources = []
         request.before = None
         # Once nothing blocks the call, the runtime rebuilds the body with the old state in it.
-        request.refresh_arguments = partial(self._encode_with_old_state, call, body, expansion_factor=1)
+        request.last_arguments = partial(self._encode_with_old_state, call, body, expansion_factor=1)
         return await self._run_when_free(call, request)
