@@ -61,7 +61,7 @@ class AttemptRunner:
             return await self._run_in_caller_context(with_early_slot_release(tool_body, slot), call)
 
     async def _run_in_caller_context(self, function: Callable[[Any], Any], argument: Any) -> bytes:
-        """Run an async function on the caller's loop, or a sync one in a thread, with the caller's contextvars."""
+        """Run `function` with the caller's contextvars. Both runners below encode its return value as bytes."""
         try:
             if self.caller_loop is not None and self.caller_loop is not self._fence_loop:
                 return await LoopBoundFunction(function, self.caller_loop)(argument) or b""
@@ -74,6 +74,7 @@ class AttemptRunner:
         return outcome.payload or b""
 
     async def read_before(self) -> bytes:
+        """Run `before`, and return the dict from `serialize_before`, which `_run_in_caller_context` encodes."""
         before = self.tool.before
         assert before is not None
         serialize = partial(serialize_before, self.tool)

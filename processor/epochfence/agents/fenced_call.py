@@ -91,25 +91,27 @@ class FencedCall:
 
         # The *site* is what encloses the call: a tool call of the model, another fenced tool, a step or a transaction.
         self._site = site = get_current_site()
-        # Set only if the innermost of these is the model's tool call: `.call` is what it sent, the rest is progress.
-        self._model_call_state = site.model_calls[-1] if site is not None and site.is_model_call else None
-        model_call = None if self._model_call_state is None else self._model_call_state.call
+        # Both are None unless the innermost of these is a tool call of the model.
+        self._running_model_call = site.model_calls[-1] if site is not None and site.is_model_call else None
+        model_call = None if self._running_model_call is None else self._running_model_call.call
         self.is_direct = _is_called_directly(tool, model_call)
         self._conversation = None if site is None else site.conversation()
 
-        # What identifies the call, so that a retry is recognized.
+        # What identifies the call, so that a retry is recognized. A method's `self` is not needed for that if the
+        # model's request or a `key=` identifies the call, or if it is the one registered object.
+        identity_ignores_self = self.is_direct or instance is registered_instance or tool.key is not None
         self._arguments = CallArguments(
             tool,
             arguments,
             runtime_tool.name,
             instance=instance,
-            # Unless this is true, a method's `self` becomes part of the call's identity.
-            is_only_instance=self.is_direct or instance is registered_instance or tool.key is not None,
+            is_only_instance=identity_ignores_self,
             model_arguments=model_call.arguments if model_call is not None and self.is_direct else None,
         )
         self._identity = resolve_identity(fence, self._arguments, site, model_call if self.is_direct else None)
 
-        # How it runs, and how the result returns to the caller.
+        # `_waiter` starts the call and awaits it. `_runner` picks the loop or thread on which `invocation` calls the
+        # function. `results` converts the outcome, and holds the error for the model.
         transaction = site.transaction if site is not None and site.parent_fence is fence else None
         key_id = self._identity.base_id if self._identity.is_key else ""  # shared by calls with an equal `key=`
         self._waiter = CallWaiter(bridge, site, transaction, key_id=key_id, is_direct=self.is_direct)
@@ -119,8 +121,8 @@ class FencedCall:
 
         # Register, so that `Fence` can roll this call back if the model's tool call fails.
         self.has_ended = False
-        if self._model_call_state is not None:
-            self._model_call_state.fenced_calls.append(self)
+        if self._running_model_call is not None:
+            self._running_model_call.fenced_calls.append(self)
         warn_if_scope_ambiguous(bridge, tool, site)
 
     @property
@@ -182,7 +184,7 @@ class FencedCall:
         tool = self.tool
         site = self._site
         arguments = self._arguments
-        has_framework_failed = self._model_call_state is not None and self._model_call_state.has_failed
+        has_framework_failed = self._running_model_call is not None and self._running_model_call.has_failed
         if self.is_direct and has_framework_failed:
             raise UsageError(f"{tool.name} was not started: its call has ended, because something gave up waiting")
         resource_names = to_resource_names(tool, resources)

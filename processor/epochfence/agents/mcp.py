@@ -208,7 +208,7 @@ class McpToolRequest:
         bookmarks[self.conversation] = missed.bookmark
         # Skip updates that depend on the client's history. A tool result may quote untrusted text, such as arguments.
         updates = missed.updates
-        unredacted_texts = [update.unredacted_text for update in updates if update.audience is Audience.EVERY]
+        unredacted_texts = [update.for_a_tool for update in updates if update.audience is Audience.EVERY]
         return [TextContent(type="text", text=text) for text in unredacted_texts]
 
     async def run(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Awaitable[Any]]) -> Any:

@@ -185,7 +185,7 @@ class FenceCapability(AbstractCapability[Any]):
         history = self._describe_history(ctx, request_context)
         additions = await restoring.fetch_additions(self._fence, history, self._restore_mode)
         restorer = HistoryRestorer(self._fence, additions, ctx, request_context)
-        filled_results_json = await restorer.fill_in_results(history.unanswered_calls)
+        filled_results_json = await restorer.fill_in_results(history.unanswered)
         await restorer.add_calls_and_notice(last_message.instructions)
         set_metadata(BOOKMARK, additions.bookmark, ctx.messages[-1])
         set_metadata(FILLED_RESULTS_KEY, filled_results_json, ctx.messages[-1])

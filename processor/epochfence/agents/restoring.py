@@ -10,8 +10,8 @@ may book again. Likewise, it must learn that a booking which it sees has been un
 
 `rollback_to` does the reverse: when the user returns to an earlier message, it undoes the calls made since.
 
-A `call_id` names a call in the log, and a `tool_call_id` names it in the history. The constructors keep their released
-keywords. An `Alias` below a field gives it the more descriptive name by which the code reads it.
+A `call_id` names a call in the log, and a `tool_call_id` names it in the history. Class and field names are fixed by
+the public API, in which an "answer" is a tool's result. Where an alias follows one, the code uses the alias.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -90,7 +90,7 @@ class History:
     To detect a substitute result, such as "Stopped" or "Denied", for a call that was in fact executed:
 
     - `answers_to`: returns the result contents for a tool_call_id, except those known to come from the tool.
-    - `bypassed`: tool_call_ids of new results that may not come from the tool.
+    - `bypassed`: tool_call_ids of new results that may have bypassed the tool, because the user denied the call.
 
     For `rollback_to`:
 
@@ -101,28 +101,20 @@ class History:
     conversation: str | None
     bookmark: str | None = None
     answered: Sequence[tuple[str, str]] = ()
-    seen_results = Alias[Sequence[tuple[str, str]]]("answered")
     said: Sequence[str] = ()
-    visible_texts = Alias[Sequence[str]]("said")
     tool_call_ids: Collection[str] = ()
     tools: Collection[str] | None = None
     unanswered: Sequence[RequestedCall] = ()
-    unanswered_calls = Alias[Sequence[RequestedCall]]("unanswered")
     keeps_ids: bool = True
     successes: Collection[str] = ()
-    restored_success_ids = Alias[Collection[str]]("successes")
     turn: Turn | None = None
     inserts_earlier_calls: bool = False
     has_answer: Callable[[MissedCall], bool] | None = None
-    has_result = Alias[Callable[[MissedCall], bool] | None]("has_answer")
     messages: Sequence[Message[Any]] = ()
     has_all_calls: bool = False
     answers_to: ResultGetter | None = None
-    get_unverified_results = Alias[ResultGetter | None]("answers_to")
     begins_run: bool = False
-    is_first_request = Alias[bool]("begins_run")
     bypassed: Collection[str] = ()
-    unverified_result_ids = Alias[Collection[str]]("bypassed")
     list_calls: Callable[[], Sequence[tuple[str, str]]] = tuple
 
 
@@ -132,7 +124,7 @@ class Restored:
 
     - `note`: a notice to append to the latest user or tool message, or "".
     - `calls`: calls to add, with their results.
-    - `in_place`: results for calls in `History.unanswered_calls`.
+    - `in_place`: results for calls in `History.unanswered`.
 
     Results must go through the framework's tool output hooks. If they cannot, send `describe_without_result(call)`.
     """
@@ -222,17 +214,17 @@ def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> C
         return _prepare_turn_start(fence, history)
     reader = fence._create_missed_reader()
     results = HistoryResults(
-        consume=ResultMatcher(history.seen_results, history.turn).consume,
-        has_unanswered_calls=bool(history.unanswered_calls),
-        tool_call_ids={tool_call_id for tool_call_id, _ in count_results(history.seen_results)},
-        get_unverified=history.get_unverified_results,
-        maybe_denied_ids=history.unverified_result_ids,
+        consume=ResultMatcher(history.answered, history.turn).consume,
+        has_unanswered_calls=bool(history.unanswered),
+        tool_call_ids={tool_call_id for tool_call_id, _ in count_results(history.answered)},
+        get_unverified=history.answers_to,
+        maybe_denied_ids=history.bypassed,
         cancelled_model_calls=fence._bridge.step_outcomes.cancelled_model_calls,
     )
     if history.turn is None or reader.is_sub_agent:
         return partial(reader.read, history.conversation, history.bookmark, results.consume)
     turn_reader = TurnReader(reader, history.conversation, history.bookmark, history.turn, results)
-    return partial(turn_reader.read, is_first_request=history.is_first_request)
+    return partial(turn_reader.read, is_first_request=history.begins_run)
 
 
 def _prepare_turn_start(fence: Fence, history: History) -> Callable[[], Any] | None:
@@ -320,14 +312,14 @@ async def _fetch_end_bookmark(reader: MissedCallsReader, history: History) -> st
     conversation = _require_conversation(history)
     digests = None if history.turn is None else history.turn.get_digests()
     salted = None if digests is None else digests.with_salt(conversation)
-    retained = RetainedHistory(salted, count_results(history.seen_results), history.messages, history.has_all_calls)
+    retained = RetainedHistory(salted, count_results(history.answered), history.messages, history.has_all_calls)
     return await fetch_end_bookmark(reader, conversation, history.bookmark, retained)
 
 
 async def _fetch_later_calls(reader: MissedCallsReader, history: History) -> list[MissedCall]:
     conversation = _require_conversation(history)
     if reader.is_sub_agent:  # it works within a single turn, so any call without a result is a later one
-        matcher = ResultMatcher(history.seen_results, history.turn)
+        matcher = ResultMatcher(history.answered, history.turn)
         return (await reader.read(conversation, history.bookmark, matcher.consume)).calls
     end_bookmark = await _fetch_end_bookmark(reader, history)
     return [] if end_bookmark is None else await fetch_calls_after(reader, conversation, end_bookmark)
@@ -345,9 +337,9 @@ def _require_conversation(history: History) -> str:
 def _build_additions(missed: Missed, history: History, restore: Restore) -> HistoryAdditions:
     has_changes = bool(missed.calls or missed.updates)  # if not, avoid scanning the whole history
     builder = AdditionsBuilder(
-        history_text="\n".join(history.visible_texts) if has_changes else "",
+        history_text="\n".join(history.said) if has_changes else "",
         history_ids=history.tool_call_ids,
-        unanswered_calls=list(history.unanswered_calls),
+        unanswered_calls=list(history.unanswered),
         has_success=partial(_has_success, history),
         restorable_tools=history.tools if restore == "calls" else (),
         keeps_ids=history.keeps_ids,
@@ -358,12 +350,13 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Hist
     can_recall = RECALL_TOOL_NAME in (history.tools or ())
     additions = HistoryAdditions(missed.bookmark, in_place=builder.recovered_results, can_recall=can_recall)
     additions = additions.with_notice_lines(builder.format_lines(history.list_calls))
-    copies, lines = builder.copy_for_resent_message(missed.earlier_attempt_calls, additions.notice)
+    # If the user has resent "book it", repeat the first attempt's booking after it, or the model would book again.
+    copies, lines = builder.copy_for_resent_message(missed.of_earlier_tries, additions.notice)
     return replace(additions, calls=[*copies, *builder.calls]).with_notice_lines(lines)
 
 
 def _has_success(history: History, call: MissedCall) -> bool:
-    return call.call_id in history.restored_success_ids or (history.has_result is not None and history.has_result(call))
+    return call.call_id in history.successes or (history.has_answer is not None and history.has_answer(call))
 
 
 # Released names.

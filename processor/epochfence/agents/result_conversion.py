@@ -169,7 +169,7 @@ class ResultConverter:
         return local_payload is not None and outcome.payload in (local_payload, TOO_LARGE_PAYLOAD)
 
     def _deserialize(self, stored: dict[str, Any], call_id: str) -> Any:
-        rebuild = None if self._model_call is None else self._model_call.rebuild_result
+        rebuild = None if self._model_call is None else self._model_call.rebuild
         deserialize = deserialize_result_for_model if self._is_direct else _deserialize_result
         try:
             return deserialize(self._tool, stored, for_framework=self._model_call is not None, rebuild=rebuild)

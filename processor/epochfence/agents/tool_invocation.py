@@ -64,9 +64,7 @@ class ToolInvocation:
         self.site = site  # where the call is made: the model's tool calls and fenced calls that enclose it
         self._waiter_tracker = waiter_tracker
         model_calls = () if site is None else site.model_calls
-        self.interrupt_types = tuple(
-            interrupt for enclosing in model_calls for interrupt in enclosing.call.interrupt_types
-        )
+        self.interrupt_types = tuple(interrupt for enclosing in model_calls for interrupt in enclosing.call.asks)
 
         # Set by the attempts.
         self._run: ToolExecution | None = None  # the runtime's state of the call

@@ -7,8 +7,11 @@ these forms that is possible:
 2. The model could have made the call itself: insert both call and result (`calls`).
 3. Otherwise, add a line such as "book(seat=12) was done" to the *notice*, a text that is appended for the model.
 
-A `call_id` names a call in the log, and a `tool_call_id` names it in the history. Generated tool_call_ids are derived
-from the call_id, so they reveal what has been restored before. A *turn* is a user message and the response to it.
+A `call_id` names a call in the log, and a `tool_call_id` names it in the history. A *turn* is a user message and the
+response to it. `restored_ids` derives four tool_call_ids from a call_id: for an error or a success, in this turn or an
+earlier one. Finding one in the history shows what has been inserted before.
+
+The public fields `note` and `is_closed` of a `MissedCall` are read through the aliases `notice` and `has_other_result`.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -67,7 +70,7 @@ class AdditionsBuilder:
         if unanswered is not None and self._can_show_as_tool_call(call):
             self.unanswered_calls.remove(unanswered)
             self.recovered_results.append(call)
-        elif was_inserted_before:
+        elif was_inserted_before:  # yet it still counts as missed. Inserting it again could duplicate an id.
             self._lines.append(_NoticeLine(_format_notice(call), existing_id))
         else:
             self._add_call_or_notice(call, self._choose_tool_call_id(call), existing_id)
@@ -82,8 +85,8 @@ class AdditionsBuilder:
             self._lines.append(_NoticeLine(update.notice, existing_id))
             return
         success_id = restored_ids.make_success_id(update.call_id)
-        was_inserted_before = not self._used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
-        if not was_inserted_before and not self.has_success(update.succeeded_call):
+        shows_success = not self._used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
+        if not shows_success and not self.has_success(update.succeeded_call):
             self._add_call_or_notice(update.succeeded_call, success_id, existing_id)
 
     def _add_call_or_notice(self, call: MissedCall, new_id: str, existing_id: str | None) -> None:
@@ -124,7 +127,6 @@ class AdditionsBuilder:
             if self._can_show_as_tool_call(call):
                 ids = (restored_ids.make_restored_id(f"copy {number} of {call.call_id}") for number in count())
                 new_id = next(candidate for candidate in ids if candidate not in self.history_ids)
-                # `is_closed` is the field behind `has_other_result`.
                 copies.append(replace(call, tool_call_id=new_id, note=lines[-1], is_closed=True))
         return copies, lines
 
@@ -147,7 +149,7 @@ class AdditionsBuilder:
         """Some updates are for every history, and others only for one that already mentions the call."""
         if update.audience is Audience.EVERY:
             return True
-        is_in_earlier_notice = update.call_tag in self.history_text  # a tag looks like "(call 1a2b3c4d)"
+        is_in_earlier_notice = update.mark in self.history_text  # a notice ends with a mark like "(call 1a2b3c4d)"
         return is_in_earlier_notice or (update.audience is Audience.HAS_CALL and has_call)
 
 

@@ -1,4 +1,4 @@
-"""Construct a `History` by the descriptive aliases of its fields. Its constructor takes only the released names."""
+"""Construct a `History` from descriptive keywords. Its constructor takes only the released names."""
 
 from collections.abc import Callable, Collection, Sequence
 from typing import Any

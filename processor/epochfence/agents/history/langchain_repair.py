@@ -8,8 +8,8 @@ each time the model node executes, `FenceMiddleware` looks up what the messages 
 2. `build_model_input`, which adds whatever is still missing, and moves each result directly after its call.
 3. `commit` after the model's reply, to store the messages as they were sent.
 
-A *notice* is a text that tells the model about a call, such as "book(seat=12) was done". A replayed call has the
-`MessageKind` EARLIER if it was made before the latest user message, and otherwise RESTORED.
+A *notice* is a text that tells the model about a call, such as "book(seat=12) was done". Of the snapshot's messages,
+the *unread* ones follow the model's last reply, and the *recent* ones are the tail that may still need repair.
 """
 
 from collections.abc import Collection, Sequence
@@ -30,6 +30,9 @@ from epochfence.errors import extra
 with extra("langchain"):
     from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, RemoveMessage
     from langgraph.graph.message import REMOVE_ALL_MESSAGES
+
+_REPLAYED_THIS_TURN = MessageKind.RESTORED
+_REPLAYED_EARLIER_TURN = MessageKind.EARLIER  # the original call predates the latest user message
 
 
 class HistoryRepair:
@@ -60,7 +63,7 @@ class HistoryRepair:
 
     def replace_calls_with_notice(self) -> bool:
         """Prepare a second attempt after the provider rejected the added calls. Return False if that is impossible."""
-        replayed = self.snapshot.select_unread(MessageKind.RESTORED, MessageKind.EARLIER)
+        replayed = self.snapshot.select_unread(_REPLAYED_THIS_TURN, _REPLAYED_EARLIER_TURN)
         has_added_calls = bool(replayed or self._missing.calls)
         if self._rejected_by_provider or not self.snapshot.is_editable or not has_added_calls:
             return False
@@ -112,16 +115,13 @@ class NoRepair(HistoryRepair):
 
 
 def _explain_replayed_calls(snapshot: MessageSnapshot) -> list[str]:
-    """Return notices for the calls that were just replayed. They are no longer missing, but two kinds need explaining:
-
-    - A call made before the latest user message, unless the history already has its notice.
-    - A later call that the history also has with another result, such as "Stopped". It would look like two calls.
-    """
-    notices = _collect_notices(snapshot.select_unread(MessageKind.EARLIER))
-    visible_text = "\n".join(snapshot.history.visible_texts) if notices else ""
+    """Return notices for the calls just replayed that the model could misread, such as those of an earlier turn."""
+    notices = _collect_notices(snapshot.select_unread(_REPLAYED_EARLIER_TURN))
+    visible_text = "\n".join(snapshot.history.said) if notices else ""
     new_notices = [notice for notice in notices if notice not in visible_text]
-    later_calls = _list_replay_metadata(snapshot.select_unread(MessageKind.RESTORED))
-    return new_notices + [metadata[NOTICE_TEXT] for metadata in later_calls if metadata.get(HAS_OTHER_RESULT)]
+    # If the history already shows the call as "Stopped", its replay would look like a second call.
+    this_turn = _list_replay_metadata(snapshot.select_unread(_REPLAYED_THIS_TURN))
+    return new_notices + [metadata[NOTICE_TEXT] for metadata in this_turn if metadata.get(HAS_OTHER_RESULT)]
 
 
 def _collect_notices(replayed: Sequence[BaseMessage]) -> list[str]:

@@ -29,7 +29,7 @@ def find_last_retained_call(calls: Sequence[ListedCall], later_calls: Sequence[M
     later_ids = set[str]()
     last_retained_id = None
     for call in calls:
-        has_later_parent = call.parent_id in later_ids
+        has_later_parent = call.outer in later_ids
         # The application's own calls have no `name` and appear in no history, so only their order can decide.
         if call.call_id in later_model_call_ids or has_later_parent or (later_ids and not call.name):
             later_ids.add(call.call_id)

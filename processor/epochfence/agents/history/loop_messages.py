@@ -36,7 +36,7 @@ class LoopMessageWriter:
         message_format = self._format
         added = []
         # 1. Results for calls that have none. Newest first: if an id repeats, a result goes to its latest open call.
-        for unanswered, missed in reversed(additions.pair_with_results(history.unanswered_calls)):
+        for unanswered, missed in reversed(additions.pair_with_results(history.unanswered)):
             text = rules.get_placeholder_result() if missed is None else self._render_restored_result(missed, additions)
             added.append(message_format.build_result(unanswered.tool_call_id, text))
         # 2. A filler assistant message, which some providers require between a tool result and a user message.

@@ -4,6 +4,7 @@
 - A `PendingUpdate` reports that a call's state changed since the model last saw it, such as an undone booking.
 
 A *notice* is text added for the model. The *bookmark* is a cursor into the conversation's log.
+Field names are fixed by the public API. Where an `Alias` follows a field, internal code reads it by that name.
 """
 
 from collections.abc import Callable, Sequence
@@ -77,11 +78,9 @@ class PendingUpdate:
     call_id: str
     tool_call_id: str | None
     mark: str
-    call_tag = Alias[str]("mark")
     note: str
     notice = Alias[str]("note")
     for_a_tool: str
-    unredacted_text = Alias[str]("for_a_tool")
     audience: Audience
     answered: MissedCall | None = None
     succeeded_call = Alias[MissedCall | None]("answered")
@@ -94,14 +93,13 @@ class Missed:
     bookmark: str | None = None
     calls: list[MissedCall] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
-    """The updates in `news` that apply to every history."""
+    """Derived from `news`: the texts of the updates that apply to every history."""
     corrections: dict[str, str] = field(default_factory=dict)
-    """The other updates, by call tag. Each applies only to a history that contains its tag."""
+    """Derived from `news`: the other texts, by `mark`. Each applies only to a history that contains its mark."""
     news: list[PendingUpdate] = field(default_factory=list)
     updates = Alias[list[PendingUpdate]]("news")
     of_earlier_tries: list[MissedCall] = field(default_factory=list)
     """For adapters, when a turn is retried: the successful calls of its earlier attempts that are still in effect."""
-    earlier_attempt_calls = Alias[list[MissedCall]]("of_earlier_tries")
 
     @property
     def text(self) -> str:
@@ -126,8 +124,3 @@ class ListedCall(NamedTuple):
     def may_have_effect(self) -> bool:
         """The same as `stands`."""
         return self.stands
-
-    @property
-    def parent_id(self) -> str | None:
-        """The same as `outer`."""
-        return self.outer

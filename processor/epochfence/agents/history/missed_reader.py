@@ -13,7 +13,7 @@ from epochfence.agents.history.history_matcher import HistoryMatcher
 from epochfence.agents.history.missed_calls import IsKnown, Missed, assume_known
 from epochfence.agents.history.missed_report import report_changes
 from epochfence.agents.history.step_outcomes import StepOutcomes
-from epochfence.agents.history.turn_assignment import report_undos_if
+from epochfence.agents.history.turn_assignment import add_undos_to_report
 from epochfence.agents.scope.site import CallSite
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.conversations import ConversationUpdates
@@ -68,11 +68,11 @@ class MissedCallsReader:
             return is_lost
 
         changes = await self.fetch_changes(conversation, bookmark, is_missing)
-        # A call that was both lost and undone normally needs no mention. But a step call can count as lost although
-        # the application did pass its result to the model.
-        report_undos_if(changes, lambda logged: logged.request.is_step_call)
+        # A call that was both lost and undone normally needs no mention. But `steps` is in memory: after a crash, a
+        # booking counts as lost even if the model did get its result. So always report the undo of a step call.
+        add_undos_to_report(changes, may_know=lambda logged: logged.request.is_step_call)
         missed = await report_changes(self.runtime, self.tools, conversation, changes)
-        steps.mark_bookmarked(conversation, checked_ids)
+        steps.mark_bookmarked(conversation, checked_ids)  # stop tracking them: the next read starts after them
         return missed
 
     async def _read_for_sub_agent(self, bookmark: str | None, has_result: IsKnown) -> Missed:
@@ -82,6 +82,7 @@ class MissedCallsReader:
         conversation = site.conversation()
         if conversation is None:
             return Missed(bookmark)
+        # Only an earlier attempt can have lost calls. `sub_agent_sites` has the ids of this attempt's calls.
         matcher = HistoryMatcher(
             has_result, parent_path=site.path, current_attempt_site_ids=site.model_calls[-1].sub_agent_sites
         )

@@ -45,7 +45,7 @@ async def report_changes(
 
     # A notice is always shown. A correction is shown only if the history has its tag, such as "(call 1a2b3c4d)".
     notices = [update.notice for update in updates if update.audience is Audience.EVERY]
-    corrections = {update.call_tag: update.notice for update in updates if update.audience is not Audience.EVERY}
+    corrections = {update.mark: update.notice for update in updates if update.audience is not Audience.EVERY}
     return Missed(changes.bookmark, calls, notices, corrections, updates)
 
 

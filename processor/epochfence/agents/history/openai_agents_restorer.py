@@ -10,7 +10,8 @@ stored, in the SDK's session or else in the log. For every request, `RequestRest
 2. Compares the items with the log, to find what is still missing.
 3. Stores that as a new addition, before the model can act on it.
 
-A *turn* is a user message and everything up to the model's final reply.
+A *turn* is a user message and everything up to the model's final reply. An input is usually the previous one,
+EXTENDED by new items. It is HANDED_OFF if a handoff to another agent has filtered it, and else UNRELATED.
 """
 
 from collections.abc import Collection
@@ -106,6 +107,7 @@ class RequestRestorer:
             items = items + added_items
 
         self._bookmark = missing.bookmark
+        # The next request compares its input with this summary. The sent items matter if the provider stores the chat.
         summary = self._input.summarize(self._bookmark, additions, self.turn, track_sent_items=self._has_turn_ids)
         self._last_requests[self._cache_key] = summary
         if self._session is not None:  # without a session, the matching calls may be stored by the provider
@@ -120,11 +122,13 @@ class RequestRestorer:
         turn = self.turn
         latest_turn = find_turn(self._input.items)
         if turn is not None and latest_turn is not None:
-            turn = replace(turn, texts=partial(_refresh_digests, turn, latest_turn))
+            get_text_digests = partial(_refresh_digests, turn, latest_turn)
+            turn = replace(turn, texts=get_text_digests)
         await restoring.end_turn(self._fence, History(self._conversation, turn=turn), self._bookmark, reply=reply)
         previous = self._last_requests.pop(self._cache_key, None)
         if previous is not None and not self._has_turn_ids:
-            # The next agent run has the same key. It may reuse the bookmark, but must not be mistaken for a handoff.
+            # The next agent run has the same cache key, and may reuse the bookmark. Clear the agents that this one
+            # could hand off to, or a new run of one of them would be mistaken for a handoff.
             self._last_requests[self._cache_key] = replace(previous, handoff_targets=())
         self.turn = None  # a later, unfenced agent run may inherit this object through a context variable
 

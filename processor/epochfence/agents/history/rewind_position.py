@@ -15,6 +15,9 @@ and the response to it) is retained. It shows neither call, yet the result must 
    tool calls if the history shows any, and otherwise by the digests of its text that a completed turn leaves in the
    log, its *receipt*.
 3. If no turn fits, or several that would undo different effects, the end is unknown and nothing is undone.
+
+`history.messages` starts at the reply with a *bookmark* (the position that the model had seen), if there is one.
+`dialogue` omits instructions. `digests` has hashes of each turn's text, and `last_retained` those of the turn to find.
 """
 
 from bisect import bisect_right
@@ -39,7 +42,6 @@ from epochfence.agents.history.turn_matching import filter_by_reply, match_by_us
 
 def find_history_end(history: RetainedHistory, log: LoggedConversation) -> int | None:
     """Return the last position that the history covers, or None if it is unknown."""
-    # A reply may carry a bookmark: the position up to which the model had seen the log.
     bookmark_position = history.bookmark_position or 0
     calls_after_bookmark = [call for call in log.calls if call.position > bookmark_position]
     call_counts = history.result_counts | count_completed_calls(history.dialogue)
@@ -133,7 +135,7 @@ def _can_rule_out_later_calls(
 def _turn_digests_rule_out_calls(
     digests: HistoryDigests, result_counts: Counter[ToolCallKey], log: LoggedConversation, lower_bound: int
 ) -> bool:
-    """Every call is logged with its turn's digest. None has that of "Thanks", so that turn made no call.
+    """Calls are logged with their turn's digest. `match_by_user_text` found none for "Thanks", so it made no call.
 
     That holds only for an untrimmed history, because the digest covers all user messages so far.
     """

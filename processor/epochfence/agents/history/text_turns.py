@@ -11,7 +11,7 @@ To tell these cases apart, each completed turn leaves a *receipt* in the log, be
     previous_turn_digest         the `turn_digest` of the last answered turn in the history that it started from
     bookmark                     the log position that the model had seen; calls before it need not be added back
 
-The functions here compare receipts with the same digests of the history's turns.
+The functions here compare receipts with the history's `TurnDigests`, whose `text` and `reply` are digests too.
 """
 
 from collections.abc import Sequence
@@ -28,7 +28,7 @@ def find_matching_receipt(history: HistoryDigests, newest_first: Sequence[TurnRe
     A wrong match would hide lost calls behind its bookmark, so reject a receipt that may be from another turn.
     """
     replies = {receipt.reply_digest for receipt in newest_first if receipt.reply_digest}
-    # Some applications edit replies before saving them. A different reply is evidence only if this one does not.
+    # A different reply rules out a receipt, unless the application edits replies before saving them.
     saves_exact_replies = any(turn.reply in replies for turn in history.answered_turns)
     for turn in reversed(history.answered_turns):
         for receipt in _list_candidates(turn, newest_first):
@@ -75,7 +75,7 @@ def directly_follows(history: HistoryDigests, newest: TurnReceipt) -> bool:
 def rewind_bookmark(
     history: HistoryDigests, newest_first: Sequence[TurnReceipt], bookmark: str | None
 ) -> TurnReceipt | None:
-    """If the current turn retries that of the newest receipt, return a copy with the history's `bookmark`.
+    """If the newest receipt is from an earlier attempt at the current turn, copy it with the history's `bookmark`.
 
     The original's bookmark covers calls that this history has lost. The caller appends the copy, so that later
     searches find it first and do not skip those calls.
@@ -107,7 +107,8 @@ def _count_lost_turns(last_saved: TurnDigests, newest_first: Sequence[TurnReceip
     """
     maybe_lost: list[TurnReceipt] = []
     for receipt in newest_first:
-        if maybe_lost and all(_is_better_match(last_saved, receipt, than=later) for later in maybe_lost):
+        is_receipt_of_last_saved = all(_is_better_match(last_saved, receipt, than=later) for later in maybe_lost)
+        if maybe_lost and is_receipt_of_last_saved:  # reached A, having collected C and B
             return len(maybe_lost)
         # A turn without reply text is not provably lost: the application may have omitted it deliberately.
         if not last_saved.directly_precedes(receipt) or not receipt.reply_digest:
@@ -117,7 +118,7 @@ def _count_lost_turns(last_saved: TurnDigests, newest_first: Sequence[TurnReceip
 
 
 def _is_better_match(turn: TurnDigests, receipt: TurnReceipt, *, than: TurnReceipt) -> bool:
-    """Return whether `receipt` has the turn's user text, and agrees with it on a digest that `than` contradicts."""
+    """Return whether `receipt` has the turn's user text, and some digest of the turn fits `receipt` but not `than`."""
     digests = [
         (turn.text, receipt.text_digest, than.text_digest),
         (turn.reply, receipt.reply_digest, than.reply_digest),

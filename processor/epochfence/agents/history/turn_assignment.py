@@ -41,7 +41,7 @@ async def assign_turns(
     await receipts.rewind_lost_receipt(read_from)
     last_turn_end = await receipts.count_finished_entries(head)
     if not has_bookmark:  # a summary or an edited reply may still mention calls from finished turns
-        report_undos_if(changes, lambda logged: logged.position <= last_turn_end)
+        add_undos_to_report(changes, lambda logged: logged.position <= last_turn_end)
 
     def is_earlier_by_text(logged: LoggedCall) -> bool:
         if turn_log.can_compare_ids(logged) or logged.call.call_id in current_turn_call_ids:
@@ -55,7 +55,7 @@ async def assign_turns(
     return earlier
 
 
-def report_undos_if(changes: ConversationUpdates, may_know: Callable[[LoggedCall], bool]) -> None:
+def add_undos_to_report(changes: ConversationUpdates, may_know: Callable[[LoggedCall], bool]) -> None:
     """Report a lost call's undo only if the model `may_know` of its success, for example from a saved reply."""
     changes.taken_back += filter(may_know, changes.lost_and_undone)
     changes.lost_and_undone = [logged for logged in changes.lost_and_undone if not may_know(logged)]

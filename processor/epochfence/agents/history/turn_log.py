@@ -42,15 +42,18 @@ class TurnLog:
         self._conversation = conversation
         self._agent = agent
         self._turn = turn
-        self._history_bookmark = bookmark
+        self._history_bookmark = bookmark  # set if the framework stores a bookmark with its messages
         self._ledger = call_log.ledger(ledgers.conversation(conversation))
         self._start_mark = None if turn.ids is None else turn.ids.to_start_mark(conversation, agent)
-        """An undeclared turn goes by the framework's message id. None if that is missing too: no marks are written."""
+        """The ledger entry for this turn's start. None if it has neither a declared id nor a framework's message id."""
         self._rollbacks_since_turn: dict[str, set[str]] = {}  # call_ids by turn id
         self.receipts = TextReceipts(call_log, agent, conversation, turn.get_digests)
 
     async def start_and_find_bookmark(self, *, has_unanswered_calls: bool) -> tuple[LedgerHead | None, str | None]:
-        """Call `record_start`, and return (head, bookmark to read from). No bookmark means the entire ledger."""
+        """Call `record_start`, and return (head, bookmark to read from). No bookmark means the entire ledger.
+
+        Prefer the history's own bookmark, then the one in the last stored turn's end mark, then the one in its receipt.
+        """
         if self._history_bookmark is not None:
             return await self.record_start(), self._history_bookmark
         if self._turn.is_declared:
@@ -59,18 +62,18 @@ class TurnLog:
                 return head, None
             assert self._start_mark is not None
             search = StoredTurnSearch(self._start_mark)
-            bookmark_by_id = await search.find_bookmark(self._ledger.iter_newest_first(head))
+            end_mark_bookmark = await search.find_bookmark(self._ledger.iter_newest_first(head))
             self._rollbacks_since_turn = search.rollbacks_since_turn
-            return head, bookmark_by_id or await self.receipts.find_bookmark()
+            return head, end_mark_bookmark or await self.receipts.find_bookmark()
         if has_unanswered_calls:
-            # Their results must be filled in, and a bookmark found by text could lie beyond those calls.
+            # Their results must be filled in, and a receipt's bookmark could lie beyond those calls.
             return await self.record_start(), None
         head, bookmark = await asyncio.gather(self.record_start(), self.receipts.find_bookmark())
         return head, bookmark
 
     async def record_start(self) -> LedgerHead | None:
         """Write the start mark if this may be the turn's first model request. Return the ledger's head either way."""
-        if exclusive_run := self._turn.exclusive_run:
+        if exclusive_run := self._turn.exclusive_run:  # set if only the conversation's newest agent run may proceed
             head_if_newly_claimed = await self.claim_conversation()
             return head_if_newly_claimed or await exclusive_run.check()  # fetches the head, or raises SupersededError
         awaits_first_reply = self._turn.is_unanswered

@@ -8,7 +8,9 @@ of the chat "Book seat 12", "Add a meal":
     turn_digest             "Book seat 12" and "Add a meal": all user messages so far
     previous_turn_digest    "Book seat 12": the history that the turn started from
 
-`HistoryDigests` has the same digests for each turn of the retained history, of which `current` is the newest.
+`HistoryDigests` has the same digests for each turn of the retained history. If that ends with an unanswered "Pay",
+then "Pay" is `current` and will be rerun. "Add a meal" is `last_retained`, the turn to find. If it got a reply, it is
+also `last_answered`. In a history that ends with a reply, `last_retained` is `current`.
 """
 
 from collections.abc import Sequence
@@ -19,7 +21,7 @@ from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests
 
 
 def filter_by_reply(turns: list[LoggedTurn], retained: TurnDigests) -> list[LoggedTurn]:
-    """If some turn's reply matches exactly, return only such turns, and attempts of this turn without a reply."""
+    """Keep the turns with the retained reply, or all if none has it. If a turn logged no reply, compare its digest."""
     if not retained.reply or all(turn.reply != retained.reply for turn in turns):
         return turns
     return [
@@ -30,9 +32,9 @@ def filter_by_reply(turns: list[LoggedTurn], retained: TurnDigests) -> list[Logg
 
 
 def match_by_user_text(
-    digests: HistoryDigests | None, candidates: list[LoggedTurn], turns: list[LoggedTurn]
+    digests: HistoryDigests | None, candidates: list[LoggedTurn], all_turns: list[LoggedTurn]
 ) -> list[LoggedTurn]:
-    """Return the candidates that could be the last retained turn.
+    """Return those `candidates`, a subset of `all_turns` (oldest first), that could be the last retained turn.
 
     A turn matches if it has the same `turn_digest`, or if the turn after it started from this history.
 
@@ -48,7 +50,7 @@ def match_by_user_text(
         for turn in candidates
         if turn.turn_digest == last_retained.turn_digest or _started_from(turn.next_turn, digests)
     ]
-    if not matches or _is_unbroken_chain(turns[turns.index(matches[-1]) :]):
+    if not matches or _is_unbroken_chain(all_turns[all_turns.index(matches[-1]) :]):
         return matches
     first = matches[0]
     later = [turn for turn in candidates if turn.end > first.end]

@@ -25,7 +25,7 @@ from epochfence.agents.history.overridden_results import (
     find_requests_by_tool_call_id,
     select_requests_to_check,
 )
-from epochfence.agents.history.turn_assignment import assign_turns, report_undos_if
+from epochfence.agents.history.turn_assignment import add_undos_to_report, assign_turns
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.calls.call_log import CallLog
@@ -94,7 +94,7 @@ class TurnReader:
         denied_ids = await self._fetch_denied_ids(records)
         overridden_ids = stopped_ids | denied_ids
 
-        # 3. Compare the ledger with the history.
+        # 3. Match each logged call with a result in the history, using that result up. Unmatched calls are lost.
         matcher = HistoryMatcher(self.results.consume, parent_path=[], overridden_ids=overridden_ids)
         if bookmark != self.history_bookmark:
             await self._consume_older_results(matcher, records, bookmark, head)
@@ -104,12 +104,12 @@ class TurnReader:
         def may_be_in_history(logged: LoggedCall) -> bool:
             return logged.call.call_id in overridden_ids or turn_log.was_undone_after_its_turn(logged)
 
-        report_undos_if(changes, may_be_in_history)
+        add_undos_to_report(changes, may_know=may_be_in_history)
 
         # 4. Assign the calls to turns. A new denial belongs to this turn if the model has already responded in it.
-        current_turn_ids = () if turn.is_unanswered else denied_ids
+        this_turn_call_ids = () if turn.is_unanswered else denied_ids
         has_bookmark = self.history_bookmark is not None
-        earlier = await assign_turns(changes, turn_log, head, bookmark, current_turn_ids, has_bookmark=has_bookmark)
+        earlier = await assign_turns(changes, turn_log, head, bookmark, this_turn_call_ids, has_bookmark=has_bookmark)
 
         # 5. Format them for the model.
         missed = await report_changes(reader.runtime, reader.tools, conversation, changes)
@@ -181,12 +181,10 @@ def _get_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
 
 
 def _mark_earlier_and_overridden(missed: Missed, earlier: Container[str], overridden: Container[str]) -> Missed:
-    """Set the flags on every call. The fields are `is_closed` for overridden, and `news` for `updates`."""
+    """Flag the lost calls, and those inside updates. An overridden call was "closed" with a substitute result."""
 
     def flag(call: MissedCall) -> MissedCall:
         return replace(call, is_earlier=call.call_id in earlier, is_closed=call.call_id in overridden)
 
-    updates = [
-        replace(update, answered=update.succeeded_call and flag(update.succeeded_call)) for update in missed.updates
-    ]
+    updates = [replace(update, answered=update.answered and flag(update.answered)) for update in missed.news]
     return replace(missed, calls=list(map(flag, missed.calls)), news=updates)

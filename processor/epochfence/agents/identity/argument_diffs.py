@@ -1,7 +1,8 @@
 """Classify how the current call's arguments differ from those of a logged call, for `changed_tools`.
 
 VALUE_CHANGED means that the caller passed something else, such as seat 14 instead of 12. Every other `Difference` could
-result from a deploy between the two calls. To tell them apart, the log stores (`StoredArguments`):
+result from a deploy between the two calls: ADDED (a new parameter or field), DEFAULT_CHANGED, NUMBER_TYPE (1 and 1.0),
+or TYPE_CHANGED (12 and "12", or any values that cannot be compared). To tell them apart, `StoredArguments` has:
 
 - `explicit`: the JSON of the arguments that were passed. `json_values` also has the defaults.
 - `signature`: a digest of the tool's parameters, annotations and defaults.
@@ -75,7 +76,7 @@ def _diff_value(arguments: CallArguments, logged: StoredArguments, name: str, sa
 
     diffs = set(iter_differences(logged.json_values[name], current.json_values[name], value))
     if _has_class_names(logged_shape) or _has_class_names(current_shape):
-        diffs.add(Difference.TYPE_CHANGED)
+        diffs.add(Difference.TYPE_CHANGED)  # only one has class names: say a dict, and now an object
     if same_signature and diffs - {Difference.NUMBER_TYPE}:
         return {_classify_for_unchanged_tool(diffs, is_from_model=arguments.model_arguments is not None)}
     if diffs and (current_shape == BYTES) != (logged_shape == BYTES):
@@ -107,7 +108,7 @@ def _diff_objects(
 
 
 def _rule_out_type_change(diffs: set[Difference]) -> set[Difference]:
-    """Correct the result for values known to have equal types. By JSON alone, two dates count as TYPE_CHANGED."""
+    """JSON cannot tell another date from the same date in a new format. With equal types, it is another date."""
     return {Difference.VALUE_CHANGED} if diffs == {Difference.TYPE_CHANGED} else diffs
 
 

@@ -74,10 +74,10 @@ def _identify_by_model_call(
     # If an enclosing tool was undone and runs again, its calls must run again too. A salt then gives them new ids.
     call_id = site.apply_salt(model_call.identity()).call_id
     earlier_ids = []
-    if model_call.legacy_identities is not None and not site.salt:
-        earlier_ids = [identity.call_id for identity in model_call.legacy_identities()]
+    if model_call.earlier is not None and not site.salt:
+        earlier_ids = [identity.call_id for identity in model_call.earlier()]
     changed_id = None  # the fallback if `call_id` exists with other arguments; without one, that is an error
-    if not model_call.rejects_changed_arguments:
+    if not model_call.refuse_changes:
         changed_id = call_ids.for_business_key("changed", call_id, arguments.name_in_log, arguments.digest)
     return Identity(
         call_id,

@@ -13,6 +13,8 @@ skips a real call. So the retry is rejected if the code change could explain the
 2. Otherwise `diff_arguments` classifies each difference. Only VALUE_CHANGED proves a different call.
    `_HARMLESS_DIFFERENCES` are ignored, and every other kind is ambiguous.
 3. If no difference is proven, `_match_instance` compares a method's `self`.
+
+If a deduplication key is reused with other arguments, `find_differing_parameters` names them for the error message.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -120,13 +122,13 @@ def _iter_differing_names(arguments: CallArguments, logged: StoredArguments) -> 
         current_json, logged_json = current.json_values.get(name), logged.json_values.get(name)
         if name == arguments.tool.parameters.kwargs_name:
             yield from find_differing_keys(current_json or {}, logged_json or {})
-        elif not _are_equivalent(arguments, name, current_json, logged_json):
+        elif not _differ_only_by_validation(arguments, name, current_json, logged_json):
             yield name
     if same_signature and arguments.unlogged_names and secrets_differ(current, logged):
         yield " or ".join(arguments.unlogged_names)  # they share one digest
 
 
-def _are_equivalent(arguments: CallArguments, name: str, current: Any, logged: Any) -> bool:
+def _differ_only_by_validation(arguments: CallArguments, name: str, current: Any, logged: Any) -> bool:
     """Return whether two JSON values differ only because one was not validated, like "7" and 7."""
     if {type(current), type(logged)} == {int, str} and str(current) == str(logged):
         return True

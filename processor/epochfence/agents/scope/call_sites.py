@@ -2,6 +2,8 @@
 
 For each tool call in a model's response, the adapter builds a `ModelCall` and passes it to `Fence.around`. If the tool
 is `@fenced`, the call is logged under an id derived from its `CallIdentity`, so that a retry gets the stored result.
+
+Class and field names are fixed by the public API. Internal code imports `ModelCall` as `ModelToolCall`.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -12,7 +14,6 @@ from epochfence.agents.history.turns import Turn
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.clients import call_ids
-from epochfence.system.attribute_alias import Alias
 
 
 @dataclass(frozen=True)
@@ -47,27 +48,23 @@ class ModelCall:
     tool_call_id: str = ""
     arguments: Mapping[str, Any] | None = None
     tool: FencedTool | None = None
-    """The requested tool, if known. Invoking it again is deduplicated. Any other fenced function is a separate call."""
+    """The requested tool, if known. If the framework invokes it twice, as on a retry, both count as this call."""
     asks: tuple[type, ...] = ()
     """Types that a tool raises or returns to request user input, before it has any effect."""
-    interrupt_types = Alias[tuple[type, ...]]("asks")
     undo_if_cancelled: bool = False
     """Abort the call on cancellation, for requests that will not be retried."""
     refuse_changes: bool = False
     """Raise CallConflictError if the identity is reused with different arguments."""
-    rejects_changed_arguments = Alias[bool]("refuse_changes")
     rebuild: Callable[[Any], Any] | None = None
     """Converts a stored JSON result to the framework's type, if the function has no return annotation."""
-    rebuild_result = Alias[Callable[[Any], Any] | None]("rebuild")
     earlier: Callable[[], Iterable[CallIdentity]] | None = None
     """Returns the identities that older releases gave this call."""
-    legacy_identities = Alias[Callable[[], Iterable[CallIdentity]] | None]("earlier")
     conversation: Callable[[], str | None] | None = None
     """Returns the conversation's id, or None if there is none. Defaults to the identity's `scope`."""
     turn: Callable[[], Turn | None] | None = None
     """Identifies the user message that the model is answering."""
     was_unconverted: bool = False
-    """Whether an older release passed the raw `arguments` to the tool and its `key=` callback."""
+    """Whether an older release skipped converting `arguments` (say "7" to 7), so that its `key=` value may differ."""
     exclusive_run: ExclusiveRun | None = None
     """The current agent run, if only a conversation's newest run may start calls."""
 
@@ -91,7 +88,7 @@ def create_model_tool_call(
     turn: Callable[[], Turn | None] | None = None,
     exclusive_run: ExclusiveRun | None = None,
 ) -> ModelToolCall:
-    """Construct it with the descriptive aliases as keywords. The field names are public API and cannot change."""
+    """Build a `ModelCall` from keywords that explain themselves in an adapter's code."""
     return ModelToolCall(
         identity,
         name,

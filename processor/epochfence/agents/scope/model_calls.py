@@ -55,23 +55,23 @@ def unwrap_result(result: Any) -> Any:
 
 def find_undelivered_calls(model_call: RunningModelCall, result: Any, error: Exception | None) -> list[EnclosedCall]:
     """Return the calls to roll back because the model will not get their results. Also sets `has_failed`."""
-    # A fatal error ends the agent run, and an interrupt only pauses it for user input.
-    if model_call.fatal_error is not None or isinstance(error, model_call.call.interrupt_types):
+    # A fatal error ends the agent run, and an error listed in `asks` only pauses it for user input.
+    if model_call.fatal_error is not None or isinstance(error, model_call.call.asks):
         return []
     model_call.has_failed = error is not None or isinstance(result, ErrorAnswer)
+    # A framework that retries the tool makes several direct calls. Only the last one's result would reach the model.
     last_direct = [call for call in model_call.fenced_calls if call.is_direct][-1:]
     if not model_call.has_failed:
         return [call for call in last_direct if call.is_abandoned]  # the framework stopped waiting for it
     unfinished = [call for call in model_call.fenced_calls if not call.is_direct and not call.has_ended]
-    return [
-        call for call in (*last_direct, *unfinished) if call.error_for_model is None
-    ]  # the others have no result to lose
+    # A call that ended with an error has no result to lose.
+    return [call for call in (*last_direct, *unfinished) if call.error_for_model is None]
 
 
 def get_result_or_raise(
     model_call: RunningModelCall, result: Any, error: Exception | None, rollback_errors: list[NotDone | None]
 ) -> Any:
-    """Return the framework's result or raise its error, unless a fenced call's `NotDone` takes precedence."""
+    """In order of precedence: a fatal error, a rollback's error, the last call's error, the framework's outcome."""
     if model_call.fatal_error is not None:
         raise model_call.fatal_error
     if not_done := next(filter(None, rollback_errors), None):
@@ -81,9 +81,11 @@ def get_result_or_raise(
     model_call.fenced_calls = []  # breaks a reference cycle
     if last_call is not None and last_call.error_for_model is not None:
         # The model must learn of a possible effect, even if the framework swallowed the error.
-        must_report = last_call.is_direct and not last_call.error_for_model.is_without_effect
-        caused_failure = last_call.is_direct or _is_caused_by(error, last_call.error_for_model) or error is None
-        if must_report or (model_call.has_failed and caused_failure):
+        may_have_effect = last_call.is_direct and not last_call.error_for_model.is_without_effect
+        # A failure that the framework returned instead of raising has no exception chain, so blame the last call.
+        is_likely_cause = last_call.is_direct or _is_caused_by(error, last_call.error_for_model) or error is None
+        explains_failure = model_call.has_failed and is_likely_cause
+        if may_have_effect or explains_failure:
             raise last_call.error_for_model from last_call.error_for_model.__cause__
     if error is not None:
         raise error
