@@ -55,7 +55,7 @@ class CallLog:
     def __init__(self, connection: Connection, source: str, answer_timeout_ms: int) -> None:
         self.connection = connection
         self.source = source
-        """Names this process in the events that it sends."""
+        """Names this program in the events that it sends. All its replicas share the name."""
         self.answer_timeout_ms = answer_timeout_ms
         self.planner = Planner(connection, source, answer_timeout_ms=answer_timeout_ms)
         """The client that opens and cancels calls."""

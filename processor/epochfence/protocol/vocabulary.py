@@ -47,7 +47,7 @@ class Cause(StrEnum):
 
     DEADLINE = "DEADLINE"
     CANCELLED = "CANCELLED"
-    WATCHDOG = "WATCHDOG"  # the processor noticed the missed deadline itself
+    WATCHDOG = "WATCHDOG"  # sent in place of the caller, by the processor or by another client
     OPERATOR = "OPERATOR"
     UNRECOGNIZED = "UNRECOGNIZED"
 

@@ -46,7 +46,7 @@ def task_ledger(server: str, task_id_digest: str) -> Ledger[TaskEntry]:
 class DeliveryView:
     """Typed access to the metadata that stores a `Delivery`: a call whose outcome must reach a client.
 
-    Reading a missing key raises KeyError. A `OutcomeReported` entry has only `replica_id`.
+    Reading a missing key raises KeyError. An `OutcomeReported` entry has only `replica_id`.
     """
 
     metadata: Fields
