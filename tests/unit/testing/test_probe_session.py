@@ -1,12 +1,15 @@
-"""The time limit on the steps of a probe."""
+"""The time limit on the steps of a probe, and the lifetime of its calls."""
 
 import asyncio
+import weakref
 
 import pytest
 
 from epochfence.agents import fenced
 from epochfence.testing import run
+from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import NetworkFault, Traffic
+from epochfence.testing.probing.interception import invoke_and_intercept
 from epochfence.testing.probing.invoking import ToolInvoker
 from epochfence.testing.probing.session import ProbeSession, ProbeStoppedError
 
@@ -26,5 +29,26 @@ def test_hang_reports_the_time_waited(fault: NetworkFault | None, waited_s: int)
         with pytest.raises(ProbeStoppedError, match=f"within {waited_s} s"):
             await session.send(call, traffic=Traffic(fault))
         assert round(asyncio.get_running_loop().time()) == waited_s
+
+    run(scenario())
+
+
+def test_a_dropped_call_frees_its_result_at_once() -> None:
+    """A result may hold a backend connection, which must not wait for the garbage collector."""
+
+    class Booking(dict[str, int]):
+        pass
+
+    @fenced(undo=lambda undo: None)
+    async def book() -> dict[str, int]:
+        return Booking(seat=12)
+
+    async def scenario() -> None:
+        invoker = ToolInvoker(book, None)
+        call = ProbedCall(await invoke_and_intercept(invoker, {}, None), {})
+        await call.attempt((), {})
+        result = weakref.ref(call.return_value)
+        del call
+        assert result() is None
 
     run(scenario())

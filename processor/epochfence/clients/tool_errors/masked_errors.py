@@ -3,9 +3,9 @@
     try:
         client.post("/bookings")    # raises ReadTimeout: the seat may be booked
     except Exception:
-        raise SoldOut               # declared by the tool to mean "no effect"
+        raise ValueError("sold")    # declared by the tool to mean "no effect"
 
-`classify` finds no evidence in `SoldOut`, which has no status and no `__cause__`. Before the declaration is believed,
+`classify` finds no evidence in this error, which has no status and no `__cause__`. Before the declaration is believed,
 the exceptions that were being handled must be checked too.
 """
 

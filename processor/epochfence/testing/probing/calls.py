@@ -57,7 +57,6 @@ class ProbedCall:
         self._runtime_tool = to_runtime_tool(_with_detached_callbacks(self.tool), agent_prefix="")
         """The tool with an undo and a lookup that take serialized values."""
         self._loop = asyncio.get_running_loop()
-        self._nested_call_fence = _NestedCallFence(self, self._loop)
         self._epoch = 1  # as in production, each undo gets a higher fencing token
         self.traffic: Traffic | None = None
         """Set by the caller before an attempt, to record its network exchanges. None for nested calls."""
@@ -139,7 +138,7 @@ class ProbedCall:
         self._reusable_nested_calls = [nested for nested in self._nested_calls if nested.has_succeeded]
         self.error = None
         try:
-            with self._nested_call_fence.intercept_calls(self._this_call), attribute_sends_to(self.traffic):
+            with _NestedCallFence(self, self._loop).intercept_calls(self._this_call), attribute_sends_to(self.traffic):
                 yield
                 is_lazy = inspect.isgenerator(self.return_value) or isinstance(self.return_value, map)
                 # A generator has done no work yet, so run it while its calls are still intercepted. With a return
