@@ -3,7 +3,7 @@
 An agent books a seat and crashes before its messages are saved. Unless the call is added back to the history, the model
 may book again. Likewise, it must learn that a booking which it sees has been undone. So a framework adapter:
 
-1. Calls `fetch_additions` before each model request. That reads the log from the history's *bookmark*, the position
+1. Calls `restored` before each model request. That reads the log from the history's *bookmark*, the position
    up to which it is known to be current. It returns the missed calls, and a *notice*: a text for the model.
 2. Adds those to the history, with the new bookmark.
 3. Calls `end_turn` after the model's final reply to a user message, which ends that *turn*.
@@ -182,14 +182,14 @@ def warn_hook_failed(call: MissedCall, error: Exception) -> None:
     log.warning(message, tool=call.tool, call_id=call.call_id, error=type(error).__name__)
 
 
-def validate_mode(restore: Restore) -> Restore:
+def checked(restore: Restore) -> Restore:
     """Validate and return an adapter's `restore` option. Raises UsageError."""
     if restore not in get_args(Restore):
         raise UsageError(f'restore must be "calls", "notes" or "nothing", not {restore!r:.40}')
     return restore
 
 
-async def fetch_additions(fence: Fence, history: History, restore: Restore = "calls") -> HistoryAdditions:
+async def restored(fence: Fence, history: History, restore: Restore = "calls") -> HistoryAdditions:
     """Fetch what the history needs before the next model request.
 
     Raises FenceAwayError if the log is unavailable, and SupersededError if a newer agent run has taken over.
@@ -199,11 +199,17 @@ async def fetch_additions(fence: Fence, history: History, restore: Restore = "ca
     return HistoryAdditions(history.bookmark)
 
 
-def fetch_additions_blocking(fence: Fence, history: History, restore: Restore = "calls") -> HistoryAdditions:
-    """Blocking version of `fetch_additions`."""
+def restored_blocking(fence: Fence, history: History, restore: Restore = "calls") -> HistoryAdditions:
+    """Blocking version of `restored`."""
     if query := _prepare_missed_query(fence, history, restore):
         return _build_additions(fence._bridge.run_blocking(query, _OPERATION_NAME), history, restore)
     return HistoryAdditions(history.bookmark)
+
+
+# The descriptive names that the adapters use.
+validate_mode = checked
+fetch_additions = restored
+fetch_additions_blocking = restored_blocking
 
 
 def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> Callable[[], Any] | None:
@@ -357,9 +363,3 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Hist
 
 def _has_success(history: History, call: MissedCall) -> bool:
     return call.call_id in history.successes or (history.has_answer is not None and history.has_answer(call))
-
-
-# Released names.
-checked = validate_mode
-restored = fetch_additions
-restored_blocking = fetch_additions_blocking

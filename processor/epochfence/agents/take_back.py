@@ -66,7 +66,7 @@ def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], A
 
 
 def _format_call_list(calls: Sequence[ListedCall], requested_number: int) -> str:
-    # List only calls still in effect (`stands`), but count all of them so that an undo does not shift the numbers.
+    # List only calls still in effect, but count all of them so that an undo does not shift the numbers.
     lines = [
         f"{number}: {call.tool} {json.dumps(call.arguments, ensure_ascii=False):.{_MAX_ARGUMENT_CHARS}}"
         for number, call in enumerate(calls, 1)

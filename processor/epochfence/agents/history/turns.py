@@ -148,7 +148,7 @@ class Turn:
     to_fields = to_call_metadata
 
 
-def identify_turn(
+def turn_of(
     messages: Iterable[tuple[MessageKind, str]],
     *,
     turn: TurnId | None = None,
@@ -166,7 +166,7 @@ def identify_turn(
 def find_current_turn(
     messages: Sequence[Message[Item]], content: ContentReader[Item], ids: TurnIds | None = None
 ) -> Turn | None:
-    """Like `identify_turn`, for wrapped messages."""
+    """Like `turn_of`, for wrapped messages."""
     later_kinds = set[MessageKind]()
     for message in reversed(messages):
         if message.kind is MessageKind.USER:
@@ -176,7 +176,3 @@ def find_current_turn(
         later_kinds.add(message.kind)
     # There may be no user message if the provider stores the history. Only declared ids work without its text.
     return Turn(ids) if ids is not None and ids.is_declared else None
-
-
-# Released names.
-turn_of = identify_turn

@@ -70,7 +70,7 @@ class OpenBlock:
         if self.extent.generator is not None:
             _GENERATOR_BLOCKS.remove(self)
         self.extent.end(is_same_context=is_same_context)
-        self.site = None  # breaks the reference cycle
+        self.site = None
 
 
 _GENERATOR_BLOCKS: list[OpenBlock] = []
