@@ -10,7 +10,8 @@ import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, ClassVar
+from enum import Enum, auto
+from typing import Any, ClassVar, Self
 
 
 class PortableError(Exception):
@@ -31,10 +32,27 @@ def _put_together(cls: type[Exception], args: tuple[object, ...], attributes: di
     return error
 
 
+class Missing(Enum):
+    """What an operation could not find. The CLI uses it to name the settings that chose where to look."""
+
+    LOG_FILE = auto()
+    LOG_CONTENT = auto()  # the file exists, but is empty
+    KAFKA_LOG = auto()  # the settings name a file instead
+    TOPIC = auto()
+    CLUSTER_RESPONSE = auto()
+    CALL = auto()
+
+
 class EpochfenceError(PortableError):
     """Base class for errors with a one-line, user-facing message."""
 
     exit_code: ClassVar[int] = 1
+    missing: Missing | None = None
+
+    def with_missing(self, missing: Missing | None) -> Self:
+        """Record what was not found, and return this error."""
+        self.missing = missing
+        return self
 
 
 class UsageError(EpochfenceError):

@@ -3,13 +3,15 @@
 import re
 from typing import Any
 
-from epochfence.errors import UsageError
+from epochfence.errors import Missing, UsageError
 
-_SETTINGS_BY_ERROR = {
-    r"there is no log at|holds no log yet|but this needs a Kafka cluster": ("log",),
-    r"there is no topic|topics are missing": ("topic_prefix", "bootstrap_servers"),
-    r"the cluster does not answer": ("bootstrap_servers",),
-    r"^(no call matches|there is no (call|decision about call))": ("log", "bootstrap_servers"),
+_SETTINGS_BY_MISSING = {
+    Missing.LOG_FILE: ("log",),
+    Missing.LOG_CONTENT: ("log",),
+    Missing.KAFKA_LOG: ("log",),
+    Missing.TOPIC: ("topic_prefix", "bootstrap_servers"),
+    Missing.CLUSTER_RESPONSE: ("bootstrap_servers",),
+    Missing.CALL: ("log", "bootstrap_servers"),
 }
 _OPTION_BY_SETTING = {"log": "--log", "bootstrap_servers": "--bootstrap-servers", "topic_prefix": "--prefix"}
 _ADDRESS_HINTS = {
@@ -22,10 +24,9 @@ _ADDRESS_HINTS = {
 }
 
 
-def explain_location(message: str, arguments: dict[str, Any]) -> str:
+def explain_location(missing: Missing | None, arguments: dict[str, Any]) -> str:
     """Return sentences to append to an error message, or "". `arguments` are those of the subcommand."""
-    names = next((names for pattern, names in _SETTINGS_BY_ERROR.items() if re.search(pattern, message)), ())
-    if not names or "bootstrap_servers" not in arguments or arguments.get("from_dir"):
+    if missing is None or "bootstrap_servers" not in arguments or arguments.get("from_dir"):
         return ""
     from epochfence.settings import describe_origin, load_settings  # slow to import
     from epochfence.text.setting_hints import explain_unexpanded, explain_unread_files
@@ -36,7 +37,7 @@ def explain_location(message: str, arguments: dict[str, Any]) -> str:
     except UsageError:
         return ""
     text = ""
-    for name in names:
+    for name in _SETTINGS_BY_MISSING[missing]:
         if (value := getattr(settings, name)) is None:
             continue
         origin = describe_origin(name) if options[name] is None else f"from {_OPTION_BY_SETTING[name]}"
@@ -44,14 +45,14 @@ def explain_location(message: str, arguments: dict[str, Any]) -> str:
         text += f". The {name} setting is {redacted!r} ({origin})"
         if unexpanded := explain_unexpanded(name, value):
             text += unexpanded
-        elif hint := _diagnose(value, message):
+        elif hint := _diagnose(value, missing):
             text += f". {hint}"
     return f"{text}. {unread}" if (unread := explain_unread_files()) else text
 
 
-def _diagnose(value: str, message: str) -> str:
-    if "the cluster does not answer" in message:
+def _diagnose(value: str, missing: Missing) -> str:
+    if missing is Missing.CLUSTER_RESPONSE:
         return next((hint for pattern, hint in _ADDRESS_HINTS.items() if re.search(pattern, value.lower())), "")
-    if "there is no log at" in message and not value.startswith(("file:/", "file:~")):
+    if missing is Missing.LOG_FILE and not value.startswith(("file:/", "file:~")):
         return "A relative path starts at the working directory"
     return ""

@@ -135,7 +135,7 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
             except SettingsError as error:
                 raise _blame_options(error, {**kwargs, "log": log}) from None
             except EpochfenceError as error:
-                if hint := explain_location(str(error), {**kwargs, "log": log}):
+                if hint := explain_location(error.missing, {**kwargs, "log": log}):
                     error.args = (f"{error}{hint}",)
                 raise
 

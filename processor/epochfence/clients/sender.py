@@ -303,4 +303,6 @@ class JsonLinesSender:
 
 def _build_line_error(number: int, error: EpochfenceError, progress: str) -> EpochfenceError:
     # The reason may repeat a name from the line, which may contain control characters.
-    return type(error)(f"line {number} (counted from 0): {printable(str(error))}. {progress}")
+    return type(error)(f"line {number} (counted from 0): {printable(str(error))}. {progress}").with_missing(
+        error.missing
+    )

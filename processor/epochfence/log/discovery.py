@@ -2,7 +2,7 @@
 
 from functools import cache
 
-from epochfence.errors import ClusterError, UsageError
+from epochfence.errors import ClusterError, Missing, UsageError
 from epochfence.log.file.paths import default_log_path, is_file_address, resolve_log_path, to_file_address
 from epochfence.log.local_broker import BrokerDirectory, RunningBroker
 from epochfence.logger import Logger
@@ -28,7 +28,7 @@ def find_cluster(settings: Settings) -> str:
         raise UsageError(
             f"the log is {settings.log}, but this needs a Kafka cluster. Remove --log, EPOCHFENCE_LOG or the log "
             f"setting, and {SET_CLUSTER_HINT}"
-        )
+        ).with_missing(Missing.KAFKA_LOG)
     if settings.bootstrap_servers:
         return settings.bootstrap_servers
     broker = BrokerDirectory().status()

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 from epochfence.cli._line_printer import fix_plurals
 from epochfence.cli._location_hints import explain_location
 from epochfence.cli.main import app
-from epochfence.errors import UsageError
+from epochfence.errors import Missing, UsageError
 from epochfence.log.discovery import _warn_about_default_log
 from epochfence.log.kafka.admin_requests import no_response_error
 from epochfence.log.kafka.config_hints import add_config_hint
@@ -57,7 +57,7 @@ def test_a_mistake_gets_its_fix(line: str, hint: str) -> None:
     [("http://me:secret@a:1", "without a scheme"), ("a:1,b", "no port"), ("a:1;b:1", "commas"), ("file:a", "--log")],
 )
 def test_a_malformed_address_is_pointed_out(address: str, hint: str) -> None:
-    text = explain_location(str(no_response_error("connect", "timeout")), {"bootstrap_servers": address})
+    text = explain_location(no_response_error("connect", "timeout").missing, {"bootstrap_servers": address})
     assert hint in text
     assert "secret" not in text
 
@@ -65,8 +65,21 @@ def test_a_malformed_address_is_pointed_out(address: str, hint: str) -> None:
 def test_a_variable_that_overrides_the_file_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     Path("epochfence.toml").write_text('topic_prefix = "new."')
     monkeypatch.setenv("EPOCHFENCE_TOPIC_PREFIX", "old.")
-    text = explain_location("there is no topic a", {"bootstrap_servers": None})
+    text = explain_location(Missing.TOPIC, {"bootstrap_servers": None})
     assert "EPOCHFENCE_TOPIC_PREFIX, which overrides epochfence.toml" in text
+
+
+@pytest.mark.parametrize("missing", Missing)
+def test_whatever_is_missing_names_a_setting(missing: Missing) -> None:
+    places = ({"bootstrap_servers": "a:1"}, {"bootstrap_servers": None, "log": "file:a"})
+    assert any("(from --" in explain_location(missing, arguments) for arguments in places)
+
+
+def test_the_text_of_an_error_does_not_choose_a_hint() -> None:
+    result = CliRunner().invoke(app, ["audit", "find", "--log", "file:a", "--since", "there is no topic"])
+    text = f"{result.output}{result.exception}"
+    assert "there is no topic" in text
+    assert "setting is" not in text
 
 
 def test_misplaced_settings() -> None:

@@ -17,7 +17,7 @@ from epochfence.cli._print_timeline import render_timeline
 from epochfence.cli._streams import notify, print_json
 from epochfence.cli._unknown_call import suggest_search
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
-from epochfence.errors import EpochfenceError, UsageError
+from epochfence.errors import EpochfenceError, Missing, UsageError
 from epochfence.stories.commands import shell_quote
 from epochfence.wire.routing import key_of
 
@@ -66,7 +66,7 @@ def timeline(
         )
         raise EpochfenceError(
             f"there is no decision about call {call_id!r}{scope_text}. {suggest_search(call_id, options)}"
-        )
+        ).with_missing(Missing.CALL)
     history = history.for_display(format_current_options(bootstrap_servers, prefix), bodies=not no_bodies)
     printer = LinePrinter()
     if html_file is not None:

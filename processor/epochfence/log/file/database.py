@@ -28,7 +28,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
+from epochfence.errors import ClusterError, EpochfenceError, LogError, Missing, UsageError
 from epochfence.log.file.legacy_format import migrate_format_1
 from epochfence.log.file.packs import BackReference
 from epochfence.log.file.packs import Row as Row
@@ -102,7 +102,7 @@ class LogFile:
                 raise UsageError(
                     f"there is no log at {path}: check the path. A client or `epochfence run` creates the log on "
                     "first use"
-                )
+                ).with_missing(Missing.LOG_FILE)
             self._db = _connect(path, writable)
             self._records = RecordStore(self._db)
             self._side_files: SideFiles | None = None
@@ -212,7 +212,9 @@ class LogFile:
 
     def _load_topic_metadata(self) -> None:
         if self._query_value("PRAGMA application_id") == 0:
-            raise UsageError(f"{self.path} holds no log yet: a client or `epochfence run` creates it")
+            raise UsageError(f"{self.path} holds no log yet: a client or `epochfence run` creates it").with_missing(
+                Missing.LOG_CONTENT
+            )
         self.prefix: str = self._query_value("SELECT value FROM about WHERE name = 'topic prefix'")
         ids = dict(self._db.execute("SELECT name, id FROM topics"))
         self.topic_metadata = TopicFacts(

@@ -13,7 +13,7 @@ from typing import TypeVar
 from confluent_kafka import OFFSET_INVALID, IsolationLevel, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, ListOffsetsResultInfo, OffsetSpec
 
-from epochfence.errors import AccessError, ClusterError, UsageError
+from epochfence.errors import AccessError, ClusterError, Missing, UsageError
 from epochfence.log.kafka.errors import LEADER_CHANGE_CODES, NO_RESPONSE_CODES, UNAUTHORIZED_CODES
 
 T = TypeVar("T")
@@ -186,4 +186,4 @@ def no_response_error(action: str, reason: str) -> ClusterError:
     return ClusterError(
         f"could not {action}: the cluster does not answer ({reason}). Check that Kafka is running, its address "
         "(bootstrap_servers) and the [kafka] settings. For a local broker, run `epochfence broker start`"
-    )
+    ).with_missing(Missing.CLUSTER_RESPONSE)

@@ -118,7 +118,8 @@ class TopicSchemaLookup:
             return request()
         except (ClusterError, LogError, Stopped) as error:  # a LogError: the topic was truncated while it was read
             self._backoff_until_s = time.monotonic() + _FAILURE_BACKOFF_S
-            raise ClusterError(f"the source of a writer's schema does not answer: {error}") from None
+            message = f"the source of a writer's schema does not answer: {error}"
+            raise ClusterError(message).with_missing(None if isinstance(error, Stopped) else error.missing) from None
 
 
 def read_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: str) -> dict[str, str]:

@@ -14,7 +14,7 @@ from typing import Any
 from confluent_kafka import KafkaError, TopicCollection
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType, TopicDescription
 
-from epochfence.errors import EpochfenceError, LogError, UsageError
+from epochfence.errors import EpochfenceError, LogError, Missing, UsageError
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, format_describe_acl, wait_for_response
 from epochfence.log.kafka.first_connection import open_admin
@@ -52,7 +52,7 @@ def describe_topics(
             raise UsageError(
                 f"topics are missing: {', '.join(missing)}. {suggest_prefix_dot(missing[0])}"
                 "`epochfence topics apply` creates them. If the log exists, check the setting topic_prefix (--prefix)"
-            )
+            ).with_missing(Missing.TOPIC)
         if should_stop():
             raise Stopped
         time.sleep(_RETRY_DELAY_S)

@@ -165,6 +165,8 @@ class DecisionTopics:
             descriptions = fetch_topic_descriptions(self._admin, [self.source, self.target])
         except UsageError as error:
             # Make the publisher retry: it will recreate the target topic or report the missing log.
-            raise ClusterError(f"{self.source} or {self.target} cannot be described: {error}") from None
+            raise ClusterError(f"{self.source} or {self.target} cannot be described: {error}").with_missing(
+                error.missing
+            ) from None
         if [str(topic.topic_id) for topic in descriptions] != state.described_ids:
             raise ClusterError(f"{self.source} or {self.target} was deleted and recreated")
