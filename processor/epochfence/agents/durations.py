@@ -5,13 +5,10 @@ logged, because `warnings.warn` would stop a program that runs with `-W error`.
 """
 
 from datetime import timedelta
-from functools import lru_cache
 
+from epochfence.clients.misuse import warn_of_unit
 from epochfence.errors import UsageError
-from epochfence.logger import Logger
 from epochfence.text.time_units import suspect_milliseconds, suspect_seconds
-
-log = Logger()
 
 
 def to_seconds(option: str, value: object) -> float:
@@ -29,13 +26,8 @@ def to_milliseconds(value_ms: int | timedelta) -> int:
 
 
 def warn_if_wrong_unit(owner: str, **values_by_option: object) -> None:
-    """Warn once per suspect value. `owner` is the tool or function that the options were given to."""
+    """Warn once per owner and option. `owner` is the tool or function that the options were given to."""
     for option, value in values_by_option.items():
         find_problem = suspect_seconds if option.endswith("_ms") else suspect_milliseconds
         if isinstance(value, int | float) and (problem := find_problem(option, value)):
-            _warn_once(f"{owner}: {problem}. If the value is intended, pass it as a timedelta")
-
-
-@lru_cache
-def _warn_once(advice: str) -> None:
-    log.warning("a duration may be in the wrong unit", what_to_do=advice)
+            warn_of_unit(f"{owner}: {option}", f"{owner}: {problem}. If the value is intended, pass it as a timedelta")

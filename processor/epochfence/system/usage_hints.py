@@ -11,6 +11,7 @@ from types import NoneType, SimpleNamespace, UnionType
 from typing import Any, NoReturn, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 from epochfence.system.annotations import get_signature
+from epochfence.text.formatting import ellipsize
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -20,8 +21,9 @@ def suggest_name(name: str, valid_names: Iterable[str]) -> str:
     from difflib import get_close_matches  # only needed after a mistake
 
     names = list(valid_names)
+    listed = ", ".join(names) or "(none)"
     matches = get_close_matches(name, names, n=1)
-    return f"Did you mean {matches[0]!r}?" if matches else f"Valid names: {', '.join(names) or '(none)':.300}"
+    return f"Did you mean {matches[0]!r}?" if matches else f"Valid names: {ellipsize(listed, 300)}"
 
 
 def explain_arguments(usage: str, *, suggest_keywords: bool = True) -> Callable[[Function], Function]:

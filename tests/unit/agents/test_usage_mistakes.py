@@ -10,9 +10,10 @@ from types import SimpleNamespace
 import pytest
 from structlog.testing import capture_logs
 
-from epochfence.agents import Fence, NotDone, carry, durations, fenced, this_call
+from epochfence.agents import Fence, NotDone, carry, fenced, this_call
 from epochfence.agents.adapter import without_notes
 from epochfence.agents.loop import ToolLoop
+from epochfence.clients import misuse
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster, MemoryFence, probe, probe_blocking, run, unfenced
@@ -102,7 +103,7 @@ def test_hints_do_not_change_which_protocols_an_injector_detects():
 @pytest.mark.parametrize("option", ["timeout", "settle", "max_timeout"])
 @pytest.mark.parametrize(("value", "warning_count"), [(30_000, 1), (timedelta(seconds=30_000), 0)])
 def test_a_suspect_time_warns_once_and_is_used_as_written(option, value, warning_count):
-    durations._warn_once.cache_clear()
+    misuse._warned_durations.clear()
     with capture_logs() as logs:
         for _ in range(2):
             tool = fenced(undo=None, **{option: value})(reserve)
@@ -119,7 +120,7 @@ def test_each_time_option_of_a_fence_is_checked(long, short, warning_count):
         async with MemoryFence.open([book], **options) as fence, fence.transaction("trip", timeout=long):
             pass
 
-    durations._warn_once.cache_clear()
+    misuse._warned_durations.clear()
     with capture_logs() as logs:
         run(main())
     assert sum("unit" in line["event"] for line in logs) == warning_count

@@ -45,7 +45,7 @@ def test_a_placeholder_gets_its_path(value: str) -> None:
         ('before = { tool = "get" }', "`before_arguments`"),
         ('resource = "key"', "$.arguments.key"),
         ('key = "$.arguments.kye"', "Did you mean 'key'"),
-        ('undo_covers = ["$.arguments.key"]', "Available: key"),
+        ('undo_covers = ["$.arguments.key"]', "Valid names: key"),
         ('undo_only_if = { force = "false" }', "without quotes"),
         ('undo_arguments = { id = "{{response.id}}" }', "$.result.json.id"),
         ('rollback = "drop"', "write `undo`"),

@@ -6,8 +6,7 @@ result of the tool that reads the old state). A typical mistake is `$.result.id`
 """
 
 import re
-from collections.abc import Collection, Iterator, Mapping
-from difflib import get_close_matches
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from epochfence.mcp_proxy import json_paths
@@ -16,6 +15,7 @@ from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.json_paths import EACH, MAKE, is_optional, is_path, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.patterns import is_slow
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
+from epochfence.system.usage_hints import suggest_name
 
 _MALFORMED_PATH = re.compile(
     r"(?<![\w/-])(arguments|args|result|before|meta|item)[.\[]['\"\w*]|^\$(result|before|item)$"
@@ -47,13 +47,6 @@ def find_placeholders(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
             yield f'{value!r} is sent as literal text. Write "$.arguments.{name}", as the whole value'
         elif _PLACEHOLDER.fullmatch(value):
             yield f"{value!r} is sent as literal text. Write the value itself, or a path {_PATH_EXAMPLES}"
-
-
-def suggest_name(name: str, valid_names: Collection[str]) -> str:
-    """Return a sentence with the closest valid name, or else with the first ten."""
-    if matches := get_close_matches(name, valid_names, n=1):
-        return f"Did you mean {matches[0]!r}?"
-    return f"Available: {', '.join(list(valid_names)[:10]) or 'none'}{', ...' if len(valid_names) > 10 else ''}"
 
 
 def find_static_mistakes(table: ToolConfig) -> Iterator[str]:

@@ -24,7 +24,6 @@ from epochfence.clients import connect
 from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring.check import fetch_tools, open_session
-from epochfence.mcp_proxy.authoring.config_mistakes import suggest_name
 from epochfence.mcp_proxy.authoring.drafts import format_header
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.proofs import save_proof
@@ -43,6 +42,7 @@ from epochfence.mcp_proxy.transport.session import Session, SessionFence
 from epochfence.settings import load_settings
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.usage_hints import suggest_name
 
 DEADLINE_S = 1.0
 _UNDO_TIMEOUT_S = 120.0

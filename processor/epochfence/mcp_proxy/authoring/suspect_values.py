@@ -6,10 +6,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from epochfence.mcp_proxy import json_paths
-from epochfence.mcp_proxy.authoring.config_mistakes import PATTERN_KEYS, find_placeholders, suggest_name
+from epochfence.mcp_proxy.authoring.config_mistakes import PATTERN_KEYS, find_placeholders
 from epochfence.mcp_proxy.config import Config, ServerConfig, ToolConfig
 from epochfence.mcp_proxy.json_paths import is_path
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
+from epochfence.system.usage_hints import suggest_name
 from epochfence.text.time_units import suspect_milliseconds
 
 _MALFORMED_VARIABLE = re.compile(
