@@ -167,12 +167,15 @@ _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _MAX_REPR_CHARS = 60
 
 
-def require_type(*types: type, **values_by_name: object) -> None:
-    """Raise UsageError unless each value has one of the types. Example: `require_type(str, call_id=call_id)`."""
+def require_type(*types: type, example: str = "", **values_by_name: object) -> None:
+    """Raise UsageError unless each value has one of the types. Example: `require_type(str, call_id=call_id)`.
+
+    Pass a correct value as `example` unless the type is self-evident.
+    """
     for name, value in values_by_name.items():
         if not isinstance(value, types):
             expected = " or ".join(f"{'an' if cls.__name__[0] in 'aeiou' else 'a'} {cls.__name__}" for cls in types)
-            _raise_wrong_type(name, value, expected)
+            _raise_wrong_type(name, value, f"{expected}, such as {example}" if example else expected)
 
 
 def require_text(**values_by_name: object) -> None:

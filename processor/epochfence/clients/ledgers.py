@@ -111,7 +111,7 @@ class Ledgers:
         A retry with the same `event_id` is deduplicated as long as its entry is the newest. After that, only `expect`
         prevents a duplicate.
         """
-        require_type(bytes, body=body)
+        require_type(bytes, body=body, example="json.dumps(entry).encode()")
         if expect is not None and (type(expect) is not int or not 0 <= expect < 10**18):
             raise UsageError(f"expect is {expect!r}: it must be a whole number from 0")
         try:

@@ -426,9 +426,9 @@ class Planner:
             call_id = mint()
         require_type(str, call_id=call_id)
         require_text(tool=tool, runner=runner, idempotency_key=idempotency_key)
-        require_type(Terms, terms=terms)
+        require_type(Terms, terms=terms, example='Terms(policy="COMPENSATE")')
         if labels:
-            require_type(Mapping, labels=labels)
+            require_type(Mapping, labels=labels, example='{"order": "42"}')
             for name, value in labels.items():
                 require_text(**{"a label's name": name, "a label's value": value})
         _validate_call_options(tool, timeout_ms, runner, idempotency_key, terms)
