@@ -516,7 +516,7 @@ BAD = [
     (lambda d: (d / "results" / "0.avro").unlink(), 4, "a file of the export is missing"),
     (lambda d: _flip(d / "results" / "0.avro"), 4, "was changed after it was exported"),
     (lambda d: _flip(d / "decisions" / "0.avro"), 4, "was changed after it was exported"),
-    (lambda d: (d / "timeouts" / "0.avro").write_bytes(b"x"), 4, "has 1 bytes, but the manifest says"),
+    (lambda d: (d / "timeouts" / "0.avro").write_bytes(b"x"), 4, "has 1 byte, but the manifest says"),
     (lambda d: rewrite(d, "decisions", lambda records: records.reverse()), 4, "is out of order"),
     (lambda d: rewrite(d, "decisions", lambda records: records.pop()), 4, "HEAD m.decisions[0]: it does not end as"),
     (lambda d: rewrite(d, "results", lambda records: records.pop()), 4, "MISSING_INPUT"),

@@ -88,7 +88,7 @@ def test_only_escalated_calls_are_listed_and_closed(open_shop):
             assert {json.loads(line)["call_id"] for line in listed.splitlines()} == shop.find("needs-a-person")
             assert "left out, because the undo is still under way: 2" in remarks
 
-            assert "1 of 1 calls are undone" in shop.run("resolve", "--tool", "charge", "--done", "--apply")[1]
+            assert "1 of 1 call undone" in shop.run("resolve", "--tool", "charge", "--done", "--apply")[1]
             assert shop.find("being-undone") == {"late", "last try"}
 
     run(scenario)
@@ -220,7 +220,7 @@ def test_ctrl_c_says_what_is_known_and_how_to_go_on(open_shop, tmp_path):
                 *_, summary, command = resolving.communicate(timeout=60)[1].decode().splitlines()
 
             assert resolving.returncode == 130
-            assert "interrupted: at least 0 of 1 calls are undone" in summary
+            assert "interrupted: at least 0 of 1 call undone" in summary
             assert b"closed or changed since: 1" in run_verb(*shlex.split(command)[2:]).stdout
 
     run(scenario)

@@ -185,7 +185,7 @@ def test_resolve_fails_if_the_compensation_fails_again(escalated: Path) -> None:
     with start_verb("resolve", "--tool", "reserve", "--apply", "--log", address(escalated)) as resolving:
         until(lambda: "COMPENSATING" in verb(escalated, "table", "7"), "the new compensation")
         fail_to_compensate(escalated, 3)
-        assert b"0 of 1 calls are undone" in resolving.communicate(timeout=60)[1]
+        assert b"0 of 1 call undone" in resolving.communicate(timeout=60)[1]
     assert resolving.returncode == 1
 
 

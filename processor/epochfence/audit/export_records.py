@@ -16,6 +16,7 @@ from epochfence.audit.export_files import ContainerReader, RecordDecoder
 from epochfence.audit.export_manifest import ExportedFile
 from epochfence.errors import LogError
 from epochfence.log.interface import Bounds, LogRecord
+from epochfence.text.formatting import pluralize
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.fingerprint import fingerprint_key, matches_schema_key
 
@@ -63,7 +64,9 @@ class ExportFileReader:
             raise LogError(f"{self._path}: a file of the export is missing: this is not a regular file")
         size = file_stat.st_size
         if size != manifest_entry.size_bytes:
-            raise LogError(f"{self._path} has {size} bytes, but the manifest says {manifest_entry.size_bytes}")
+            raise LogError(
+                f"{self._path} has {pluralize(size, 'byte')}, but the manifest says {manifest_entry.size_bytes}"
+            )
 
     def read(self, start: int, end: int) -> Iterator[LogRecord]:
         """Yield the records with offsets in [start, end). Raises LogError if the file contradicts the manifest."""
@@ -97,7 +100,9 @@ class ExportFileReader:
         except DecodeError as error:
             raise LogError(f"{self._path}: {error}") from None
         if is_from_start and count != self._manifest_entry.records:
-            raise LogError(f"{self._path} has {count} records, but the manifest says {self._manifest_entry.records}")
+            raise LogError(
+                f"{self._path} has {pluralize(count, 'record')}, but the manifest says {self._manifest_entry.records}"
+            )
 
     def _validate_offset(self, offset: int, previous_offset: int) -> None:
         if offset <= previous_offset or not self.bounds.earliest <= offset < self.bounds.high_watermark:

@@ -11,6 +11,7 @@ from epochfence.audit.archive import LogSource
 from epochfence.audit.export_manifest import ExportedFile, Manifest
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.missing_data import describe_missing_data
+from epochfence.text.formatting import pluralize
 from epochfence.wire.schemas import INPUT_TOPICS
 
 _MAX_EXAMPLES = 3
@@ -51,7 +52,8 @@ def iter_import_warnings(directory: Path, manifest: Manifest, unknown_schemas: C
         yield f"This export can be imported only into a file: {blocker}."
         return
     if gaps := count_skipped_offsets(manifest):
-        yield f"An import into Kafka is slower, because it must reproduce {gaps:,} offsets of senders' transactions."
+        offsets = pluralize(gaps, "offset")
+        yield f"An import into Kafka is slower, because it must reproduce {offsets} of senders' transactions."
     if manifest.registry_schemas:
         yield "On Kafka, the schema registry must have the same ids. manifest.json lists them with their schemas."
 

@@ -37,6 +37,7 @@ from epochfence.log.local_broker import (
 )
 from epochfence.system.files import replace_file
 from epochfence.system.locks import try_lock
+from epochfence.text.formatting import pluralize
 
 START_TIMEOUT_S = 300.0
 """Startup normally takes seconds, but minutes on a busy machine. A broker crash is detected immediately."""
@@ -188,7 +189,7 @@ class LocalBroker:
         consumer_config = {"bootstrap.servers": bootstrap_servers, **options, "logger": LIBRDKAFKA_LOGGER}
         try:
             if count := write_lost_markers(self.admin(), consumer_config, kafka_python_config):
-                progress(f"ended {count} transactions that the last stop has left open")
+                progress(f"ended {pluralize(count, 'transaction')} that the last stop has left open")
         except (KafkaException, ClusterError) as error:
             progress(f"transactions that the last stop may have left open were not ended: {error}")
 

@@ -134,7 +134,8 @@ async def _apply_resolution(
         return await resolver.resolve_all(records, tools_without_undo, _create_progress_printer(len(records)))
     except asyncio.CancelledError:
         notify(
-            f"interrupted: at least {state_counts[target_state]:,} of {len(records):,} calls are {target_state}. "
+            f"interrupted: at least {state_counts[target_state]:,} of "
+            f"{pluralize(len(records), 'call')} {target_state}. "
             "Requests that were already sent still take effect, also for calls that are not shown. "
             "This dry run lists the calls that are left:"
         )
@@ -182,7 +183,7 @@ def _create_progress_printer(total: int) -> Callable[[int], None]:
         nonlocal last_report_s
         if time.monotonic() - last_report_s >= _PROGRESS_INTERVAL_S:
             last_report_s = time.monotonic()
-            notify(f"{handled:,} of {total:,} calls are handled")
+            notify(f"{handled:,} of {pluralize(total, 'call')} handled")
 
     return print_progress
 
@@ -212,7 +213,7 @@ def _is_resolvable(call: EscalatedCall) -> bool:
 def _report_totals(
     resolved: BulkResolveResult, target_state: State, tools_without_undo: set[str], calls_without_undo: int
 ) -> None:
-    notify(f"{resolved.closed:,} of {resolved.selected:,} calls are {target_state}")
+    notify(f"{resolved.closed:,} of {pluralize(resolved.selected, 'call')} {target_state}")
     if resolved.unresolvable:
         notify(format_manual_undo_advice(resolved.unresolvable))
     if resolved.pending and tools_without_undo:

@@ -15,6 +15,7 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason
 from epochfence.simulation.jsonl_fold import LineFold
+from epochfence.text.formatting import pluralize
 from epochfence.text.input import TextError
 from epochfence.text.printable import printable
 from epochfence.text.time_units import suspect_round_seconds
@@ -89,7 +90,9 @@ def fold(
         message = f"line {line_count + 1} is {error}: this line and the lines after it were not decided"
         raise UsageError(message) from None
     if undecodable_count:
-        raise EpochfenceError(f"{undecodable_count} of {line_count} lines were decided UNDECODABLE; {first_error}")
+        raise EpochfenceError(
+            f"{undecodable_count} of {pluralize(line_count, 'line')} decided UNDECODABLE; {first_error}"
+        )
 
 
 def resolve_parameters(options: Mapping[str, int | None], *, use_settings: bool = True) -> Parameters:

@@ -40,7 +40,7 @@ from epochfence.operations.resolving import get_user_name
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.settings import Settings, load_settings
 from epochfence.stories.commands import format_command, shell_quote
-from epochfence.text.formatting import ellipsize
+from epochfence.text.formatting import ellipsize, pluralize
 from epochfence.text.printable import printable
 
 _RESPONSE_TIMEOUT_MS = 30_000
@@ -147,7 +147,7 @@ def _print_totals(statuses: list[UndoStatusLine], options: str, *, apply: bool, 
     if not statuses:
         notify("none of the selected calls has an effect to undo")
     elif apply:
-        notify(f"{states.count(UNDONE):,} of {len(states):,} calls are undone")
+        notify(f"{states.count(UNDONE):,} of {pluralize(len(states), 'call')} undone")
         if stuck := next((status for status in statuses if status.state in UNFINISHED), None):
             notify(f"the request stays on record. {_suggest_next_step(stuck, options)}")
     elif already_requested:

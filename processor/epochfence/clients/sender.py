@@ -25,6 +25,7 @@ from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Reason
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
+from epochfence.text.formatting import pluralize
 from epochfence.text.input import LINE_MAX_BYTES, LineInput, TextError
 from epochfence.text.printable import printable
 from epochfence.wire.errors import EncodeError
@@ -280,7 +281,7 @@ class JsonLinesSender:
         """Flush the preceding lines, then raise the error for the current one."""
         self.finish()
         count = self.acknowledged.total()
-        progress = f"This line and the lines after it were not sent. {count} events before it were acknowledged"
+        progress = f"This line and the lines after it were not sent. Acknowledged: {pluralize(count, 'event')}"
         raise _build_line_error(self._lines_read, error, progress)
 
     def _raise_if_failed(self) -> None:
@@ -289,7 +290,7 @@ class JsonLinesSender:
         # Wait for the other events, so that the message has the right count.
         self._sender.flush()
         number, error = self._failure
-        progress = f"{self.acknowledged.total()} of the {self._lines_read} lines that were read are acknowledged"
+        progress = f"{self.acknowledged.total()} acknowledged, of {pluralize(self._lines_read, 'line')} read"
         raise _build_line_error(number, error, progress)
 
     def _record_ack(self, ack: Acknowledged) -> None:

@@ -36,6 +36,7 @@ from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.replay.sealed_runs import LoggedDecision
+from epochfence.text.formatting import pluralize
 from epochfence.wire.codec import EventDecoder, OutputDecoder
 from epochfence.wire.schemas import INPUT_TOPICS
 
@@ -316,7 +317,8 @@ class Recovery:
         topic_metadata = self._topic_metadata
         if checkpoint.partition_count != topic_metadata.partition_count:
             raise self._decisions.build_error(
-                f"the topics have {topic_metadata.partition_count} partitions, and had {checkpoint.partition_count} "
+                f"the topics have {pluralize(topic_metadata.partition_count, 'partition')}, "
+                f"and had {checkpoint.partition_count} "
                 "when their events were decided: calls now belong to other partitions",
                 "a partition count must never change: copy the calls into new topics",
             )

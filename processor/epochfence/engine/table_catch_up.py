@@ -26,6 +26,7 @@ from epochfence.protocol.ledgers import parse_ledger_response, to_table_key
 from epochfence.protocol.vocabulary import Reason
 from epochfence.replay.input_matching import FoldInput, InputCursors, InputMatcher, InputStatus
 from epochfence.replay.sealed_runs import LoggedDecision
+from epochfence.text.formatting import pluralize
 from epochfence.wire.codec import EventDecoder, OutputDecoder
 
 _IGNORED_FIELDS: Final = ("decided_at_ms", "checkpoint")
@@ -167,7 +168,7 @@ class TableReplayer:
             elif gap is None:
                 actual = f"offset {source.offset} at {fold_input.record.timestamp_ms} ms"
             else:
-                actual = f"{gap.record_count} records without a decision before it"
+                actual = f"{pluralize(gap.record_count, 'record')} without a decision before it"
             expected = f"{source.topic}@{source.offset} at {source.timestamp_ms} ms"
             raise self._divergence_error(logged, f"it answers {expected}, where the log has {actual}")
         if logged.reason is Reason.UNDECODABLE:

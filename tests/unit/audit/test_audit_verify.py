@@ -410,7 +410,7 @@ def test_an_answer_before_the_committed_decision_is_reported_but_the_log_is_not_
     said = verify(archive)
     assert said.code == 1
     assert "  NO   every accepted answer was released by a decision committed before it" in said.out
-    assert "but 1 accepted answers were sent before the decision that released them" in said.err
+    assert "but shows 1 accepted answer sent before the releasing decision" in said.err
     assert f"ANSWERED_EARLY {D}2 (call '7', seq 3): COMPENSATE of epoch 2 was released at" in said.err
     archive.edit(2, call_seq=9)
     assert verify(archive).code == 4

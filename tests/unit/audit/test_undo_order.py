@@ -44,7 +44,7 @@ def test_an_undo_that_does_not_wait_is_found():
 def test_undos_from_the_oldest_to_the_newest_are_found():
     log = Undos().begin("hotel", "0 9 trip").end("hotel").begin("car", "0 10 trip")
     assert log.found() == [(FindingKind.UNDONE_EARLY, "undo/hotel")]
-    with pytest.raises(EpochfenceError, match="1 calls were rolled back too early or twice") as raised:
+    with pytest.raises(EpochfenceError, match="1 call rolled back too early or twice") as raised:
         report_proof(prove(log), as_json=False)
     assert not isinstance(raised.value, LogError)
 

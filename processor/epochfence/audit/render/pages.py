@@ -17,6 +17,7 @@ from epochfence.audit.render.messages import format_dispatch, truncate
 from epochfence.audit.render.sections import iter_summary_fields
 from epochfence.audit.time_ranges import format_duration, format_timestamp
 from epochfence.stories import State, bodies, causes, commands, narrative
+from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 
 if TYPE_CHECKING:
@@ -87,6 +88,7 @@ def _get_environment() -> Environment:
         dispatch_text=format_dispatch,
         rounded_duration=narrative.format_rounded_duration,
         ellipsize=truncate,
+        pluralize=pluralize,
         thousands="{:,}".format,
         timestamp=format_timestamp,
     )

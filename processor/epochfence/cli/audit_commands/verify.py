@@ -23,6 +23,7 @@ from epochfence.cli._streams import print_json
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes, warn_of_stray_records
 from epochfence.errors import EpochfenceError, LogError, UsageError
 from epochfence.system.gc_tuning import reduce_gc_frequency
+from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 
 _MAX_SHOWN_FINDINGS = 20
@@ -88,11 +89,13 @@ def report_proof(proof: VerificationReport, as_json: bool) -> None:
         early_results = proof.findings_by_kind[FindingKind.ANSWERED_EARLY]
         faulty_undos = proof.findings_by_kind.total() - early_results
         fault_counts = (
-            (early_results, "accepted answers were sent before the decision that released them was committed"),
-            (faulty_undos, "calls were rolled back too early or twice"),
+            (early_results, "accepted answer", "sent before the releasing decision was committed"),
+            (faulty_undos, "call", "rolled back too early or twice"),
         )
-        faults = ", and ".join(f"{count} {description}" for count, description in fault_counts if count)
-        raise EpochfenceError(f"the log does not contradict itself, but {faults}. First place: {proof.findings[0]}")
+        faults = ", and ".join(f"{pluralize(count, noun)} {fault}" for count, noun, fault in fault_counts if count)
+        raise EpochfenceError(
+            f"the log does not contradict itself, but shows {faults}. First place: {proof.findings[0]}"
+        )
     if not proof.complete:
         verdict = "nothing is wrong" if proof.counts["decisions"] else _NO_DECISIONS_MESSAGE
         raise EpochfenceError(f"{verdict}, but a part could not be verified: {'; '.join(proof.unverified)}")

@@ -24,6 +24,7 @@ from epochfence.log.sealed_records import SealFilter
 from epochfence.log.time_merge import TimeMerge
 from epochfence.log.topics import DECISIONS, suggest_prefix_dot, topic_name
 from epochfence.settings import Settings
+from epochfence.text.formatting import pluralize
 from epochfence.wire.codec import OutputDecoder
 
 _BATCH_SIZE = 2_000
@@ -154,8 +155,9 @@ class CommittedLog:
         unsealed = self._seal_filter.get_unsealed(partition)
         if unsealed:
             self._notify(
-                f"{self.topic}[{partition}]: the last {len(unsealed)} decisions, from offset {unsealed[0].offset} on, "
-                "do not count, because no checkpoint seals them. The processor decides their inputs again"
+                f"{self.topic}[{partition}]: the records from offset {unsealed[0].offset} on "
+                f"({pluralize(len(unsealed), 'decision')}) do not count, because no checkpoint seals them. "
+                "The processor decides their inputs again"
             )
 
     def _apply_backpressure(self, merge: TimeMerge, paused: set[int]) -> None:

@@ -59,6 +59,7 @@ from epochfence.operations.consumer_group_lag import has_members
 from epochfence.protocol import ledgers
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings
+from epochfence.text.formatting import pluralize
 from epochfence.wire.codec import OutputDecoder, encode_event
 from epochfence.wire.routing import partition_for_key
 from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
@@ -177,7 +178,7 @@ class ClusterArchiver:
             call_kafka(f"write to {topic}", partial(produce, on_delivery=lambda *report: reports.append(report)))
             self._producer.poll(0)
         if unacknowledged := call_kafka("write to the log", lambda: self._producer.flush(RESPONSE_TIMEOUT_S)):
-            raise no_response_error("write to the log", f"{unacknowledged} records not acknowledged")
+            raise no_response_error("write to the log", f"{pluralize(unacknowledged, 'record')} not acknowledged")
         for error, message in reports:
             if error is not None:
                 name = message.topic()

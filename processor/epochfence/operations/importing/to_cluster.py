@@ -28,6 +28,7 @@ from epochfence.operations.consumer_group_lag import has_members
 from epochfence.operations.importing.source import ImportSource
 from epochfence.operations.importing.writer import ImportWriter, WriteStep, plan_write_steps
 from epochfence.settings import Settings
+from epochfence.text.formatting import pluralize
 
 _TIMESTAMP_TYPE = "message.timestamp.type"
 _TIMESTAMPED_TOPICS = (DECISIONS, *INPUT_TOPICS)
@@ -99,7 +100,8 @@ class ClusterImport:
         count = source.topic_metadata.partition_count
         if count != self._topic_metadata.partition_count:
             raise UsageError(
-                f"the export has {count} partitions, but the topics have {self._topic_metadata.partition_count}: "
+                f"the export has {pluralize(count, 'partition')}, "
+                f"but the topics have {self._topic_metadata.partition_count}: "
                 f"create them with `epochfence topics apply --partitions {count}`. Nothing was written"
             )
         if source.kafka_import_blocker is not None:

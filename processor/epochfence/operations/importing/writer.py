@@ -25,6 +25,7 @@ from epochfence.log.interface import LogRecord
 from epochfence.log.kafka.admin_requests import call_kafka, list_offsets, no_response_error, translate_kafka_error
 from epochfence.log.kafka.options import import_config, import_gap_config, open_client
 from epochfence.settings import Settings
+from epochfence.text.formatting import pluralize
 
 _TIMEOUT_S = 120.0
 _MARKER_POLL_S = 0.002
@@ -167,4 +168,4 @@ class ImportWriter:
         if self._failures:
             raise self._failures[0]
         if unacknowledged:
-            raise no_response_error(f"write to {topic}", f"{unacknowledged} records not acknowledged")
+            raise no_response_error(f"write to {topic}", f"{pluralize(unacknowledged, 'record')} not acknowledged")

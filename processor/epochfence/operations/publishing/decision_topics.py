@@ -31,6 +31,7 @@ from epochfence.operations.publishing.decision_positions import (
 from epochfence.operations.publishing.decision_records import is_avro
 from epochfence.operations.publishing.target import get_max_record_bytes
 from epochfence.settings import Settings
+from epochfence.text.formatting import pluralize
 
 _POLL_TIMEOUT_S = 0.1
 
@@ -72,7 +73,8 @@ class DecisionTopics:
         source, target = fetch_topic_descriptions(self._admin, [self.source, self.target], RESPONSE_TIMEOUT_S)
         if len(target.partitions) < metadata.partition_count:
             raise UsageError(
-                f"the log has {metadata.partition_count} partitions, but {self.target} has {len(target.partitions)}: "
+                f"the log has {pluralize(metadata.partition_count, 'partition')}, "
+                f"but {self.target} has {len(target.partitions)}: "
                 "add the missing partitions"
             )
         config = self._fetch_target_config()
