@@ -11,7 +11,6 @@ from types import NoneType, SimpleNamespace, UnionType
 from typing import Any, NoReturn, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 from epochfence.system.annotations import get_signature
-from epochfence.text.formatting import ellipsize
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -19,11 +18,12 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 def suggest_name(name: str, valid_names: Iterable[str]) -> str:
     """Return a sentence with the closest valid name, or else with all of them."""
     from difflib import get_close_matches  # only needed after a mistake
+    from textwrap import shorten
 
     names = list(valid_names)
-    listed = ", ".join(names) or "(none)"
+    listed = shorten(", ".join(names), 300, placeholder=" ...", break_on_hyphens=False) or "(none)"
     matches = get_close_matches(name, names, n=1)
-    return f"Did you mean {matches[0]!r}?" if matches else f"Valid names: {ellipsize(listed, 300)}"
+    return f"Did you mean {matches[0]!r}?" if matches else f"Valid names: {listed}"
 
 
 def explain_arguments(usage: str, *, suggest_keywords: bool = True) -> Callable[[Function], Function]:
