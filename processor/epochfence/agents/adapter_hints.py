@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from types import CoroutineType, FunctionType, MethodType
 
 from epochfence.clients.misuse import warn_of_argument
+from epochfence.errors import UsageError
 
 _ADAPTER_BY_MODULE = {
     "langgraph": "middleware=[FenceMiddleware(fence)] from epochfence.agents.langchain; in a StateGraph, pass both "
@@ -26,6 +27,11 @@ def suggest_adapter() -> str:
         if usages := [usage for module, usage in adapters.items() if module in sys.modules]:
             return ", or ".join(usages)
     return "ToolLoop from epochfence.agents.loop, for a hand-written loop"
+
+
+def require_single_tool(tool: object, function_name: str, example: str) -> None:
+    if isinstance(tool, list | tuple | set):
+        raise UsageError(f"{function_name} takes one tool, not a {type(tool).__name__}: write {example}")
 
 
 def warn_if_not_fence(adapter: str, fence: object) -> None:

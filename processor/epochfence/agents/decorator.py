@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast, overload
 from epochfence.agents import framework_tools, tool_copies
 from epochfence.agents.durations import to_seconds, warn_if_wrong_unit
 from epochfence.agents.history.recorded_result import RECORDED_RESULT, RecordedResult
-from epochfence.agents.identity.key_option import KeyOption, to_key_function, validate_key_option
+from epochfence.agents.identity.key_option import KeyOption, suggest_parameters, to_key_function, validate_key_option
 from epochfence.agents.legacy.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.agents.scope.accessors import this_call
 from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer
@@ -39,7 +39,7 @@ from epochfence.clients.tool_errors.user_code import register_calling_package
 from epochfence.errors import UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.system.annotations import get_signature, wraps
-from epochfence.system.usage_hints import explain_arguments, suggest_name
+from epochfence.system.usage_hints import explain_arguments
 
 __all__ = ["AnsweredWithError", "CallIdentity", "ErrorAnswer", "FencedTool", "StartedTwiceError", "Undo", "fenced"]
 __all__ += ["find_fenced_tool", "is_refusal", "this_call"]
@@ -307,7 +307,7 @@ def _wrap_tool(tool: FencedTool) -> Any:
         raise UsageError(f"{function!r:.60} is not a function: write @fenced below the framework's own decorator")
     unknown = [name for name in tool.unlogged if not tool.parameters.accepts(name)]
     if unknown:
-        hint = suggest_name(min(unknown), tool.signature.parameters)
+        hint = suggest_parameters(tool, "unlogged", sorted(tool.unlogged), min(unknown))
         raise UsageError(f"unlogged names {min(unknown)!r}, but {function.__name__} has no such parameter. {hint}")
     validate_key_option(tool)
     check_callback(tool, "undo", tool.undo)

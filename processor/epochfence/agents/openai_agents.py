@@ -46,7 +46,7 @@ from weakref import WeakKeyDictionary, finalize
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, current_model_call
-from epochfence.agents.adapter_hints import warn_if_not_fence
+from epochfence.agents.adapter_hints import require_single_tool, warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.openai_agents_additions import AdditionLedger, insert_additions
@@ -139,6 +139,7 @@ def fenced_tool(
         raise UsageError(f"a fenced tool takes no {name}: {_UNSUPPORTED_OPTIONS[name]}")
     tool = fence.tool_of(function)
     if tool is None:
+        require_single_tool(function, "fenced_tool", "[fenced_tool(tool, fence) for tool in tools]")
         label = getattr(function, "__name__", function)
         raise UsageError(
             f"{label!r:.60} is not a tool of this fence: decorate it with @fenced, and list it in Fence.open([…])"

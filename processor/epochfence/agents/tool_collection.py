@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Iterable
+from types import FunctionType
 
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.agents.values.annotation_validator import resolve_annotation
@@ -26,15 +27,13 @@ def collect_tools(tools: Iterable[object]) -> tuple[dict[str, FencedTool], dict[
     for candidate in list_tools(tools):
         if type(candidate) is str:
             raise UsageError(
-                "tools must be a list of @fenced functions, not of strings. To name the log, use connection="
+                "tools must be a list of @fenced functions, not of strings. To name the log, use connection=. "
+                "For a dict of tools, pass tools.values()"
             )
         tool = find_fenced_tool(candidate)
         if tool is None:
             label = getattr(candidate, "__name__", candidate)
-            raise UsageError(
-                f"{label!r:.60} is not fenced: put @fenced(undo=…) above it, or omit it from the fence's list if it "
-                "only reads"
-            )
+            raise UsageError(f"{label!r:.60} is not fenced: {_suggest_fix(candidate)}")
         if by_name.setdefault(tool.name, tool) is not tool:
             raise UsageError(f"two tools are called {tool.name}: rename one with @fenced(name=…)")
         for name in (tool.name, *tool.former_names):
@@ -49,3 +48,18 @@ def collect_tools(tools: Iterable[object]) -> tuple[dict[str, FencedTool], dict[
         if is_generator or not is_convertible(resolve_annotation(tool.function, "return")):
             require_serializable_return(tool.function, f"the function of {name}")
     return by_name, {name: objects[0] for name, objects in instances.items() if len(objects) == 1}
+
+
+def _suggest_fix(candidate: object) -> str:
+    """Say what to do about an item of the list that is not a fenced tool."""
+    if isinstance(candidate, list | tuple | set):
+        return "the list of tools is nested. Pass one flat list, such as [*tools, book]"
+    if isinstance(candidate, dict):
+        return "list the @fenced functions themselves, such as [book], not their schemas or a dict of them"
+    if getattr(candidate, "__module__", None) == "epochfence.agents.take_back":
+        return "omit it from the fence's list, and pass take_back_tool(fence) only to the agent"
+    owner = candidate if inspect.ismodule(candidate) or inspect.isclass(candidate) else type(candidate)
+    for name, member in vars(owner).items():
+        if type(member) is FunctionType and find_fenced_tool(member) is not None:
+            return f"list each of its @fenced functions instead, such as its .{name}"
+    return "put @fenced(undo=…) above it, or omit it from the fence's list if it only reads"

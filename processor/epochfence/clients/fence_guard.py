@@ -29,10 +29,10 @@ from typing import Any, NamedTuple
 from weakref import ref
 
 from epochfence.clients.sql_transaction import aborted_transaction_error, detect_aborted_transaction, reject_autocommit
-from epochfence.clients.token import FenceToken
+from epochfence.clients.token import TOKEN_HINT, FenceToken
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.system.clock import wall_clock_ms
-from epochfence.system.usage_hints import explain_arguments
+from epochfence.system.usage_hints import explain_arguments, explain_missing_attribute
 from epochfence.wire.routing import key_of
 
 with extra("sql"):
@@ -59,6 +59,11 @@ _INSERT_BY_DIALECT: Mapping[str, Callable[[Table], postgresql.Insert | sqlite.In
     "postgresql": postgresql.insert,
 }
 
+_CONNECTION_HINT = "FenceGuard needs a SQLAlchemy Session, or the connection from `with engine.begin() as connection`"
+_ASYNC_CONNECTION_HINT = (
+    "Pass an AsyncSession, or the connection from `async with engine.begin() as connection`. "
+    "With a synchronous connection, call the method without _async"
+)
 
 _INFO_KEY = "epochfence.fence_guard"
 """The key in `Connection.info` under which `check` stores its `_CheckedToken`."""
@@ -141,6 +146,7 @@ class FenceGuard:
         dialect = core_connection.dialect.name
         if dialect not in _INSERT_BY_DIALECT:
             raise UsageError(f"a FenceGuard needs SQLite or PostgreSQL, not {dialect}")
+        explain_missing_attribute(token, "text", TOKEN_HINT)
         token.text()  # raises if the token is not valid
         table = self.table
         key = key_of(call_id)
@@ -170,6 +176,7 @@ class FenceGuard:
 
     async def check_async(self, connection: AsyncConnection | AsyncSession, call_id: str, token: FenceToken) -> None:
         """Like `check`, for an asyncio connection or session."""
+        explain_missing_attribute(connection, "run_sync", _ASYNC_CONNECTION_HINT)
         await connection.run_sync(self.check, call_id, token)
 
     def highest(self, connection: Connection | Session, call_id: str) -> FenceToken | None:
@@ -192,6 +199,7 @@ class FenceGuard:
 
     async def forget_async(self, connection: AsyncConnection | AsyncSession, older_than_ms: int) -> int:
         """Like `forget`, for an asyncio connection or session."""
+        explain_missing_attribute(connection, "run_sync", _ASYNC_CONNECTION_HINT)
         return await connection.run_sync(self.forget, older_than_ms)
 
 
@@ -199,7 +207,10 @@ def _get_core_connection(connection: Connection | Session) -> Connection:
     untyped_connection: Any = connection
     if isinstance(untyped_connection, AsyncConnection | AsyncSession):
         raise UsageError("this connection is async: await check_async, or connection.run_sync(guard.highest, …)")
-    return connection if isinstance(connection, Connection) else connection.connection()
+    if isinstance(connection, Connection):
+        return connection
+    explain_missing_attribute(connection, "connection", _CONNECTION_HINT)
+    return connection.connection()
 
 
 def _get_checked_token(connection: Connection) -> _CheckedToken | None:

@@ -27,7 +27,10 @@ from urllib.parse import unquote_to_bytes
 from epochfence.errors import UsageError
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
+from epochfence.system.usage_hints import explain_missing_attribute
 from epochfence.text.formatting import ellipsize
+
+TOKEN_HINT = "token must be a FenceToken: pass run.token, after run.call_id"
 
 CALL_HEADER = "Epochfence-Call"
 TOKEN_HEADER = "Epochfence-Token"
@@ -107,6 +110,7 @@ class Carried(NamedTuple):
 
 def to_headers(call_id: str, token: FenceToken, idempotency_key: str) -> dict[str, str]:
     """Build a request's fencing headers. Raises TokenMalformedError if a value cannot be sent."""
+    explain_missing_attribute(token, "text", TOKEN_HINT)
     _validate_text("call_id", call_id, MAX_CALL_ID_BYTES)
     _validate_text("idempotency key", idempotency_key, MAX_KEY_BYTES)
     return {
@@ -121,6 +125,7 @@ def from_headers(headers: Mapping[str, str]) -> Carried:
 
     Raises TokenMissingError if one is absent, and TokenMalformedError if one is invalid or repeated.
     """
+    explain_missing_attribute(headers, "items", "headers must be a mapping: write from_headers(request.headers)")
     fence_headers = _extract_fence_headers(headers.items())
     call_id = _decode_structured_string(CALL_HEADER, _require_header(fence_headers, CALL_HEADER))
     token = FenceToken.parse(_require_header(fence_headers, TOKEN_HEADER).strip(" \t"))
@@ -130,6 +135,7 @@ def from_headers(headers: Mapping[str, str]) -> Carried:
 
 def to_mcp_meta(call_id: str, token: FenceToken, idempotency_key: str) -> dict[str, str]:
     """Build the entries for an MCP request's `_meta`. Raises TokenMalformedError if a value cannot be sent."""
+    explain_missing_attribute(token, "text", TOKEN_HINT)
     _validate_fields(call_id, token, idempotency_key)
     return {MCP_CALL_ID: call_id, MCP_TOKEN: token.text(), MCP_KEY: idempotency_key}
 

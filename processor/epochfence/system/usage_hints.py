@@ -101,6 +101,18 @@ def _resolve_classes(annotation: Any, namespace: dict[str, Any]) -> tuple[type, 
     return tuple(get_origin(member) or member for member in members)
 
 
+def explain_missing_attribute(value: object, attribute: str, advice: str) -> None:
+    """Raise Python's own AttributeError if `value` lacks the attribute, with `advice` as a note.
+
+    For code that runs inside a tool, where an error's class is stored in the log and a model may read its message.
+    """
+    try:
+        getattr(value, attribute)
+    except AttributeError as error:
+        error.add_note(advice)
+        raise
+
+
 def explain_context(usage: str) -> Callable[[Function], Function]:
     """Put `usage` in the class name of the context manager that a function returns.
 

@@ -4,6 +4,7 @@ The option is a parameter name, a tuple of names, or a function that takes the d
 """
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -45,10 +46,7 @@ def validate_key_option(tool: FencedTool) -> None:
     if isinstance(tool.key, NamedKey):
         for name in tool.key.names:
             if not tool.parameters.accepts(name):
-                hint = suggest_name(name, tool.signature.parameters)
-                parts = tuple(re.findall(r"\w+", " ".join(tool.key.names)))
-                if len(parts) > len(tool.key.names) and all(map(tool.parameters.accepts, parts)):
-                    hint = f"For several parameters, write a tuple: key={parts}"
+                hint = suggest_parameters(tool, "key", tool.key.names, name)
                 raise UsageError(f"key names {name!r}, but {tool.name} has no such parameter. {hint}")
     for option, function in (("key", tool.key), ("resource", tool.resource)):
         name = _get_first_parameter(function)
@@ -59,6 +57,14 @@ def validate_key_option(tool: FencedTool) -> None:
                 f"the function in {option}= gets a dict of all arguments, not the tool's parameter {name}",
                 what_to_do=f"write {option}={suggestion}. If you mean the dict, rename the function's parameter",
             )
+
+
+def suggest_parameters(tool: FencedTool, option: str, names: Sequence[str], unknown: str) -> str:
+    """Suggest a fix for `unknown`, one of an option's `names`. It may be a typo, or several names in one string."""
+    parts = re.findall(r"\w+", " ".join(names))
+    if len(parts) > len(names) and all(map(tool.parameters.accepts, parts)):
+        return f"For several parameters, write a tuple: {option}={tuple(dict.fromkeys(parts))}"
+    return suggest_name(unknown, tool.signature.parameters)
 
 
 def _get_first_parameter(function: ArgumentsCallback | None) -> str:

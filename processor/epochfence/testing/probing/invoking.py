@@ -12,6 +12,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from epochfence.agents.adapter_hints import require_single_tool
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.errors import UsageError
 from epochfence.system.annotations import get_signature
@@ -27,6 +28,7 @@ class ToolInvoker:
     def __init__(self, target: Any, context: Any) -> None:
         tool = find_fenced_tool(target) or find_fenced_tool(getattr(target, "__wrapped__", None))
         if tool is None:
+            require_single_tool(target, "probe", 'probe(book, {"seat": 12}, observe=…) for each tool')
             name = getattr(target, "__name__", getattr(target, "name", target))
             raise UsageError(
                 f"{name!r:.60} is not fenced: decorate it with @fenced(undo=…), and pass the decorated tool to probe"
