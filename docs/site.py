@@ -21,8 +21,8 @@ from epochfence.public import PUBLIC_API
 ROOT = Path(__file__).resolve().parents[1]
 _LINK = re.compile(r"(?<=\]\()(?!https?:)[^)#\s]+(?=[)#])")
 PLUMBING = {
-    "Fence": ["call_function", "call_plain_function", "has", "in_log", "lacks_tool", "qualify_name"],
-    "Calls": ["plan_close", "recovery", "running", "set_close_timeout", "tasks"],
+    "Fence": ["call_function", "call_plain_function", "has", "in_log", "lacks_tool"],
+    "Calls": ["plan_close", "recovery", "running", "tasks"],
 }
 """The members that only the package itself needs. The reference leaves them out, and the constructors too."""
 _RANK_BELOW_GUIDES = "---\nsearch: {boost: 0.3}\n---"

@@ -124,4 +124,4 @@ class CallWaiter:
 
     def _roll_back_in_background(self) -> None:
         if self.runtime_call is not None and not self._waiter_count.has_others():
-            self._bridge.runtime.abort_or_undo_later(self.runtime_call)
+            self._bridge.runtime.take_back_later(self.runtime_call)

@@ -201,14 +201,14 @@ def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) 
         call_id = decision.call_id
         dispatch = decision.dispatch
         if is_undo(call_id):
-            undos.setdefault(call_id, CallView(call_id)).apply(decision)
+            undos.setdefault(call_id, CallView(call_id)).take(decision)
             continue
         if decision.verdict is Verdict.OPEN and dispatch is not None and get_block_kind(call_id, dispatch.tool) is None:
             ref = CallRef(call_id, dispatch.incarnation)
             mismatches = _find_mismatches(tools.get(dispatch.tool), call_id, dispatch)
             calls[call_id] = _StoredCall(ref, dispatch.tool, dispatch.runner, mismatches, CallView(call_id))
         if call_id in calls:
-            calls[call_id].view.apply(decision)
+            calls[call_id].view.take(decision)
     for call_id, call in calls.items():
         undo = undos.get(to_undo_id(call_id))
         if undo is not None and undo.has_state:

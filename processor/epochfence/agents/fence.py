@@ -204,7 +204,7 @@ class Fence(LegacyRunMixin):
             registrations.callback(fence._monitor.mark_closed)
             await stack.enter_async_context(fence._monitor.running(has_journal=journal is not None))
             if any(tool.key is not None for tool in tools_by_name.values()):
-                await runtime.warn_if_short_retention()
+                await runtime.say_how_long_keys_last()
             _register_with_tools(fence, registrations)
             try:
                 yield fence
@@ -404,14 +404,12 @@ class Fence(LegacyRunMixin):
 
     async def _fetch_calls(self, conversation: str) -> list[ListedCall]:
         tools = self._index_tools_by_log_name()
-        calls = await self._bridge.runtime.fetch_calls(conversation)
+        calls = await self._bridge.runtime.calls_of(conversation)
         return [call_descriptions.to_listed_call(call, tools, stands=call.may_have_effect) for call in calls]
 
     def _index_tools_by_log_name(self) -> dict[str, FencedTool]:
         """Include each tool's former names (`was`), under which older calls were logged."""
-        return {
-            self.qualify_name(name): tool for tool in self.tools.values() for name in (tool.name, *tool.former_names)
-        }
+        return {self.in_log(name): tool for tool in self.tools.values() for name in (tool.name, *tool.former_names)}
 
     # ---- adapter interface -------------------------------------------------------------------------------------------
 
@@ -425,7 +423,7 @@ class Fence(LegacyRunMixin):
         tool = find_fenced_tool(given)
         return tool if tool is not None and self.has(tool) else None
 
-    def qualify_name(self, tool: str) -> str:
+    def in_log(self, tool: str) -> str:
         """Return a tool's name as stored in the log, such as "shop/book" for the agent "shop"."""
         return self._agent_prefix + tool
 
@@ -607,9 +605,6 @@ class Fence(LegacyRunMixin):
         except NotDone as error:
             not_done = error
         raise call.results.to_caller_error(not_done, is_in_transaction=is_in_transaction)
-
-    # Released names.
-    in_log = qualify_name
 
 
 def _bind_arguments(tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:

@@ -113,7 +113,7 @@ class FencedCall:
         # `_waiter` starts the call and awaits it. `_runner` picks the loop or thread on which `invocation` calls the
         # function. `results` converts the outcome, and holds the error for the model.
         transaction = site.transaction if site is not None and site.parent_fence is fence else None
-        key_id = self._identity.base_id if self._identity.is_key else ""  # shared by calls with an equal `key=`
+        key_id = self._identity.first_id if self._identity.is_key else ""  # shared by calls with an equal `key=`
         self._waiter = CallWaiter(bridge, site, transaction, key_id=key_id, is_direct=self.is_direct)
         self.invocation = ToolInvocation(fence, bridge, tool, self._arguments, site, self._waiter.tracker)
         self._runner = AttemptRunner(tool, self.invocation, bridge.owner.loop, caller_loop=find_running_loop())
@@ -212,7 +212,7 @@ class FencedCall:
         A tool with forward recovery prefers completing to being undone. That is only safe if the model can still get
         the result: later in the conversation, or by repeating the call with the same `key=` value.
         """
-        return self._runtime_tool.recovers_forward and (self._conversation is not None or self._identity.is_key)
+        return self._runtime_tool.finishes and (self._conversation is not None or self._identity.is_key)
 
     @contextmanager
     def _handle_wait_errors(self) -> Iterator[None]:
@@ -262,7 +262,7 @@ class FencedCall:
         call_result = None
         if waiter.runtime_call is not None:
             runtime = self._bridge.runtime
-            end_call = runtime.stop_waiting if self._outlives_caller else runtime.abort_or_undo
+            end_call = runtime.stop_waiting if self._outlives_caller else runtime.take_back
             with suppress(*_NOT_STARTED_ERRORS, SupersededError):
                 call_result = await end_call(waiter.runtime_call)
         if call_result is None or isinstance(call_result.outcome, Failed):  # never started, or had no effect

@@ -141,7 +141,7 @@ class McpToolRequest:
         access_token = get_access_token()
         scope = "mcp" if access_token is None else f"mcp {access_token.client_id} {get_subject(access_token) or ''}"
         request_id = key or self._get_or_create_id(request_handle)
-        qualified_tool_name = fence.qualify_name(name)
+        qualified_tool_name = fence.in_log(name)
         self.identity = CallIdentity(scope, request_id, qualified_tool_name)
         self.conversation = conversation
         if conversation is not None and access_token is not None:

@@ -277,7 +277,7 @@ def _create_turn_log(fence: Fence, history: History, bookmark: str | None) -> Tu
     is_sub_agent = current_model_call() is not None
     if history.conversation is None or history.turn is None or is_sub_agent:
         return None
-    agent_prefix = fence.qualify_name("")
+    agent_prefix = fence.in_log("")
     return TurnLog(fence._bridge.runtime.log, agent_prefix, history.conversation, history.turn, bookmark)
 
 

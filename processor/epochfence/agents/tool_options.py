@@ -80,7 +80,7 @@ class FenceInterface(Protocol):  # the subset of `Fence` that fenced calls depen
     def has(self, tool: "FencedTool") -> bool:
         """Whether the fence was opened with this tool, or with an earlier definition of it."""
 
-    def qualify_name(self, tool: str) -> str:
+    def in_log(self, tool: str) -> str:
         """Return the tool's name as stored in the log, prefixed with the agent's name."""
 
     def lacks_tool(self, name_in_log: str) -> bool:

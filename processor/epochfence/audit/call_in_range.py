@@ -39,7 +39,7 @@ class CallInRange:
         decision = decided.decision
         view = self.view
         is_first_in_range = view.status is None
-        view.apply(decision)
+        view.take(decision)
         if decision.dispatch is not None:
             self.epoch_start_ms[decision.dispatch.epoch] = decision.input.timestamp_ms
         if decision.verdict is Verdict.COMMIT and decision.event is EventType.COMPENSATION:

@@ -128,7 +128,7 @@ class EscalatedCalls:
         elif summary.is_about(decision):
             # Copy before mutating: another thread may be rendering it.
             summary = self._summaries[decision.call_id] = replace(summary)
-            summary.apply(decision)
+            summary.take(decision)
             is_escalated = summary.state is State.NEEDS_A_PERSON
         else:
             is_escalated = False  # a later call has reused the id
@@ -142,7 +142,7 @@ def _get_id_to_resolve(summary: CallSummary) -> str:
 
 
 def _with_latest_undo_failure(summary: CallSummary, decision: Decision) -> CallSummary:
-    attempt = CallSummary.from_decisions(decision.call_id, [decision])
+    attempt = CallSummary.of(decision.call_id, [decision])
     if attempt.undo_failed_at_ms is not None:
         summary = replace(summary, undo_failed_at_ms=attempt.undo_failed_at_ms)
     # Calls are grouped by their latest error, which must match what `resolve --cause` sees.

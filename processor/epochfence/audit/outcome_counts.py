@@ -104,7 +104,7 @@ class OutcomeFilter(NamedTuple):
         return (
             (self.tool is None or matches_tool_name(view.tool, self.tool))
             and self.state in (None, view.state)
-            and (view.is_outcome_unverified or not self.unanswered)
+            and (view.is_unchecked or not self.unanswered)
             and (view.is_recovered or not self.finished)
             and (view.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON) or not self.unresolved)
         )
@@ -160,7 +160,7 @@ class CallIndex:
             # incarnation that no other call has.
             self._rekey_previous(key, _NEVER_OPENED - decision.seq)
         view = self._pop_or_load_view(key, decision) or CallView(decision.call_id)
-        view.apply(decision)
+        view.take(decision)
         if not view.has_state:  # no decision in the range has changed its state yet
             return
         if view.status is Status.INFLIGHT:
@@ -302,14 +302,14 @@ def _to_columns(view: CallView) -> tuple[object, ...]:
         view.tool,
         view.state,
         format_group_reason(view),
-        view.is_outcome_unverified,
+        view.is_unchecked,
         view.is_recovered,
         view.began_ms,
     )
     return (
         *columns,
         is_undo(view.call_id),
-        to_undo_id(view.call_id) if view.has_accepted_success else None,
+        to_undo_id(view.call_id) if view.is_success else None,
         pickle.dumps(view),
     )
 

@@ -92,8 +92,7 @@ def _group_escalated_calls(decisions: list[CommittedDecision]) -> list[list[Comm
     return [
         call_decisions
         for call_id, call_decisions in by_call.items()
-        if CallView.from_decisions(call_id, (committed.decision for committed in call_decisions)).state
-        is State.NEEDS_A_PERSON
+        if CallView.of(call_id, (committed.decision for committed in call_decisions)).state is State.NEEDS_A_PERSON
     ]
 
 
@@ -107,13 +106,13 @@ def _fetch_full_history(point_lookup: PointLookup, call_decisions: list[Committe
 def _merge_with_undo_target(log: ClusterSource, point_lookup: PointLookup, undo: CallSummary) -> CallSummary | None:
     """A success is rolled back by a separate undo call. Merge the two. Return None if the success is not found."""
     seq = parse_success_seq(undo.labels)
-    if not seq or undo.undo_target_id is None:
+    if not seq or undo.undoes is None:
         return None
-    partition = partition_for_key(undo.undo_target_id.encode(), log.facts.partition_count)
+    partition = partition_for_key(undo.undoes.encode(), log.facts.partition_count)
     with suppress(EpochfenceError):
         committed = point_lookup.fetch_decision(partition, seq)
-        if committed.decision.call_id == undo.undo_target_id and committed.decision.incarnation is not None:
+        if committed.decision.call_id == undo.undoes and committed.decision.incarnation is not None:
             decisions = _fetch_full_history(point_lookup, [committed])
             target = build_summaries(fetch_input_events(log, partition, decisions))[-1]
-            return target.with_undo(undo) if target.has_accepted_success else None
+            return target.with_undo(undo) if target.is_success else None
     return None

@@ -69,7 +69,7 @@ def _merge_with_undo_targets(log: LogSource, selected: list[CallSummary]) -> lis
 
 def _find_missing_target_ids(summaries: list[CallSummary]) -> set[str]:
     """Return the targets of the undo calls that merging leaves unmatched."""
-    return {summary.undo_target_id for summary in merge_undos(summaries) if summary.undo_target_id is not None}
+    return {summary.undoes for summary in merge_undos(summaries) if summary.undoes is not None}
 
 
 def _load_parent_states(log: LogSource, summaries: list[CallSummary]) -> list[CallSummary]:
@@ -78,11 +78,7 @@ def _load_parent_states(log: LogSource, summaries: list[CallSummary]) -> list[Ca
     Such a call's own decisions say only "done", which would hide that it may be about to be undone.
     Each iteration reads one level of ancestors for all summaries at once.
     """
-    pending = [
-        (summary, summary.parent_id)
-        for summary in summaries
-        if summary.has_accepted_success and summary.parent_id is not None
-    ]
+    pending = [(summary, summary.outer) for summary in summaries if summary.is_success and summary.outer is not None]
     ancestors: list[CallSummary] = []
     fetched_ids: set[str] = set()
     for _ in range(_MAX_NESTING_DEPTH):
@@ -102,8 +98,8 @@ def _load_parent_states(log: LogSource, summaries: list[CallSummary]) -> list[Ca
                 continue
             if parent.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON):
                 summary.parent_state = parent.state
-            elif parent.has_accepted_success and parent.parent_id is not None:
-                next_level.append((summary, parent.parent_id))
+            elif parent.is_success and parent.outer is not None:
+                next_level.append((summary, parent.outer))
         pending = next_level
     return summaries
 
@@ -119,12 +115,12 @@ def merge_undos(summaries: Iterable[CallSummary]) -> list[CallSummary]:
             continue
         calls = by_undo_id.get(summary.call_id, [])
         target = _find_undo_target(summary, calls)
-        if target is not None and target.has_accepted_success:
+        if target is not None and target.is_success:
             calls[calls.index(target)] = target.with_undo(summary)
         else:
             unmatched_undos.append(summary)
     merged = chain(*by_undo_id.values(), unmatched_undos)
-    return sorted(merged, key=lambda summary: (summary.began_ms, summary.parent_id is not None))
+    return sorted(merged, key=lambda summary: (summary.began_ms, summary.outer is not None))
 
 
 def _find_undo_target(undo: CallSummary, calls: Sequence[CallSummary]) -> CallSummary | None:
@@ -154,7 +150,7 @@ def build_summaries(decisions_and_events: Iterable[tuple[Decision, Event | None]
         if summary is None or not summary.is_continued_by(decision):
             summary = latest_by_id[decision.call_id] = CallSummary(decision.call_id)
             summaries.append(summary)
-        summary.apply(decision, event)
+        summary.take(decision, event)
     return summaries
 
 

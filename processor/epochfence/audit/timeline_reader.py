@@ -97,13 +97,11 @@ def _load_rollback_states(log: LogSource, timelines: dict[str, Timeline]) -> dic
     A rollback is logged under another call_id, so the call's own decisions do not show it.
     """
     summaries = {call_id: timeline.summary for call_id, timeline in timelines.items()}
-    succeeded = {call_id: summary for call_id, summary in summaries.items() if summary and summary.has_accepted_success}
+    succeeded = {call_id: summary for call_id, summary in summaries.items() if summary and summary.is_success}
     since_ms = max(0, min((summary.changed_at_ms for summary in succeeded.values()), default=0) - MAX_CLOCK_SKEW_MS)
     # A top-level call can only be rolled back under its undo id, so look for that. A nested call may also have been
     # rolled back with its parent, so reread the call itself. Both lookups return the summary of the original call.
-    ids_to_read = [
-        to_undo_id(call_id) if summary.parent_id is None else call_id for call_id, summary in succeeded.items()
-    ]
+    ids_to_read = [to_undo_id(call_id) if summary.outer is None else call_id for call_id, summary in succeeded.items()]
     for summary in read_summaries(log, ids_to_read, since_ms):
         if summary.call_id in succeeded and summary.incarnation == succeeded[summary.call_id].incarnation:
             timelines[summary.call_id] = replace(timelines[summary.call_id], story=summary)

@@ -82,7 +82,7 @@ class Change:
     move: Move | None = None
     call_id: str | None = None
 
-    def validate(self) -> "Change":
+    def checked(self) -> "Change":
         """Return self, or raise UsageError unless exactly one valid change is set."""
         options = (self.policy, self.orphans, self.max_epochs, self.retention_ms, self.without or None, self.move)
         if sum(value is not None for value in options) != 1:
@@ -105,11 +105,11 @@ class Change:
         """The records that the change refers to."""
         return (*self.without, *(self.move or ()))
 
-    def apply_to_parameters(self, parameters: Parameters) -> Parameters:
+    def of_parameters(self, parameters: Parameters) -> Parameters:
         """Apply the change to the processor's parameters."""
         return parameters if self.retention_ms is None else parameters._replace(retention_ms=self.retention_ms)
 
-    def apply_to_call(self, event: ToolCall, offset: int, record: CallRecord | None) -> ToolCall:
+    def of_call(self, event: ToolCall, offset: int, record: CallRecord | None) -> ToolCall:
         """Apply the change to a ToolCall. `record` is the call's current state, if it exists.
 
         The REPLAY policy requires an idempotency key, so a call without one gets the default: `call_id@incarnation`.
@@ -125,7 +125,7 @@ class Change:
             event = replace(event, orphans=self.orphans)
         return event if self.max_epochs is None else replace(event, max_epochs=self.max_epochs)
 
-    def describe(self) -> str:
+    def words(self) -> str:
         """Describe the change for users."""
         subject = "every call" if self.call_id is None else "the call"
         if self.policy is not None:
@@ -139,12 +139,6 @@ class Change:
         if self.move is not None:
             return f"{self.move.source} is decided right before {self.move.before}"
         return f"without {', '.join(map(str, self.without))}"
-
-    # Released names.
-    checked = validate
-    of_parameters = apply_to_parameters
-    of_call = apply_to_call
-    words = describe
 
 
 def parse_position(text: str, archive: LogSource) -> Position:
@@ -295,7 +289,7 @@ class WhatIf:
         return {
             "type": "what_if",
             "prefix": self.prefix,
-            "change": self.change.describe(),
+            "change": self.change.words(),
             "partitions": list(self.partitions),
             "lacks": self.missing_data,
             "limit": CAVEAT,

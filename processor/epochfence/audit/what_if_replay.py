@@ -52,7 +52,7 @@ def what_if(archive: LogSource, change: Change) -> WhatIf:
     Raises UsageError if the change is invalid or refers to an undecided record, LogError if the unchanged replay does
     not reproduce the log, and ClusterError if the cluster is unreachable.
     """
-    change.validate()
+    change.checked()
     affected = {position.partition for position in change.positions}
     if change.call_id is not None:
         affected.add(partition_for_key(change.call_id.encode(), archive.facts.partition_count))
@@ -145,7 +145,7 @@ class _PartitionComparison:
         self._starts_mid_log = True
         self._logged_state = _partition_from_checkpoint(checkpoint)
         self._computed_state = _partition_from_checkpoint(checkpoint)
-        self._computed_state.parameters = self._change.apply_to_parameters(self._computed_state.parameters)
+        self._computed_state.parameters = self._change.of_parameters(self._computed_state.parameters)
         inputs.seek([position.next_offset for position in checkpoint.inputs])
 
     def _replay_transaction(self, transaction: _LoggedTransaction) -> None:
@@ -155,7 +155,7 @@ class _PartitionComparison:
                 self._replay_decision(decision)
             return
         logged_parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
-        changed_parameters = self._change.apply_to_parameters(logged_parameters)
+        changed_parameters = self._change.of_parameters(logged_parameters)
         # A checkpoint's parameters apply from the next transaction on, except in the very first one.
         if self._logged_state.seq == 0:
             self._logged_state.parameters = logged_parameters
@@ -257,7 +257,7 @@ class _PartitionComparison:
         topic = self._log.facts.input_topics[decoded.topic_index]
         input_ref = Input(topic, self._partition, record.offset, record.timestamp_ms, event_id)
         if isinstance(event, ToolCall):
-            event = self._change.apply_to_call(event, record.offset, self._computed_state.calls.get(event.call_id))
+            event = self._change.of_call(event, record.offset, self._computed_state.calls.get(event.call_id))
         args = event, record.key, decoded.call_id, decoded.is_routed_correctly, input_ref
         decision = (
             self._computed_state.decide(*args)

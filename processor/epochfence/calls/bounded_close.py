@@ -20,7 +20,7 @@ UNWIND_TIMEOUT_S = 0.5
 async def close_within(timeout_s: float, exit_stack: AsyncExitStack, runtime: CallRuntime, monitor: Monitor) -> None:
     """Close `exit_stack`. Abandon the remaining work at the timeout, or immediately if cancelled."""
     limit_wait_at_exit(timeout_s)
-    runtime.set_close_timeout(round(timeout_s * 1000))
+    runtime.plan_close(round(timeout_s * 1000))
     close_task = asyncio.create_task(exit_stack.aclose())
     try:
         await asyncio.wait([close_task], timeout=timeout_s)

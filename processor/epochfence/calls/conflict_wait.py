@@ -79,7 +79,7 @@ class ConflictWait:
 
     async def _find_blocking_duplicate(self, call_id: str) -> str | None:
         target = compute_target(self._request.tool, self._request.arguments, self._request.target)
-        if target is not None or self._request.tool.recovers_forward:  # an earlier call may be undone or retried
+        if target is not None or self._request.tool.finishes:  # an earlier call may be undone or retried
             await self._catch_up_with_log()
         for other_id in self._open_calls.targets.find_calls(target):
             if other_id != call_id and await self._may_be_undone(other_id):

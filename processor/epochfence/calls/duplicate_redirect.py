@@ -28,7 +28,7 @@ class DuplicateRedirect:
     def compute_digest(self) -> str | None:
         """Return the value that identical requests share, or None if an undo or a key already prevents duplicates."""
         request = self._request
-        if not request.tool.recovers_forward or self._runs.identity.is_key:
+        if not request.tool.finishes or self._runs.identity.is_key:
             return None
         return target_digest(request.target or request.tool.target(request.arguments))
 
@@ -41,7 +41,7 @@ class DuplicateRedirect:
             conversation, head, entry, self._request.tool, self._runs.undone_run_id
         )
         # The request may have moved on to another call_id during the search.
-        if entry.base_id == self._runs.identity.base_id:
+        if entry.base_id == self._runs.identity.first_id:
             self.original_id = original_id
 
     def build_error(self) -> NoEffect:

@@ -9,12 +9,12 @@ The runtime settles on the id by calling these hooks, which subclasses override.
     while True:
         async with identity.choosing():
             await identity.choose(call_log)
-            is_new, state = await try_to_open(identity.base_id)
+            is_new, state = await try_to_open(identity.first_id)
             if is_new or await identity.is_ours(call_log, state):
                 identity.opened(tool_name, is_new=is_new)
                 break
 
-A call that left no effect may be executed again. Each such *run* gets its own call_id, derived from `base_id`.
+A call that left no effect may be executed again. Each such *run* gets its own call_id, derived from `first_id`.
 """
 
 import asyncio
@@ -28,7 +28,6 @@ from epochfence.clients import call_ids
 from epochfence.clients.outcomes import Cancelled
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.protocol.events import ToolCall
-from epochfence.system.attribute_alias import Alias
 
 IsSame = Callable[[ToolCall], bool]
 """Return whether a stored ToolCall is this call, even though its bytes differ."""
@@ -74,8 +73,8 @@ class Identity:
         earlier: Iterable[str] = (),
         doubt_about: AmbiguityCheck = lambda _: None,
     ) -> None:
-        self.base_id = call_id or call_ids.mint()
-        self.is_random = not call_id
+        self.first_id = call_id or call_ids.mint()
+        self.is_minted = not call_id
         self._is_same = is_same
         self._check_ambiguity = doubt_about
         self._fallback_id = changed_id
@@ -83,37 +82,37 @@ class Identity:
 
     def run_id(self, number: int) -> str:
         """Return the call_id of run `number`, counting from 0."""
-        return build_run_id(self.base_id, number)
+        return build_run_id(self.first_id, number)
 
     def choosing(self) -> AbstractAsyncContextManager[object]:
         """Return a lock, in subclasses whose calls must choose their ids one at a time."""
         return nullcontext()
 
     async def choose(self, calls: CallLog) -> None:
-        """Set `base_id` to the call_id that is tried next."""
+        """Set `first_id` to the call_id that is tried next."""
         while self._earlier_ids:
             earlier_id = self._earlier_ids.pop(0)
             if await calls.fetch_state(earlier_id) is not None:
-                self.base_id = earlier_id
+                self.first_id = earlier_id
                 self._earlier_ids = []
 
     def opened(self, tool: str, *, is_new: bool) -> None:
-        """Confirm `base_id` as this call's id. `is_new` is True if this request opened the call."""
+        """Confirm `first_id` as this call's id. `is_new` is True if this request opened the call."""
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
-        """Return whether the call at `base_id` is this call. If not, move on to the fallback id for the next pass."""
+        """Return whether the call at `first_id` is this call. If not, move on to the fallback id for the next pass."""
         if isinstance(state, Cancelled):  # cancelled before it opened, so there is no ToolCall to compare
             return True
-        call = await calls.fetch_tool_call(self.base_id, state.incarnation)
+        call = await calls.fetch_tool_call(self.first_id, state.incarnation)
         if self._is_same(call):
             return True
         if self._fallback_id is None:
-            message = f"call {self.base_id!r} already exists with another tool or other arguments"
+            message = f"call {self.first_id!r} already exists with another tool or other arguments"
             raise CallConflictError(message, state)
         error = await find_ambiguity_error(calls, self._check_ambiguity, [call])
         if error is not None:
             raise error
-        self.base_id = self._fallback_id
+        self.first_id = self._fallback_id
         self._fallback_id = None
         return False
 
@@ -121,10 +120,6 @@ class Identity:
     def next_in_step(self) -> str | None:
         """The call_id of the next call in `step`, in subclasses that number those calls."""
         return None
-
-    # Released names.
-    first_id = Alias[str]("base_id")
-    is_minted = Alias[bool]("is_random")
 
 
 class Key(Identity):
@@ -162,7 +157,7 @@ class Key(Identity):
 
     def run_id(self, number: int) -> str:
         """Return the call_id of run `number`, counting from 0."""
-        return self._run_id(number) if self._run_id else build_run_id(self.base_id, number)
+        return self._run_id(number) if self._run_id else build_run_id(self.first_id, number)
 
     async def choose(self, calls: CallLog) -> None:
         """Switch to the first `earlier` or `legacy` id that may have an effect, which a new id would duplicate."""
@@ -173,7 +168,7 @@ class Key(Identity):
         effects = await asyncio.gather(*(has_run_with_effect(calls, call_id) for call_id in earlier_ids))
         for call_id, has_effect in zip(earlier_ids, effects, strict=True):
             if has_effect and (call_id not in self._legacy_ids or await self._is_legacy_call(calls, call_id)):
-                self.base_id = call_id
+                self.first_id = call_id
                 return
 
     async def _is_legacy_call(self, call_log: CallLog, call_id: str) -> bool:

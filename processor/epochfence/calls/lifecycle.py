@@ -168,7 +168,7 @@ class Call:
         # A tool that stopped for user input resumes in a new run. Its `lineage` is the run in which it began.
         execution.mark_opened(state.incarnation, self._runs.inherits_from)
         execution.resources = frozenset(request.resources)
-        execution.is_rerun = execution.lineage.call_id != self._runs.identity.base_id
+        execution.is_rerun = execution.lineage.call_id != self._runs.identity.first_id
         if uses_forward_recovery(event.labels):
             self._retry_loop = RetryLoop(self._services, request, self._prerequisites, event, execution, subscription)
             return self._retry_loop
@@ -227,7 +227,7 @@ class Call:
         if self._runs.identity.step and not self._runs.identity.is_key:
             # The id depends on the position in an agent's step, which is known only once the call is open.
             return self.call_id is not None and self.call_id == other.call_id
-        return self._runs.identity.base_id == other._runs.identity.base_id
+        return self._runs.identity.first_id == other._runs.identity.first_id
 
     def detach_forward_recovery(self) -> None:
         """Leave forward recovery, if any, to the background, and record that the model is still owed the outcome."""

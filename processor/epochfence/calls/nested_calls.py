@@ -46,7 +46,7 @@ async def roll_back_nested_calls(services: Services, run: ToolExecution, refusal
     # `lineage` names the list of nested calls, which a resumed run inherits from the run that asked for input.
     parent = RollbackParent(run.ref, str(run.lineage), is_resumed=run.lineage.call_id != run.call_id)
     # An earlier run may also have made nested calls, and so may another process if the tool has `in_doubt="finish"`.
-    may_have_untracked_calls = parent.is_resumed or run.tool.recovers_forward
+    may_have_untracked_calls = parent.is_resumed or run.tool.finishes
     if not run.nested_call_ids and not may_have_untracked_calls:
         return
     rollback_result = await services.rollback.roll_back_nested_calls(parent, run.nested_call_ids)

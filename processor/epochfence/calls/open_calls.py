@@ -182,5 +182,5 @@ class OpenCalls:
 
     def _legacy_detect_older_replica(self, call: UnfinishedCall, opened_ms: int) -> None:
         """If a tool uses forward recovery here but was called without it, record that an older replica is running."""
-        if call.tool.recovers_forward and not call.recovers_forward and not is_undo(call.call_id):
+        if call.tool.finishes and not call.recovers_forward and not is_undo(call.call_id):
             self.older_replicas.record_call(call.tool.name, opened_ms)

@@ -32,7 +32,7 @@ def build_opening_event(
     call_id = identity.run_id(run_number)
     tool = request.tool
     return ToolCall(
-        event_id=new_opening_id(call_log.answer_timeout_ms, recovers_forward=tool.recovers_forward),
+        event_id=new_opening_id(call_log.answer_timeout_ms, recovers_forward=tool.finishes),
         call_id=call_id,
         tool=tool.name,
         arguments=request.arguments,
@@ -58,7 +58,7 @@ def _choose_idempotency_key(call_id: str, identity: Identity) -> str:
     """
     if identity.is_key:
         return call_id
-    if identity.is_random:
+    if identity.is_minted:
         return ""
     return f"{call_id}@{int.from_bytes(os.urandom(_RANDOM_BYTES))}"
 
@@ -74,8 +74,8 @@ def _build_labels(request: Request, identity: Identity, run_number: int, lineage
     if lineage is not None:
         labels[relations.RESUMED_FROM_LABEL] = to_label(str(lineage))
     if identity.is_key:
-        labels[relations.KEY_LABEL] = identity.base_id
+        labels[relations.KEY_LABEL] = identity.first_id
         labels[relations.KEY_RUN_LABEL] = str(run_number)
-    if request.tool.recovers_forward:
+    if request.tool.finishes:
         labels[relations.FINISH_LABEL] = (FinishLabel.NO_UNDO if request.tool.undo is None else FinishLabel.UNDO).value
     return labels

@@ -37,9 +37,7 @@ class OutcomeRecorder:
         is_aborted = not isinstance(call_result.outcome, Committed | Failed)
         was_run_by_other_request = call_result.execution is None
         was_accepted_after_abort = isinstance(call_result.outcome, KeptAnswer | Kept)
-        return (was_run_by_other_request or was_accepted_after_abort) and (
-            is_aborted or self.request.tool.recovers_forward
-        )
+        return (was_run_by_other_request or was_accepted_after_abort) and (is_aborted or self.request.tool.finishes)
 
     def build_unreported_entry(self, call_id: str, outcome: RunOutcome | None = None) -> InterimReported:
         """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""
@@ -59,4 +57,4 @@ class OutcomeRecorder:
     async def append(self, entry: InterimReported | OutcomeReported) -> None:
         if self.request.conversation is not None:
             conversation = self.services.call_log.ledger(ledgers.conversation(self.request.conversation))
-            await conversation.append(entry, keep_ms=self.request.tool.effect_window_ms)
+            await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)

@@ -43,7 +43,7 @@ class OutcomeReuse:
         if execution is None or not repetition_rules.is_own_outcome(outcome, has_started=has_started):
             return False
         if not isinstance(outcome, Committed):
-            may_rerun = self._runs.identity.is_key or self._request.tool.recovers_forward
+            may_rerun = self._runs.identity.is_key or self._request.tool.finishes
             self.record_permanent_failure(CompletedRun(outcome, may_rerun=may_rerun))
             return True
         # The request that opened the run has a hold already. Usually it also starts the tool. But if the permission
@@ -82,7 +82,7 @@ class OutcomeReuse:
                 await self._hold_or_wait_for_undo_call(outcome)
             current_state, undo = await self._call_log.fetch_with_undo(outcome)
             return CompletedRun(outcome, undo, is_expired=current_state is None, may_rerun=is_key)
-        if is_key or isinstance(outcome, Failed | Cancelled) or not self._request.tool.recovers_forward:
+        if is_key or isinstance(outcome, Failed | Cancelled) or not self._request.tool.finishes:
             return CompletedRun(outcome, may_rerun=is_key)
         # Forward recovery retries a timed-out call. How those attempts ended decides whether it may run again.
         attempt_outcome = await read_attempt_outcome(self._call_log, to_call_ref(outcome))

@@ -98,7 +98,7 @@ class Prerequisites:
         start_entry = StartEntry(claims, before)
         start_ledger = self._call_log.ledger(ledgers.tool_start(execution.ref))
         # Keep the entry for as long as this call, or any call that encloses it, can be undone.
-        keep_ms = max(enclosing.tool.effect_window_ms for enclosing in execution.chain)
+        keep_ms = max(enclosing.tool.quiet_ms for enclosing in execution.chain)
         response = await start_ledger.append(start_entry, keep_ms=keep_ms)
         return start_entry if response is not None and response.accepted else None
 
@@ -124,7 +124,7 @@ class Prerequisites:
         target = compute_target(self._tool, arguments)
         if target is not None:
             target_ledger = self._call_log.ledger(ledgers.equal_calls(*target))
-            await target_ledger.append(EqualCall(execution.call_id), keep_ms=self._tool.effect_window_ms)
+            await target_ledger.append(EqualCall(execution.call_id), keep_ms=self._tool.quiet_ms)
 
     async def _legacy_block_undo(self, execution: ToolExecution) -> bool:
         """Keep 0.3.0 replicas from undoing a timed-out call that forward recovery is still trying to complete.
@@ -132,7 +132,7 @@ class Prerequisites:
         Return False if an undo has already started. If no such replica seems to be running, the write is deferred until
         the call is left without a result.
         """
-        if not self._tool.recovers_forward:
+        if not self._tool.finishes:
             return True
         if not self._services.open_calls.older_replicas.may_be_running(self._tool.name, self._call_log.now_ms()):
             return True

@@ -66,7 +66,7 @@ class Registration:
             return
         conversation = self._call_log.ledger(ledgers.conversation(self._request.conversation))
         wait_entry = CallWaiting(self._tool.name, self._services.agent)
-        head = await conversation.append(wait_entry, keep_ms=self._tool.effect_window_ms)
+        head = await conversation.append(wait_entry, keep_ms=self._tool.quiet_ms)
         self._wait_entry_number = None if head is None else head.count
         await self._raise_if_superseded(head)
 
@@ -151,7 +151,7 @@ class Registration:
     async def _register_with_parent(self, call_id: str, parent: ToolExecution) -> None:
         # A tool that asks for user input resumes as a new call. Both share a `lineage`, and so this ledger.
         nested_ledger = self._call_log.ledger(ledgers.nested_calls(str(parent.lineage)))
-        keep_ms = max(execution.tool.effect_window_ms for execution in parent.chain)  # the parent and its ancestors
+        keep_ms = max(execution.tool.quiet_ms for execution in parent.chain)  # the parent and its ancestors
         entry = NestedCallEntry(call_id, self._tool.name, parent.lineage.call_id)
         response = await nested_ledger.append(entry, keep_ms=keep_ms)
         if response is not None and not response.accepted:  # the parent's ledger is closed
@@ -161,7 +161,7 @@ class Registration:
         conversation = self._call_log.ledger(ledgers.conversation(name))
         request_entry = self._build_request_entry(call_id)
         self._entry_sent_s = asyncio.get_running_loop().time()
-        head = await conversation.append(request_entry, keep_ms=self._tool.effect_window_ms)
+        head = await conversation.append(request_entry, keep_ms=self._tool.quiet_ms)
         await self._raise_if_superseded(head)
         if self._wait_entry_number is not None:
             for record in await conversation.read_records(head, self._wait_entry_number):
@@ -183,7 +183,7 @@ class Registration:
             self._services.agent,
             parent_id=None if request.parent is None else request.parent.lineage.call_id,
             step=identity.step or None,
-            rerun_of=identity.base_id if self._runs.number else None,
+            rerun_of=identity.first_id if self._runs.number else None,
             metadata=request.metadata,
             request_digest=self.redirect.compute_digest(),
         )

@@ -127,4 +127,4 @@ class Services:
     def record_heartbeat(self, run: ToolExecution) -> None:
         """Notify other replicas that the tool is still running."""
         heartbeats = self.call_log.ledger(ledgers.heartbeats(run.ref))
-        self.spawn(heartbeats.append(Heartbeat(round(run.deadline.paused_s * 1000)), keep_ms=run.tool.effect_window_ms))
+        self.spawn(heartbeats.append(Heartbeat(round(run.deadline.paused_s * 1000)), keep_ms=run.tool.quiet_ms))

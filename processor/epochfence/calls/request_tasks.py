@@ -8,6 +8,7 @@ the log, which triggers its undo.
 """
 
 import asyncio
+from collections.abc import Callable
 
 from epochfence.calls.call_states import require_known
 from epochfence.calls.cancellation import abort_call
@@ -37,7 +38,8 @@ _CANCEL_RETRY_DELAY_S = 1.0
 
 
 class RequestTasks:
-    def __init__(self, services: Services) -> None:
+    def __init__(self, services: Services, give_up: Callable[[str], None]) -> None:
+        self._give_up = give_up  # `Calls.give_up`, which calls `abort` unless a subclass overrides it
         self._services = services
         self._call_log = services.call_log
         self.task_by_call: dict[Call, asyncio.Task[CallResult]] = {}
@@ -84,7 +86,7 @@ class RequestTasks:
             call.request.execute = stopwatch.execute
         try:
             await require_write_access(self._call_log.connection, Result)
-            if call.request.tool.recovers_forward and not self._has_checked_ledgers:
+            if call.request.tool.finishes and not self._has_checked_ledgers:
                 await self._require_ledger_support()
             call_result = await (_run_in_span(call) if tracing.is_tracing() else call.execute())
             if call.request.identity.is_key and call.request.tool.name != self._services.agent + TRANSACTION:
@@ -126,7 +128,7 @@ class RequestTasks:
         invokes this again once it is open.
         """
         if call.should_abort and call.call_id is not None:
-            self.abort(call.call_id)
+            self._give_up(call.call_id)
         elif call.is_cancelled:
             call.detach_forward_recovery()
 
@@ -166,7 +168,7 @@ class RequestTasks:
 def _validate_request(request: Request) -> None:
     if request.labels:
         validate_labels(request.labels, request.tool.name)
-    if request.tool.recovers_forward and len(request.labels) >= MAX_USER_LABELS:  # one label records this option
+    if request.tool.finishes and len(request.labels) >= MAX_USER_LABELS:  # one label records this option
         limit = MAX_USER_LABELS - 1
         raise UsageError(f'{request.tool.name}: a call with in_doubt="finish" may have {limit} labels. Remove one')
     if request.before is not None and not request.resources:

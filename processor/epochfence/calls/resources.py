@@ -201,14 +201,14 @@ class Resources:
     ) -> dict[str, ClaimPosition] | None:
         """Claim the resources. Return each one's previous writer and co-holders, or None if another call was first."""
         ancestors = [] if execution.parent is None else execution.parent.chain
-        # The tool's requests take effect within `effect_window_ms`. Only an undo could write later.
-        free_after_ms = execution.tool.effect_window_ms if execution.tool.undo is None else None
+        # The tool's requests take effect within `quiet_ms`. Only an undo could write later.
+        free_after_ms = execution.tool.quiet_ms if execution.tool.undo is None else None
         positions = {}
         for resource in resources_to_lock:
             parent_holders = (parent.ref for parent in ancestors if resource.name in parent.resources)
             position = positions[resource.name] = ClaimPosition(resource.last_writer, tuple(parent_holders))
             claim = Claim(execution.ref, position, free_after_ms=free_after_ms)
-            if not await self.append_claim(resource, claim, execution.tool.effect_window_ms):
+            if not await self.append_claim(resource, claim, execution.tool.quiet_ms):
                 self.waiters.record_contention(resource.name)
                 return None
         return positions

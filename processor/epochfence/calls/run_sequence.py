@@ -32,11 +32,11 @@ class RunSequence:
     @property
     def has_business_key(self) -> bool:
         """Whether the id comes from a key such as `order-42`. A transaction's key is none: it reaches no backend."""
-        return self.identity.is_key and parse_call_kind(self.identity.base_id) != TRANSACTION
+        return self.identity.is_key and parse_call_kind(self.identity.first_id) != TRANSACTION
 
     async def load_newest_number(self) -> None:
         """Load the run number that is stored for a key. Without it, runs that have expired would look unused."""
-        self.newest_stored_number = await fetch_newest_run(self._call_log, self.identity.base_id)
+        self.newest_stored_number = await fetch_newest_run(self._call_log, self.identity.first_id)
 
     async def advance(self, action: RunAction, completed: CompletedRun) -> None:
         """Leave the `completed` run, according to `action`.
@@ -56,7 +56,7 @@ class RunSequence:
             number += 1
         number = max(number, self.newest_stored_number)
         if self.identity.is_key and number > 0:
-            number = await advance_newest_run(self._call_log, self.identity.base_id, number)
+            number = await advance_newest_run(self._call_log, self.identity.first_id, number)
         self.number = number
         self._update_inheritance(action, outcome, None if failure is None else failure.kind)
         is_undone = failure is None and has_no_effect(completed.effective_state)
@@ -77,7 +77,7 @@ class RunSequence:
         """
         if not isinstance(outcome, Failed) or not self.has_business_key:
             return
-        is_newest_run = await fetch_newest_run(self._call_log, self.identity.base_id) <= self.number
+        is_newest_run = await fetch_newest_run(self._call_log, self.identity.first_id) <= self.number
         if is_newest_run:  # otherwise another request has already set up the next run
             next_id = self.identity.run_id(self.number + 1)
             await used_keys.forward_idempotency_key(self._call_log, to_call_ref(outcome), next_id)

@@ -153,7 +153,7 @@ class ToolExecution:
         if self.has_final_outcome:
             return True
         # Forward recovery goes on past the deadline.
-        return self.is_aborted if self.tool.recovers_forward else self.is_late
+        return self.is_aborted if self.tool.finishes else self.is_late
 
     async def raise_if_too_late(self) -> None:
         """Raise NoAnswer to stop a lookup that is no longer needed, just before it starts."""
@@ -183,18 +183,18 @@ class ToolExecution:
         self.incarnation = incarnation
         self.lineage = lineage or Lineage(self.call_id, incarnation)
         self._last_heartbeat_s = self._loop.time()
-        self.deadline.restart(self.tool.max_duration_ms / 1000)
+        self.deadline.restart(self.tool.longest_ms / 1000)
 
     def pause(self) -> None:
         """Stop the clock for one heartbeat interval. Called repeatedly while the tool waits for a nested undo."""
-        if self.is_aborted or (self.is_late and not self.tool.recovers_forward):
+        if self.is_aborted or (self.is_late and not self.tool.finishes):
             return
         self.deadline.pause(HEARTBEAT_INTERVAL_MS / 1000)
         self._record_heartbeat(self)
 
     def heartbeat(self) -> None:
         """Restart the timeout, up to the tool's `max_timeout_ms`. Has no effect after the deadline."""
-        has_fixed_timeout = self.tool.max_duration_ms == self.tool.timeout_ms
+        has_fixed_timeout = self.tool.longest_ms == self.tool.timeout_ms
         if has_fixed_timeout or self.is_late:
             return
         now_s = self._loop.time()
@@ -220,7 +220,7 @@ class RunningCall(ToolRun):
     def heartbeat(self) -> None:
         """Signal that the tool is still working. This restarts its timeout, up to `max_timeout`."""
         tool = self.execution.tool
-        if tool.max_timeout_ms is None and not tool.recovers_forward:
+        if tool.max_timeout_ms is None and not tool.finishes:
             warn_of_argument(
                 f"heartbeat() has no effect, because {tool.name} has no max_timeout: add max_timeout=SECONDS to "
                 "@fenced, or max_timeout_ms to its Tool"

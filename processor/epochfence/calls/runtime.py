@@ -7,7 +7,7 @@ is recorded in a durable log (*opened*) before its tool runs. If it is later *ab
 a background worker (the *compensator*) sees that in the log and runs the tool's undo.
 
 `Fence` and the MCP proxy use this facade. `open` starts it, and `run` (or `start`, then `wait`) makes a call. Later,
-`undo` reverses one call, `rollback` those of a conversation, and `fetch_updates` lists what the model has missed.
+`undo` reverses one call, `rollback` those of a conversation, and `unseen` lists what the model has missed.
 
 A caller can leave early in three ways. What happens depends on how far its request has got:
 
@@ -15,7 +15,7 @@ A caller can leave early in three ways. What happens depends on how far its requ
 |----------------------|--------------|---------------------------------------------|-------------|
 | is cancelled         | dropped      | continues; aborted with `undo_if_cancelled` | stays       |
 | calls `stop_waiting` | dropped      | the same, and the caller gets its state     | stays       |
-| calls `abort_or_undo`| dropped      | aborted                                     | rolled back |
+| calls `take_back`    | dropped      | aborted                                     | rolled back |
 
 *Forward recovery* (`in_doubt="finish"`) prefers to keep the effect: after a timeout, the call is completed by
 a late result, a search of the backend or a retry. `stop_waiting` is meant for such calls.
@@ -132,7 +132,7 @@ class Calls:
         self.recovery = recovery
         self._rollbacks = Rollbacks(self.log, services.agent, self.open_calls, services.rollback)
         self._compensations = CompensationRunner(services, tools, recovery, self._rollbacks)
-        self._requests = RequestTasks(services)
+        self._requests = RequestTasks(services, lambda call_id: self.give_up(call_id))
         self._tools_grace_ms = DEFAULT_TIMEOUT_MS
 
         # Transactions and rollbacks are logged as calls too, so each needs a tool.
@@ -201,7 +201,7 @@ class Calls:
         self._requests.begin_shutdown()
         await self._services.running_tools.close(self._tools_grace_ms)
 
-    def set_close_timeout(self, within_ms: int) -> None:
+    def plan_close(self, within_ms: int) -> None:
         """Shorten the waits of the upcoming shutdown to fit in `within_ms`."""
         self._tools_grace_ms = round(within_ms * _TOOL_GRACE_FRACTION)
         self.recovery.shutdown.set_timeout(within_ms)
@@ -220,7 +220,7 @@ class Calls:
         self._tools[tool.name] = tool
         self.recovery.compensator.register(tool.name, self._compensations.undo)
 
-    async def wait_until_caught_up(self) -> None:
+    async def until_log_is_read(self) -> None:
         """Wait until `open_calls` includes the calls left by earlier processes."""
         await self.recovery.caught_up.wait()
 
@@ -255,7 +255,7 @@ class Calls:
             self._requests.detach_caller(started.call, started.task)
             raise
 
-    async def abort_or_undo(self, request: Started | CallResult) -> CallResult | None:
+    async def take_back(self, request: Started | CallResult) -> CallResult | None:
         """Abort a request whose result cannot be delivered. If it succeeded, roll it back if the tool has an undo.
 
         Return the state once the undo is durably requested, or None if no call was opened.
@@ -279,9 +279,9 @@ class Calls:
                 outcome = Compensating(outcome.call_id, outcome.incarnation, outcome.epoch, reason=TAKEN_BACK)
         return CallResult(outcome, execution)
 
-    def abort_or_undo_later(self, request: Started | CallResult) -> None:
-        """Run `abort_or_undo` in the background. Shutdown waits for it."""
-        self._services.spawn(self.abort_or_undo(request))
+    def take_back_later(self, request: Started | CallResult) -> None:
+        """Run `take_back` in the background. Shutdown waits for it."""
+        self._services.spawn(self.take_back(request))
 
     async def stop_waiting(self, request: Started | CallResult) -> CallResult | None:
         """Stop waiting for a call with forward recovery. Return its current state, or None if no call was opened.
@@ -295,14 +295,14 @@ class Calls:
         await asyncio.wait([request.task])
         return None if request.task.cancelled() else request.task.result()
 
-    async def warn_if_short_retention(self) -> None:
+    async def say_how_long_keys_last(self) -> None:
         """Warn if the log expires deduplication keys in under a week.
 
         If its retention is not known yet, the first call with a key warns instead.
         """
         await self._requests.key_expiry_warning.fetch_and_check(self.log.connection)
 
-    def abort(self, call_id: str) -> None:
+    def give_up(self, call_id: str) -> None:
         """Abort an open call in the background, which triggers its undo."""
         self._requests.abort(call_id)
 
@@ -345,12 +345,12 @@ class Calls:
             return await report_empty_conversation(self.log, conversation)
         return await self._rollbacks.run(entry_range, supersedes=True)
 
-    async def fetch_calls(self, conversation: str) -> list[conversations.LoggedCall]:
+    async def calls_of(self, conversation: str) -> list[conversations.LoggedCall]:
         """Return this agent's calls in a conversation, oldest first."""
         require_type(str, conversation=conversation)
         return await conversation_calls.fetch_calls(self.log, self._services.agent, conversation)
 
-    async def fetch_updates(
+    async def unseen(
         self,
         conversation: str,
         bookmark: str | None,
@@ -361,7 +361,7 @@ class Calls:
     ) -> conversations.ConversationUpdates:
         """Return what the model has not been told: calls missing from its history, new outcomes and rollbacks.
 
-        Afterwards, pass the calls that were reported to the model to `record_reported`.
+        Afterwards, pass the calls that were reported to the model to `record_told`.
 
         - `bookmark`: a cursor into the conversation's list of calls, from the previous result of this method.
         - `is_lost`: receives each request's entry in that list, and returns whether the history lacks its result.
@@ -375,32 +375,22 @@ class Calls:
             self.log, self._services.agent, conversation, bookmark, is_lost, parent_ids, timeout_ms, head, reader
         )
 
-    async def add_advice_inputs(self, seen: conversations.LoggedCall) -> conversations.LoggedCall:
+    async def add_facts(self, seen: conversations.LoggedCall) -> conversations.LoggedCall:
         """If the call was aborted, return a copy with the details needed to explain that to the model."""
         tool = self._services.open_calls.tools.get(seen.call.tool)
         if tool is None or not isinstance(seen.state, AbortedState):
             return seen
         return seen._replace(facts=await load_call_inputs(self._services, tool, seen.state))
 
-    async def record_reported(self, conversation: str, told: Iterable[conversations.LoggedCall]) -> None:
-        """Record that these missing calls and new outcomes from `fetch_updates` were reported to the model.
+    async def record_told(self, conversation: str, told: Iterable[conversations.LoggedCall]) -> None:
+        """Record that these missing calls and new outcomes from `unseen` were reported to the model.
 
         With forward recovery, an identical request counts as a new call once the result is reported. A call without
         a final outcome is reported again later.
         """
         await conversation_calls.record_reported(self.log, self._services.agent, conversation, told)
 
-    # Backward-compatible aliases.
-    take_back = abort_or_undo
-    take_back_later = abort_or_undo_later
-    give_up = abort
-    unseen = fetch_updates
-    add_facts = add_advice_inputs
-    record_told = record_reported
-    say_how_long_keys_last = warn_if_short_retention
-    until_log_is_read = wait_until_caught_up
-    calls_of = fetch_calls
-    plan_close = set_close_timeout
+    # Released names.
     unfinished = Alias[OpenCalls]("open_calls")
 
 

@@ -59,7 +59,7 @@ class StepSlots:
 class StepIdentity(Identity):
     """Identifies a call by its slot in a step. Identical calls have the same `fingerprint`.
 
-    The runtime tries to open a call with the id that `choose` has put in `base_id`. If the id is taken, and `is_ours`
+    The runtime tries to open a call with the id that `choose` has put in `first_id`. If the id is taken, and `is_ours`
     says that it is by another call, the runtime calls `choose` again. Otherwise it confirms the slot with `opened`.
     """
 
@@ -82,7 +82,7 @@ class StepIdentity(Identity):
         slot = await self._find_match_or_rule_out_ambiguity(calls)
         self._is_known_match = slot is not None
         self._slot = self._slots.first_free if slot is None else slot
-        self.base_id = self._slots.slot_id(self._slot)
+        self.first_id = self._slots.slot_id(self._slot)
 
     async def _find_match_or_rule_out_ambiguity(self, call_log: CallLog) -> int | None:
         """Return the slot that holds this call, or None if it is safe to try a free slot.
@@ -121,13 +121,13 @@ class StepIdentity(Identity):
         earlier = next((call for call in slots.unmatched_calls.values() if call.tool == tool), None)
         if is_new and earlier:
             message = "a repeated step calls a tool with new arguments. This is another call, and it runs"
-            log.warning(message, call_id=self.base_id, earlier=earlier.call_id)
+            log.warning(message, call_id=self.first_id, earlier=earlier.call_id)
         slots.slot_by_fingerprint[self._fingerprint] = self._slot
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
         """Return whether the slot holds this call. If it holds another, cache that for later requests in the step."""
         if not self._is_known_match and not isinstance(state, Cancelled):
-            call = await calls.fetch_tool_call(self.base_id, state.incarnation)
+            call = await calls.fetch_tool_call(self.first_id, state.incarnation)
             if not self._is_same(call):
                 self._slots.unmatched_calls[self._slot] = call
                 self._slots.mark_used(self._slot)

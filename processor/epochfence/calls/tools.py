@@ -6,8 +6,8 @@ and a backend that may act 10 s late (`settle_ms`):
 
      0 s                    the call starts
     30 s  timeout_ms        it is aborted, unless heartbeats extend the deadline
-    60 s  max_duration_ms   it is aborted in any case, and the undo runs
-    70 s  effect_window_ms  nothing can land any more, so the undo runs a final time
+    60 s  longest_ms        it is aborted in any case, and the undo runs
+    70 s  quiet_ms          nothing can land any more, so the undo runs a final time
 
 Arguments and results are bytes at this layer.
 """
@@ -93,7 +93,7 @@ class Tool:
     settle_ms: int = SETTLE_MS
     """How long after the deadline an unanswered request can still land."""
     max_timeout_ms: int | None = None
-    """Sets `max_duration_ms`: how far from the start heartbeats or retries can extend the deadline."""
+    """Sets `longest_ms`: how far from the start heartbeats or retries can extend the deadline."""
     lookup: Callable[[Effect], Awaitable[bytes | None]] | None = None
     """Returns a call's lost result from the backend, or None. Raises NoEffect if the backend refused the call."""
     idempotent: bool = False
@@ -127,7 +127,7 @@ class Tool:
         if not self.name:
             raise UsageError("the name of a tool must not be empty")
         validate_in_doubt(self.in_doubt)
-        if not 1 <= self.timeout_ms <= self.max_duration_ms <= MAX_TIMEOUT_MS:
+        if not 1 <= self.timeout_ms <= self.longest_ms <= MAX_TIMEOUT_MS:
             raise UsageError(f"{self.name}: its timeout must be 1 ms to 30 days, and not longer than its max_timeout")
         if not 0 <= self.settle_ms <= MAX_TIMEOUT_MS:
             raise UsageError(f"{self.name}: its settle must be 0 to 30 days")
@@ -137,26 +137,26 @@ class Tool:
         return self.max_attempts is None or attempts < self.max_attempts
 
     @cached_property
-    def recovers_forward(self) -> bool:
+    def finishes(self) -> bool:
         """Whether a call in doubt is completed instead of undone."""
         return self.in_doubt == "finish"
 
     @cached_property
-    def max_duration_ms(self) -> int:
+    def longest_ms(self) -> int:
         """The time from a call's start to its latest possible deadline."""
         if self.max_timeout_ms is not None:
             return self.max_timeout_ms
-        if self.recovers_forward:
+        if self.finishes:
             # Room for two attempts, each followed by the wait for its request to land.
             return min(2 * (self.timeout_ms + self.settle_ms), MAX_TIMEOUT_MS)
         return self.timeout_ms
 
     @cached_property
-    def effect_window_ms(self) -> int:
+    def quiet_ms(self) -> int:
         """The time from a call's start until none of its backend requests can still take effect."""
         # A retry may start just before the deadline.
-        last_attempt_ms = self.timeout_ms if self.recovers_forward else 0
-        return self.max_duration_ms + last_attempt_ms + self.settle_ms
+        last_attempt_ms = self.timeout_ms if self.finishes else 0
+        return self.longest_ms + last_attempt_ms + self.settle_ms
 
     @cached_property
     def timeout_in_log_ms(self) -> int:
@@ -166,9 +166,9 @@ class Tool:
         so too short a value would send a healthy call to an operator.
         """
         undo_wait_ms = self.settle_ms + self.linger_ms
-        if undo_wait_ms <= _WAIT_WITHIN_GRACE_MS and not self.recovers_forward:
-            return self.max_duration_ms
-        return min(self.effect_window_ms + self.linger_ms, MAX_TIMEOUT_MS)
+        if undo_wait_ms <= _WAIT_WITHIN_GRACE_MS and not self.finishes:
+            return self.longest_ms
+        return min(self.quiet_ms + self.linger_ms, MAX_TIMEOUT_MS)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
         """Return a logged call's (timeout, maximum timeout with heartbeats), in ms.
@@ -177,18 +177,13 @@ class Tool:
         """
         if timeout_in_log_ms != self.timeout_in_log_ms:
             return timeout_in_log_ms, timeout_in_log_ms
-        return self.timeout_ms, self.max_duration_ms
+        return self.timeout_ms, self.longest_ms
 
     @cached_property
     def max_epochs(self) -> int:
         """Each timeout starts a new *epoch* of a call. One that runs out of epochs goes to an operator."""
         # Without an undo there is nothing to wait for, unless a late result can still complete the call.
-        return EPOCHS_WITHOUT_UNDO if self.undo is None and not self.recovers_forward else _MAX_EPOCHS
-
-    # Released names.
-    finishes = Alias[bool]("recovers_forward")
-    longest_ms = Alias[int]("max_duration_ms")
-    quiet_ms = Alias[int]("effect_window_ms")
+        return EPOCHS_WITHOUT_UNDO if self.undo is None and not self.finishes else _MAX_EPOCHS
 
 
 def validate_in_doubt(in_doubt: object) -> None:

@@ -36,7 +36,7 @@ def print_what_if(result: WhatIf | LastWriterWins, as_json: bool) -> None:
 
 
 def _render_what_if(result: WhatIf) -> Iterator[Table | str]:
-    yield from _wrap_text(f"{result.prefix}*: what if {result.change.describe()}?")
+    yield from _wrap_text(f"{result.prefix}*: what if {result.change.words()}?")
     skipped_text = f"; {result.skipped_calls:,} calls could not be decided again" if result.skipped_calls else ""
     changed_outcomes = sum(call.final_state_differs for call in result.differing_calls)
     yield from _wrap_text(

@@ -100,9 +100,7 @@ async def _fetch_selection(
 ) -> CallSelection:
     log_args = request.bootstrap_servers, request.prefix
     window = call_filter.time_range
-    candidates = await operator.list_unresolved(
-        tool=call_filter.tool, since_ms=window.since_ms, until_ms=window.until_ms
-    )
+    candidates = await operator.standing(tool=call_filter.tool, since_ms=window.since_ms, until_ms=window.until_ms)
     if call_filter.tool is not None and not candidates:
         known_tools = ()
         require_tool(call_filter.tool, known_tools, *log_args)  # raises if the log has no such tool
@@ -148,7 +146,7 @@ def _describe_outcome(decision: Decision) -> str:
     if state in (State.UNDONE, State.KEPT):
         return describe_resolution(decision)
     outcome = "still being undone" if state is State.BEING_UNDONE else str(state or "not resolved")
-    error = CallSummary.from_decisions(decision.call_id, [decision]).undo_error
+    error = CallSummary.of(decision.call_id, [decision]).undo_error
     return f"{outcome}. The undo failed: {error}" if error else outcome
 
 
@@ -322,6 +320,6 @@ def _describe_effects(summaries: Sequence[CallSummary]) -> Iterator[str]:
     succeeded = sum(summary.tool_outcome is Outcome.SUCCESS for summary in summaries)
     if succeeded:
         yield f"the tool has reported a success for {succeeded:,} of them: `epochfence audit find` shows which"
-    in_doubt = sum(not summary.has_definite_outcome for summary in summaries)
+    in_doubt = sum(not summary.is_answered for summary in summaries)
     if in_doubt:
         yield f"the tool never said whether it had an effect for {in_doubt:,} of them: check the backend"

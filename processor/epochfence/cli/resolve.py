@@ -169,7 +169,7 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, id_or_uuid: 
             tools_without_undo = fetch_tools_without_undo([call], request.bootstrap_servers, request.prefix)
         if tools_without_undo:
             # The retry took the call off the list of escalated calls, but will probably undo nothing. Put it back.
-            decision = (await operator.escalate(decision)).decision
+            decision = (await operator.leave_to_a_person(decision)).decision
     if not request.as_json:
         _print_state(decision, request.resolution)
     if is_retry:

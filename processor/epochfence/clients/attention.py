@@ -115,14 +115,14 @@ class AlertNotifier:
         view = self._view_by_call_id.get(decision.call_id)
         if view is None or not view.is_continued_by(decision):  # untracked, or its call_id was reused
             self._apply_untracked(committed)
-        elif view.apply(decision):  # returns whether the state changed
+        elif view.take(decision):  # returns whether the state changed
             self._on_state_change(view, committed)
 
     def _apply_untracked(self, committed: CommittedDecision) -> None:
         decision = committed.decision
         state = state_after(decision)  # None if the decision changes nothing
         if state is State.NEEDS_A_PERSON and self._handles_tool(decision.tool or ""):
-            view = self._view_by_call_id[decision.call_id] = CallView.from_decisions(decision.call_id, [decision])
+            view = self._view_by_call_id[decision.call_id] = CallView.of(decision.call_id, [decision])
             self._on_state_change(view, committed)
         elif state is not None and self.needs_closed_calls and self._handles_tool(decision.tool or ""):
             may_need_all_clear = self._all_clears.observe_untracked(decision, is_open=state.is_open)
@@ -220,9 +220,9 @@ async def fetch_summary(connection: Connection, committed: CommittedDecision) ->
     with suppress(EpochfenceError, TimeoutError):
         async with timeout(_HISTORY_TIMEOUT_S):
             if tool_call_offset is not None:
-                summary.apply_tool_call(await connection.tool_call(committed.partition, tool_call_offset))
+                summary.take_tool_call(await connection.tool_call(committed.partition, tool_call_offset))
             # The lambda is the stop condition, so all of them are read.
             for earlier in await as_log_reader(connection).decisions_before(committed, lambda _: False):
-                summary.apply(earlier.decision)
-    summary.apply(committed.decision)
+                summary.take(earlier.decision)
+    summary.take(committed.decision)
     return summary

@@ -52,9 +52,7 @@ class DecisionCache:
     def build_view(self, last: CommittedDecision, *extra: CommittedDecision) -> CallView:
         """Summarize the cached decisions and `extra`, up to and including `last`."""
         by_seq = {record.decision.seq: record.decision for record in (*self._by_call_seq.values(), *extra, last)}
-        return CallView.from_decisions(
-            self._call_id, (by_seq[seq] for seq in sorted(by_seq) if seq <= last.decision.seq)
-        )
+        return CallView.of(self._call_id, (by_seq[seq] for seq in sorted(by_seq) if seq <= last.decision.seq))
 
     async def find_abort_reason(self) -> str:
         """Return why the call was aborted, or "unknown"."""
@@ -62,7 +60,7 @@ class DecisionCache:
             history = await self.fetch_history_or_cached(dispatches_undo)
         else:
             history = self._get_cached_prefix()
-        view = CallView.from_decisions(self._call_id, (record.decision for record in history))
+        view = CallView.of(self._call_id, (record.decision for record in history))
         return view.abort_reason or "unknown"
 
     async def fetch_history_or_cached(self, stop_at: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:

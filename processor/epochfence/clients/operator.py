@@ -1,7 +1,7 @@
 """Let a human operator resolve aborted calls whose effect may still exist.
 
 Suppose a `charge` times out, and the bank refuses every attempt at the refund. An operator finds the call with
-`list_unresolved`, and then retries the refund (`retry_undo`), declares it made by hand (`mark_undone`), or accepts the
+`standing`, and then retries the refund (`compensate_again`), declares it made by hand (`done`), or accepts the
 charge (`keep`). The last two send a *resolution*, which closes the call. If the tool's success arrives after that, the
 closed call has a new effect and needs another resolution.
 
@@ -99,10 +99,10 @@ class Operator:
                     await planner.give_up(await planner.open("charge", call_id="order/42"))
                     await planner.settled("order/42", within_ms=30_000)
                 operator = Operator(connection, "support")
-                assert [call.call_id for call in await operator.list_unresolved()] == ["order/42"]
-                async for response in operator.mark_undone("order/42"):  # refunded by hand
+                assert [call.call_id for call in await operator.standing()] == ["order/42"]
+                async for response in operator.done("order/42"):  # refunded by hand
                     print(response.decision.verdict)
-                assert await operator.list_unresolved() == []
+                assert await operator.standing() == []
 
         asyncio.run(main())
     """
@@ -114,8 +114,8 @@ class Operator:
         warn_if_seconds("answer_timeout_ms", answer_timeout_ms)
         self._requests = OperatorRequests(connection, name, answer_timeout_ms)
 
-    @explain_arguments('list_unresolved(tool="NAME")')
-    async def list_unresolved(
+    @explain_arguments('standing(tool="NAME")')
+    async def standing(
         self, *, tool: str | None = None, since_ms: int | None = None, until_ms: int | None = None
     ) -> list[CallRecord]:
         """List the calls whose effect may still exist, longest waiting first.
@@ -127,7 +127,7 @@ class Operator:
         """
         return await fetch_unresolved(self._connection, tool, since_ms, until_ms)
 
-    async def retry_undo(self, call_id: str) -> AsyncIterator[CommittedDecision]:
+    async def compensate_again(self, call_id: str) -> AsyncIterator[CommittedDecision]:
         """Request another undo attempt, even if the call has used up its epochs. Yields the decision."""
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
@@ -135,14 +135,16 @@ class Operator:
             await self._raise_if_nothing_to_resolve(epoch_response)
             yield epoch_response
 
-    async def escalate(self, again: Decision) -> CommittedDecision:
+    async def leave_to_a_person(self, again: Decision) -> CommittedDecision:
         """Mark a call as needing an operator again, so that it stays listed until its undo succeeds.
 
-        `again` is the decision that `retry_undo` yielded.
+        `again` is the decision that `compensate_again` yielded.
         """
         return await self._requests.escalate(again)
 
-    async def retry_undos(self, call_ids: Iterable[str], *, silence_ms: int = 10_000) -> AsyncIterator[ResolveResult]:
+    async def compensate_all_again(
+        self, call_ids: Iterable[str], *, silence_ms: int = 10_000
+    ) -> AsyncIterator[ResolveResult]:
         """Retry the undos of many calls, and yield each call once it is closed or escalated again.
 
         If nothing happens to any of them for `silence_ms`, the rest are yielded in their current states. A call
@@ -178,7 +180,7 @@ class Operator:
                 newest = tracker.newest or response
             return ResolveResult(call_id, newest)
 
-    async def mark_undone(
+    async def done(
         self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
     ) -> AsyncIterator[CommittedDecision]:
         """Declare that the call's effect no longer exists, and close the call. Yields each decision.
@@ -186,7 +188,7 @@ class Operator:
         The last decision gives the call's state. It stems from another client's event if someone else closed the call
         first, or if a late result arrived meanwhile.
 
-        Pass a record from `list_unresolved` as `reviewed` to get CallChangedError if the call has since had a late
+        Pass a record from `standing` as `reviewed` to get CallChangedError if the call has since had a late
         result or a new epoch. Raises UsageError if the note is too long.
         """
         reason = self._requests.format_reason(ReasonCode.UNDONE_BY_HAND, note)
@@ -196,7 +198,7 @@ class Operator:
     async def keep(
         self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
     ) -> AsyncIterator[CommittedDecision]:
-        """Declare that the call's effect stays, and close the call. Yields and raises like `mark_undone`."""
+        """Declare that the call's effect stays, and close the call. Yields and raises like `done`."""
         reason = self._requests.format_reason(ReasonCode.KEPT, note)
         async for response in self._send_resolution(call_id, reason, KEPT_EXECUTION_ID, reviewed):
             yield response
@@ -269,16 +271,3 @@ class Operator:
         if not may_need_operator(decision):
             raise NothingToResolveError(explain_nothing_to_resolve(decision))
         return state_response
-
-    # Released names.
-    compensate_again = retry_undo
-    compensate_all_again = retry_undos
-    leave_to_a_person = escalate
-    done = mark_undone
-
-    @explain_arguments('standing(tool="NAME")')  # not an alias, so that usage errors name the method that was called
-    async def standing(
-        self, *, tool: str | None = None, since_ms: int | None = None, until_ms: int | None = None
-    ) -> list[CallRecord]:
-        """The same as `list_unresolved`."""
-        return await fetch_unresolved(self._connection, tool, since_ms, until_ms)

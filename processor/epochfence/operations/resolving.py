@@ -152,7 +152,7 @@ class Resolver:
             elif newest.tool in tools_without_undo and state is State.BEING_UNDONE:
                 to_escalate.append(newest)
         for decision in to_escalate:
-            await self._operator.escalate(decision)
+            await self._operator.leave_to_a_person(decision)
         pending = len(resolvable) - closed - len(errors)
         return BulkResolveResult(len(calls), closed, len(calls) - len(resolvable), pending, errors)
 
@@ -168,13 +168,13 @@ class Resolver:
         if self._action is ResolveAction.KEEP:
             return self._operator.keep(call_id, self._note, reviewed=reviewed)
         if self._action is ResolveAction.DONE:
-            return self._operator.mark_undone(call_id, self._note, reviewed=reviewed)
-        return self._operator.retry_undo(call_id)
+            return self._operator.done(call_id, self._note, reviewed=reviewed)
+        return self._operator.compensate_again(call_id)
 
     def _resolve_many(self, records: Sequence[CallRecord]) -> AsyncIterator[ResolveResult]:
         if self._action is ResolveAction.UNDO_AGAIN:
             timeout_ms = min(max(len(records) * _IDLE_TIMEOUT_PER_CALL_MS, _MIN_IDLE_TIMEOUT_MS), _MAX_IDLE_TIMEOUT_MS)
-            return self._operator.retry_undos([record.call_id for record in records], silence_ms=timeout_ms)
+            return self._operator.compensate_all_again([record.call_id for record in records], silence_ms=timeout_ms)
         return self._close_all(records)
 
     async def _close_all(self, records: Sequence[CallRecord]) -> AsyncIterator[ResolveResult]:

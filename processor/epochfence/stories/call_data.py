@@ -115,12 +115,12 @@ class CallData:
         return relations.get_conversation(self.call_id, self.labels)
 
     @property
-    def parent_id(self) -> str | None:
+    def outer(self) -> str | None:
         """The id of the parent call, or None."""
         return relations.get_parent_id(self.call_id, self.labels)
 
     @property
-    def undo_target_id(self) -> str | None:
+    def undoes(self) -> str | None:
         """The id of the successful call that this call rolls back, or None."""
         return relations.get_undo_target(self.call_id, self.labels)
 
@@ -134,22 +134,22 @@ class CallData:
     did_not_start: bool = False
 
     @property
-    def executes_tool(self) -> bool:
+    def has_tool(self) -> bool:
         """False for an undo, a transaction and a rollback, which are logged as calls but only act on other calls."""
         return not relations.is_undo(self.call_id) and relations.get_block_kind(self.call_id, self.tool) is None
 
     @property
-    def has_definite_outcome(self) -> bool:
+    def is_answered(self) -> bool:
         """Whether the tool sent a definite outcome. If not, its request may have landed after the undo."""
-        return self.tool_outcome in (Outcome.SUCCESS, Outcome.FAILURE) or not self.executes_tool
+        return self.tool_outcome in (Outcome.SUCCESS, Outcome.FAILURE) or not self.has_tool
 
     @property
-    def is_outcome_unverified(self) -> bool:
+    def is_unchecked(self) -> bool:
         """Whether the tool's outcome is unknown and no operator has resolved the call."""
-        return not self.has_definite_outcome and self.closed_by is not Closer.PERSON
+        return not self.is_answered and self.closed_by is not Closer.PERSON
 
     @property
-    def has_accepted_success(self) -> bool:
+    def is_success(self) -> bool:
         """Whether the call counts as successful, so that it has an effect that can be rolled back."""
         return self.state is State.DONE or self.kept_by is Closer.AGENT
 
@@ -169,12 +169,12 @@ class CallData:
     """If the agent kept the call, the `seq` of the decision that holds its result."""
 
     @property
-    def is_recovering(self) -> bool:
+    def is_under_way(self) -> bool:
         """Whether the caller has stopped waiting, but the agent is still trying to obtain the result."""
         return self.state is State.RUNNING and self.status is not Status.INFLIGHT and self.uses_forward_recovery
 
     @property
-    def recovered_by(self) -> FinishedBy | None:
+    def finished_by(self) -> FinishedBy | None:
         """How forward recovery obtained the result. None if it has not, or if the tool returned in time."""
         if not self.is_recovered:
             return None
@@ -203,7 +203,7 @@ class CallData:
         return self.closed_by or Closer.PERSON
 
     @property
-    def undo_refusal(self) -> str | None:
+    def refusal(self) -> str | None:
         """The reason, if the undo declared that retrying cannot help now."""
         if self.undo_failure not in (UndoFailure.REFUSED, UndoFailure.INNER_NO_UNDO):
             return None
@@ -255,7 +255,7 @@ class CallData:
         FAILED means that `undo` had no effect or never started, so the success is unchanged. An undo function that
         raises shows as BEING_UNDONE or NEEDS_A_PERSON instead.
         """
-        if not self.has_accepted_success or undo.state is State.FAILED:
+        if not self.is_success or undo.state is State.FAILED:
             return self
         return replace(
             self,
@@ -275,14 +275,3 @@ class CallData:
             undo_call_id=undo.call_id,
             holds_up_others=undo.holds_up_others,
         )
-
-    # Released names.
-    outer = Alias[str | None]("parent_id")
-    undoes = Alias[str | None]("undo_target_id")
-    has_tool = Alias[bool]("executes_tool")
-    is_answered = Alias[bool]("has_definite_outcome")
-    is_unchecked = Alias[bool]("is_outcome_unverified")
-    is_under_way = Alias[bool]("is_recovering")
-    is_success = Alias[bool]("has_accepted_success")
-    finished_by = Alias[FinishedBy | None]("recovered_by")
-    refusal = Alias[str | None]("undo_refusal")

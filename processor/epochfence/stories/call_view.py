@@ -46,19 +46,19 @@ _ABORT_REASON_BY_TIMEOUT_CAUSE = {
 
 
 class CallView(CallData):
-    """The state of one call. Pass its decisions to `apply` in order."""
+    """The state of one call. Pass its decisions to `take` in order."""
 
     __slots__ = ()
 
     @classmethod
-    def from_decisions(cls, call_id: str, decisions: Iterable[Decision]) -> Self:
+    def of(cls, call_id: str, decisions: Iterable[Decision]) -> Self:
         """Build a view from the decisions about one incarnation (one use of the call id)."""
         view = cls(call_id)
         for decision in decisions:
-            view.apply(decision)
+            view.take(decision)
         return view
 
-    def apply(self, decision: Decision, event: Event | None = None) -> bool:
+    def take(self, decision: Decision, event: Event | None = None) -> bool:
         """Apply the next decision, with its input event if available. Return whether `state` changed."""
         if decision.status is None:  # not about an existing call
             return False
@@ -79,8 +79,8 @@ class CallView(CallData):
             self._apply_dispatch(decision, decision.dispatch)
         return self._transition_to(self._next_state(decision), decision.input.timestamp_ms)
 
-    def apply_tool_call(self, call: ToolCall) -> None:
-        """Apply the ToolCall event's metadata. `apply` does this if given the event; otherwise call this first."""
+    def take_tool_call(self, call: ToolCall) -> None:
+        """Apply the ToolCall event's metadata. `take` does this if given the event; otherwise call this first."""
         order = relations.parse_undo_order(call.labels)
         self.labels = call.labels
         self.holds_up_others = order is not None and bool(order.group)  # its undo is part of a sequence
@@ -105,7 +105,7 @@ class CallView(CallData):
         self.opened_at_ms = decision.input.timestamp_ms
         self.uses_forward_recovery |= finishing.opens_with_forward_recovery(decision)
         if isinstance(event, ToolCall):
-            self.apply_tool_call(event)
+            self.take_tool_call(event)
 
     def _apply_dispatch(self, decision: Decision, dispatch: Dispatch) -> None:
         """Record the processor's command to run the tool or its undo. With the first undo, the call is aborted."""
@@ -154,11 +154,6 @@ class CallView(CallData):
         self.changed_at_ms = at_ms
         self.has_state = True
         return True
-
-    # Released names.
-    of = from_decisions
-    take = apply
-    take_tool_call = apply_tool_call
 
 
 def _is_request_to_recover_or_undo(timeout: Decision) -> bool:

@@ -28,7 +28,7 @@ def cause_key(view: CallView) -> str:
         return "effect-after-undo"
     if not view.can_be_undone:
         return "inner-call-no-undo"
-    if view.undo_refusal is not None:
+    if view.refusal is not None:
         return "undo-refused"
     if not view.undo_failures:
         return "undo-unanswered"
@@ -40,8 +40,8 @@ def describe_escalation(view: CallView) -> str:
     """Describe the cause. A failing undo takes precedence over the reason why the call was aborted."""
     if not view.has_undo or not view.undo_error or view.has_unhandled_effect:
         return format_group_reason(view)
-    if view.undo_refusal is not None:
-        return f"the undo was refused: {view.undo_refusal}"
+    if view.refusal is not None:
+        return f"the undo was refused: {view.refusal}"
     return f"the undo fails: {view.undo_error}"
 
 

@@ -39,9 +39,9 @@ def format_group_reason(view: CallView) -> str:
     """Return a short phrase for what went wrong. Long numbers and ids become `#`, so that similar calls match."""
     if view.state is State.RUNNING:
         return ""
-    if view.has_accepted_success:
+    if view.is_success:
         return _summarize_forward_recovery(view)
-    if view.state is State.FAILED and not view.has_definite_outcome:
+    if view.state is State.FAILED and not view.is_answered:
         return "cancelled before it began"
     if view.state is State.FAILED:
         return _LONG_NUMBERS.sub("#", view.tool_error or "no effect")
@@ -51,7 +51,7 @@ def format_group_reason(view: CallView) -> str:
 
 
 def _summarize_forward_recovery(view: CallView) -> str:
-    if view.recovered_by is None:
+    if view.finished_by is None:
         return ""
     verb = "finished" if view.state is State.DONE else "kept"
     return f"{verb} by the fence, with {describe_result_source(view)}"
@@ -72,8 +72,8 @@ def _summarize_abort(view: CallView) -> str:
 def _summarize_undo_problem(view: CallView) -> str:
     if not view.has_undo and view.state is not State.UNDONE:
         return "the tool has no undo"
-    if view.undo_refusal and view.state.is_open:
-        return f"the undo was refused: {_CALL_ID_IN_REFUSAL.sub('', view.undo_refusal)}"
+    if view.refusal and view.state.is_open:
+        return f"the undo was refused: {_CALL_ID_IN_REFUSAL.sub('', view.refusal)}"
     if view.undo_failures and view.state.is_open:
         return f"the undo fails: {view.undo_error}" if view.undo_error else "the undo fails"
     if view.state is State.NEEDS_A_PERSON:
@@ -82,6 +82,6 @@ def _summarize_undo_problem(view: CallView) -> str:
         if view.has_unhandled_effect:
             return "an error came after the undo"
         return "no undo has succeeded"
-    if view.state is State.UNDONE and not view.has_definite_outcome and saw_call_open(view):
+    if view.state is State.UNDONE and not view.is_answered and saw_call_open(view):
         return describe_missing_result(view)
     return ""

@@ -83,14 +83,14 @@ def _describe_tool(view: CallView) -> str:
         return "succeeded, and its undo was asked for later."
     if get_block_kind(view.call_id, view.tool) == ROLLBACK:
         return "was asked for."
-    if view.state is State.RUNNING and not view.is_recovering:
+    if view.state is State.RUNNING and not view.is_under_way:
         return "is running."
     if _is_kept_by_forward_recovery(view):
         return f"{_describe_error(view) if view.abort_cause == AbortCause.ERROR else _describe_abort(view)}."
     if view.state is State.DONE:
         return f"succeeded{_format_elapsed(view, view.answered_at_ms)}."
     if view.state is State.FAILED:
-        if not view.has_definite_outcome:  # FAILED, yet the tool reported no failure
+        if not view.is_answered:  # FAILED, yet the tool reported no failure
             return "was cancelled before it began."
         return _end_sentence("failed without an effect", view.tool_error)
     return _describe_aborted_tool(view)
@@ -122,7 +122,7 @@ def _describe_abort(view: CallView) -> str:
 def _describe_late_result(view: CallView) -> str:
     """Return a clause on what the tool did after the abort, such as ` and succeeded 2 s later`."""
     if view.answered_at_ms is None:
-        return " and has not answered" if saw_call_open(view) and view.executes_tool else ""
+        return " and has not answered" if saw_call_open(view) and view.has_tool else ""
     delay = ""
     if view.aborted_at_ms is not None:
         delay = f"{format_rounded_duration(view.answered_at_ms - view.aborted_at_ms)} "
@@ -130,7 +130,7 @@ def _describe_late_result(view: CallView) -> str:
 
 
 def _describe_undo(view: CallView) -> str:
-    if _is_kept_by_forward_recovery(view) or view.is_recovering:
+    if _is_kept_by_forward_recovery(view) or view.is_under_way:
         return ""  # forward recovery runs no undo
     if not view.has_undo:
         involves_operator = view.state in (State.NEEDS_A_PERSON, State.KEPT) or view.resolved_by is not None
@@ -150,8 +150,8 @@ def _describe_undo(view: CallView) -> str:
 
 
 def _describe_undo_failures(view: CallView) -> str:
-    if view.undo_refusal is not None:
-        return _end_sentence("The undo was refused", view.undo_refusal)
+    if view.refusal is not None:
+        return _end_sentence("The undo was refused", view.refusal)
     times = "once" if view.undo_failures == 1 else f"{view.undo_failures:,} times"
     if view.state.is_open:
         return _end_sentence(f"The undo has failed {times}", view.undo_error)
@@ -163,9 +163,9 @@ def _describe_effect(view: CallView) -> str:
 
 
 def _describe_forward_recovery(view: CallView) -> str:
-    if view.is_recovering:
+    if view.is_under_way:
         return "The fence waits for its outcome."
-    if view.recovered_by is None or not view.has_accepted_success:
+    if view.finished_by is None or not view.is_success:
         return ""
     if view.state is State.DONE:
         return f"It was in doubt, and the fence finished it with {describe_result_source(view)}."
@@ -173,8 +173,8 @@ def _describe_forward_recovery(view: CallView) -> str:
 
 
 def describe_result_source(view: CallView) -> str:
-    assert view.recovered_by is not None
-    source = _TEXT_BY_RESULT_SOURCE[view.recovered_by]
+    assert view.finished_by is not None
+    source = _TEXT_BY_RESULT_SOURCE[view.finished_by]
     return f"{source}, resent after its lookup found nothing" if view.is_resent else source
 
 
@@ -186,7 +186,7 @@ def _describe_operator_resolution(view: CallView) -> str:
         return _end_sentence(f"{operator} decided that the effect stays", view.note)
     if view.state is not State.UNDONE or view.resolved_by is None:
         return ""
-    if view.tool_outcome is Outcome.SUCCESS or not view.executes_tool:  # transactions and rollbacks have no tool
+    if view.tool_outcome is Outcome.SUCCESS or not view.has_tool:  # transactions and rollbacks have no tool
         return _end_sentence(f"{operator} recorded that the effect is gone", view.note)
     return _end_sentence(f"{operator} recorded that no effect stands", view.note)
 
@@ -199,7 +199,7 @@ def _describe_inferred_effect(view: CallView) -> str:
     if view.state is State.UNDONE and not view.has_undo:
         return "No effect was found."
     if view.state is State.UNDONE:
-        may_land_after_undo = not view.has_definite_outcome and saw_call_open(view)
+        may_land_after_undo = not view.is_answered and saw_call_open(view)
         return f"It is undone, but {describe_missing_result(view)}." if may_land_after_undo else "It is undone."
     if view.state is State.BEING_UNDONE:
         return "It is being undone." if view.has_undo else "An effect may stand, and the tool has no undo."
@@ -221,9 +221,9 @@ def describe_missing_result(view: CallView) -> str:
 
 
 def _describe_related_calls(view: CallView) -> str:
-    if view.has_accepted_success and view.parent_state is not None:
+    if view.is_success and view.parent_state is not None:
         return _TEXT_BY_PARENT_STATE[view.parent_state]
-    is_stuck = view.state.is_open and view.undo_failures and view.undo_refusal is None and view.has_undo
+    is_stuck = view.state.is_open and view.undo_failures and view.refusal is None and view.has_undo
     if is_stuck and view.holds_up_others:
         return "Earlier calls that are taken back with it wait for this undo."
     return ""

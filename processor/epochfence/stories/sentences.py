@@ -52,7 +52,7 @@ def format_headline(view: CallView) -> str:
         return _KEPT_HEADLINES[view.kept_by]
     if view.state is State.DONE and view.is_recovered:
         return "done, finished by the fence"
-    if view.is_recovering:
+    if view.is_under_way:
         return "running, the fence waits for its answer"
     return str(view.state)
 

@@ -69,14 +69,14 @@ def summary_to_json(view: CallView, *, bodies: bool) -> dict[str, Any]:
         "tool": view.tool,
         "outcome": str(view.state),
         "conversation": view.conversation,
-        "outer": view.parent_id,
+        "outer": view.outer,
         "labels": view.labels,
         "cause": sentences.format_cause(view),
         "command": first_command(view),
         "opened_at_ms": view.opened_at_ms,
         "changed_at_ms": view.changed_at_ms,
         "answered_at_ms": view.answered_at_ms,
-        "answered": view.has_definite_outcome,
+        "answered": view.is_answered,
         "given_up_by": view.abort_cause,
         "tool_error": view.tool_error,
         "undo_failures": view.undo_failures,
@@ -85,7 +85,7 @@ def summary_to_json(view: CallView, *, bodies: bool) -> dict[str, Any]:
         "resolved_by": view.resolved_by,
         "note": view.note,
         "kept_by": None if view.kept_by is None else str(view.kept_by),
-        "finished_by": None if view.recovered_by is None else str(view.recovered_by),
+        "finished_by": None if view.finished_by is None else str(view.finished_by),
     }
     if not bodies:
         return fields

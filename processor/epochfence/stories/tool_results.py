@@ -49,7 +49,7 @@ def _adds_information(call: CallData, result: Decision) -> bool:
     if result.orphaned_effect:
         return True  # the result was rejected, but the tool may have changed something all the same
     # Any other late result, such as a failure, is still better than having no definite outcome.
-    return result.reason is Reason.STALE_EPOCH and not call.has_definite_outcome
+    return result.reason is Reason.STALE_EPOCH and not call.is_answered
 
 
 def _apply_unhandled_effect(call: CallData, decision: Decision) -> None:

@@ -51,7 +51,7 @@ class PassThroughFence:
     def has(self, tool: FencedTool) -> bool:
         return True
 
-    def qualify_name(self, tool: str) -> str:
+    def in_log(self, tool: str) -> str:
         return tool
 
     def lacks_tool(self, name_in_log: str) -> bool:

@@ -162,7 +162,7 @@ class MemoryFence(Fence):
             await asyncio.sleep(next(delays_s))
 
     def _has_pending_undo(self, record: CallRecord) -> bool:
-        return record.status is Status.COMPENSATING and record.tool in map(self.qualify_name, self.tools)
+        return record.status is Status.COMPENSATING and record.tool in map(self.in_log, self.tools)
 
 
 def _build_time_overrides(timeout: float | timedelta | None, settle: float | timedelta | None) -> dict[str, Any]:

@@ -110,7 +110,7 @@ class MissedCallsReader:
         If `is_missing` returns None for a ledger entry, that entry is checked again next time.
         """
         parent_execution = None if self.site is None else self.site.parent_execution
-        return await self.runtime.fetch_updates(
+        return await self.runtime.unseen(
             conversation,
             bookmark,
             lambda fields: is_missing(RequestView(fields)),

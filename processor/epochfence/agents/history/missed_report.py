@@ -30,8 +30,8 @@ async def report_changes(
 ) -> Missed:
     """Format the changes, and record in the log that the model is being told of them."""
     # Load what the wording for an aborted call depends on, such as whether its tool has an undo.
-    changes.lost = [await runtime.add_advice_inputs(logged) for logged in changes.lost]
-    changes.new_outcomes = [await runtime.add_advice_inputs(logged) for logged in changes.new_outcomes]
+    changes.lost = [await runtime.add_facts(logged) for logged in changes.lost]
+    changes.new_outcomes = [await runtime.add_facts(logged) for logged in changes.new_outcomes]
 
     calls = [to_missed_call(logged, len(parent_path), tools.get(logged.call.tool)) for logged in changes.lost]
     drafts = draft_updates(changes, len(parent_path))
@@ -41,7 +41,7 @@ async def report_changes(
     updated_ids = {update.call_id for update in updates}
     completed = [logged for logged in changes.new_outcomes if logged.call.call_id in updated_ids]
     in_effect = [logged for logged in completed if isinstance(logged.state, Committed | Kept)]
-    await runtime.record_reported(conversation, [*changes.lost, *in_effect])
+    await runtime.record_told(conversation, [*changes.lost, *in_effect])
 
     # A notice is always shown. A correction is shown only if the history has its tag, such as "(call 1a2b3c4d)".
     notices = [update.notice for update in updates if update.audience is Audience.EVERY]

@@ -29,7 +29,7 @@ class AdditionLedger:
 
     def __init__(self, fence: Fence, conversation: str) -> None:
         self._loop_bridge = fence._bridge  # runs coroutines on the event loop that owns the log client
-        agent_prefix = fence.qualify_name("")
+        agent_prefix = fence.in_log("")
         self._ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(agent_prefix, conversation))
 
     async def load(self) -> list[HistoryAddition]:

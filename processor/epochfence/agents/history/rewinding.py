@@ -41,7 +41,7 @@ async def fetch_end_bookmark(
         return None
     receipt_ledger = call_log.ledger(ledgers.receipts(reader.agent, conversation))
     receipts = [record.entry for record in await receipt_ledger.read_records(await receipt_ledger.fetch_head())]
-    calls = await reader.runtime.fetch_calls(conversation)
+    calls = await reader.runtime.calls_of(conversation)
     entries = await ledger.read_records(head)
     logged = LoggedConversation(
         calls=_collect_model_calls(entries, reader.agent),

@@ -84,7 +84,7 @@ def _create_tracker(transaction: Transaction) -> WaiterTracker | None:
 
 async def _roll_back(runtime: CallRuntime, started: Started) -> CallResult | None:
     """Abort the call. Request its undo explicitly, or a tool that prefers forward recovery could still complete it."""
-    call_result = await runtime.abort_or_undo(started)
+    call_result = await runtime.take_back(started)
     if call_result is not None and isinstance(call_result.outcome, Compensating):
         await runtime.undo(call_result.outcome.call_id, wait=False)
     return call_result

@@ -91,12 +91,12 @@ def iter_summary_fields(
         yield SummaryField("tool", summary.tool)
     if conversation and summary.conversation:
         yield SummaryField("conversation", summary.conversation, FieldKind.CONVERSATION)
-    if summary.parent_id:
-        yield SummaryField("inside", summary.parent_id, FieldKind.CALL)
+    if summary.outer:
+        yield SummaryField("inside", summary.outer, FieldKind.CALL)
     if summary.undo_call_id:
         yield SummaryField("undo", summary.undo_call_id, FieldKind.CALL)
-    if detailed and summary.undo_target_id:
-        yield SummaryField("undoes", summary.undo_target_id, FieldKind.CALL)
+    if detailed and summary.undoes:
+        yield SummaryField("undoes", summary.undoes, FieldKind.CALL)
     if labels := format_labels(summary):
         yield SummaryField("labels", labels)
     if summary.arguments:

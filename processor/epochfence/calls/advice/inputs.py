@@ -4,7 +4,7 @@ If `book` times out, a retry is safe only if the booking will be undone, or if t
 duplicate. Duplicate *requests* share one *call* in the log, and only the request that ran the tool has its `execution`
 in memory. For the others, the facts come from the log.
 
-A tool that `recovers_forward` is not undone after a failure. It is retried, or its *lookup* searches the backend for
+A tool that `finishes` is not undone after a failure. It is retried, or its *lookup* searches the backend for
 the lost result.
 """
 
@@ -36,7 +36,7 @@ async def load_request_inputs(
         return replace(inputs, deduplicates_repeats=True, reruns_if_no_effect=request.tool.lookup is not None)
     # Without a key, a duplicate must have the same conversation and parent call, and a retry may get a new parent.
     has_parent = request.parent is not None
-    is_deduplicated = request.tool.recovers_forward and request.conversation is not None and not has_parent
+    is_deduplicated = request.tool.finishes and request.conversation is not None and not has_parent
     return replace(
         inputs, deduplicates_repeats=is_deduplicated, is_standalone=execution is not None and is_standalone(execution)
     )
@@ -51,7 +51,7 @@ async def load_call_inputs(
         return AdviceInputs()  # the rules advise from that reason alone
     call_log = services.call_log
     attempts = Attempts()
-    if tool.recovers_forward:
+    if tool.finishes:
         attempts = await call_log.ledger(attempts_ledger(to_call_ref(state))).fetch_newest_entry() or attempts
     try:
         can_undo = await can_undo_automatically(services, tool, state, execution)
@@ -61,7 +61,7 @@ async def load_call_inputs(
     return AdviceInputs(
         can_undo=can_undo,
         lookup_found_nothing=lookup_found_nothing,
-        has_used_all_attempts=tool.recovers_forward and not tool.has_attempt_after(attempts.started_count),
+        has_used_all_attempts=tool.finishes and not tool.has_attempt_after(attempts.started_count),
         is_rolled_back=attempts.outcome is AttemptOutcome.ROLLED_BACK,  # a rollback stopped the retries
         lands_within_ms=_compute_max_effect_delay_ms(tool, state),
         wait_timeout_ms=services.wait_timeout_ms,

@@ -23,7 +23,7 @@ from epochfence.protocol.conventions.relations import KEY_LABEL, RESUMED_FROM_LA
 
 def is_standalone(execution: ToolExecution) -> bool:
     """Whether the call has one attempt and no nested calls, so that `execution` knows all that it did."""
-    may_retry_elsewhere = execution.tool.recovers_forward or execution.tool.idempotent  # in another process
+    may_retry_elsewhere = execution.tool.finishes or execution.tool.idempotent  # in another process
     inherits_nested_calls = execution.lineage.call_id != execution.call_id  # it resumes a call that paused for input
     return not (may_retry_elsewhere or inherits_nested_calls or execution.has_nested_requests)
 

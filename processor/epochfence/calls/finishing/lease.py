@@ -67,7 +67,7 @@ class AttemptLease:
     async def extend_for_resend(self, attempt_number: int) -> bool:
         """Restart the timeout, as after a rate limit. Return False if another process has taken over."""
         lease = self._new_unconfirmed_lease()
-        self._execution.deadline.restart(max_timeout_s=self._execution.tool.max_duration_ms / 1000)
+        self._execution.deadline.restart(max_timeout_s=self._execution.tool.longest_ms / 1000)
         attempts = await self._renew(self._duration_ms)
         return _is_current(attempts, attempt_number) and self._is_confirmed_in_time(lease)
 
@@ -75,7 +75,7 @@ class AttemptLease:
         """Claim the attempt that follows `snapshot` and restart the timeout. Return None if the tool must not run."""
         tool = self._execution.tool
         lease = self._new_unconfirmed_lease()
-        self._execution.deadline.restart(max_timeout_s=tool.max_duration_ms / 1000)
+        self._execution.deadline.restart(max_timeout_s=tool.longest_ms / 1000)
         started = attempt_state.start_attempt(snapshot.attempts, lease.expires_ms, tool.settle_ms)
         updated = self._with_effect_deadline(started, self._duration_ms)
         if not await self._ledger.compare_and_set(snapshot, updated):

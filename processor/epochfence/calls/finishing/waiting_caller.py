@@ -32,7 +32,7 @@ class WaitingCaller:
         self._services = services
         self._observer = observer
         self._loop = asyncio.get_running_loop()
-        self._base_deadline_s = self._loop.time() + execution.tool.max_duration_ms / 1000
+        self._base_deadline_s = self._loop.time() + execution.tool.longest_ms / 1000
 
     @property
     def deadline_s(self) -> float:

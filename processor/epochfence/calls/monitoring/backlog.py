@@ -48,7 +48,7 @@ class Backlog:
             view = self._create_view(decision)
         if view is None:
             return None
-        has_changed = view.apply(decision)
+        has_changed = view.take(decision)
         if view.state.is_open:
             self._views[view.call_id] = view
         else:
@@ -91,6 +91,6 @@ def _describe_transition(view: CallView, decision: Decision) -> BacklogChange | 
         return BacklogChange("an operator has resolved a call", reason=view.state.value)
     if view.state is State.UNDONE:
         return BacklogChange("a call is undone")
-    if view.has_accepted_success:
-        return BacklogChange("a call is finished", reason=view.recovered_by)
+    if view.is_success:
+        return BacklogChange("a call is finished", reason=view.finished_by)
     return None

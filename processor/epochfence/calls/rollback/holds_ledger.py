@@ -79,7 +79,7 @@ async def _register_with_parent(call_log: CallLog, success: Committed, parent: T
     call = await call_log.fetch_tool_call(success.call_id, success.incarnation)
     entry = NestedCallEntry(success.call_id, call.tool, parent_ref.call_id)
     # Keep the entry at least as long as the parent's backend requests can still take effect.
-    head = await call_log.ledger(ledgers.nested_calls(list_id)).append(entry, keep_ms=parent.tool.effect_window_ms)
+    head = await call_log.ledger(ledgers.nested_calls(list_id)).append(entry, keep_ms=parent.tool.quiet_ms)
     if head is None or not head.accepted:
         return None
     parent.nested_call_ids.append(success.call_id)

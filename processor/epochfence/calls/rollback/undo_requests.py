@@ -54,7 +54,7 @@ async def cancel_dummy_call(call_log: CallLog, state: CallState, history: CallHi
 async def retry_escalated_undo(call_log: CallLog, undo: Escalated) -> None:
     """Dispatch an undo again that was handed to an operator, unless it has been resolved meanwhile."""
     with suppress(NothingToResolveError):
-        async for _ in Operator(call_log.connection, call_log.source).retry_undo(undo.call_id):
+        async for _ in Operator(call_log.connection, call_log.source).compensate_again(undo.call_id):
             pass
 
 

@@ -141,9 +141,9 @@ class CompensationAttempt:
         return progress.local_phase is not ExecutionPhase.NOT_STARTED
 
     def _may_ledgers_have_expired(self) -> bool:
-        """Ledgers last for the log's retention plus `effect_window_ms`."""
+        """Ledgers last for the log's retention plus `quiet_ms`."""
         age_ms = self._call_log.now_ms() - self._target.occurred_ms
-        return age_ms > self._call_log.info.guaranteed_retention_ms + self._tool.effect_window_ms
+        return age_ms > self._call_log.info.guaranteed_retention_ms + self._tool.quiet_ms
 
     async def _roll_back_nested_calls(self, local_call_ids: list[str], progress: ToolProgress) -> PersonNeeded | None:
         """Undo the nested calls. Return the error to escalate with if one of them cannot be undone."""
@@ -173,7 +173,7 @@ class CompensationAttempt:
     async def _claim_resources(self, start: StartEntry) -> None:
         """Lock the target's resources again, so that no other call writes to them during a stage."""
         await ResourceConflicts(self._call_log).claim_for_undo(
-            self._services.resources, self._guard.call_ref, self._target.ref, start.claims, self._tool.effect_window_ms
+            self._services.resources, self._guard.call_ref, self._target.ref, start.claims, self._tool.quiet_ms
         )
         await self._guard.catch_up_and_require_live_call()
 

@@ -125,7 +125,7 @@ class UndoLease:
 
     async def compare_and_append(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> bool:
         """Return False if another process has written to the ledger meanwhile."""
-        head = await self._ledger.append(entry, expect=self._last_seen_count, keep_ms=self._tool.effect_window_ms)
+        head = await self._ledger.append(entry, expect=self._last_seen_count, keep_ms=self._tool.quiet_ms)
         if head is None:  # the processor has not been upgraded to support ledgers, so keep the lease in memory
             call.lease = entry
             return True

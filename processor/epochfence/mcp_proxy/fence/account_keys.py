@@ -156,7 +156,7 @@ class AccountKey(Key):
         state = await find_run_with_effect(call_log, partial(self._build_call_id, ""))
         if state is not None and "account" not in parse_json_object(await _fetch_body(call_log, state)):
             self._credentials_digest = ""
-            self.base_id = self.run_id(0)
+            self.first_id = self.run_id(0)
 
 
 def find_differing_arguments(current: CallValues, previous: CallValues, schema: Schema) -> list[str]:

@@ -81,7 +81,7 @@ class ForwardRecoveryCall(ProxiedCall):
     def delivery(self) -> Delivery:
         """Tracks whether this call's outcome has reached the client."""
         return Delivery(
-            self.identity.base_id,  # provisional: the runtime chooses the final call id
+            self.identity.first_id,  # provisional: the runtime chooses the final call id
             f"{self.server_config.name}/{self.name}",
             self.received_at_s,
             digest=self.digests[0],
@@ -201,4 +201,4 @@ class ForwardRecoveryCall(ProxiedCall):
 
 def _legacy_undoes_on_timeout(execution: ToolExecution) -> bool:
     """During an upgrade, the log may not support forward recovery yet, and has calls undone at their deadline."""
-    return not execution.tool.recovers_forward
+    return not execution.tool.finishes

@@ -145,7 +145,7 @@ class ProxyFence(SessionFence):
         state = self._state
         cleanup_tasks = RunningTasks()
         try:
-            await state.runtime.wait_until_caught_up()
+            await state.runtime.until_log_is_read()
             await takeover.abort_lost_calls(state.runtime, state.deliveries, legacy_journal, state.read_body)
             await import_undelivered_calls(state.runtime, state.deliveries, self._files, server_name)
             state.ready.set()
@@ -153,7 +153,7 @@ class ProxyFence(SessionFence):
             log.info("the fence is held", server=server_name)  # that is, connected and serving
             if any(tool.key is not None for tool in self.config.tools.values()):
                 # A deduplication key works only for as long as the log retains its call.
-                await state.runtime.warn_if_short_retention()
+                await state.runtime.say_how_long_keys_last()
             cleanup_tasks.spawn(self._housekeeper.run_body_cleanup(state.body_store))
             await self._housekeeper.write_status_until_stopped(self._files.pending_calls, self._stopping)
         finally:

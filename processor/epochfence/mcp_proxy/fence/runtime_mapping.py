@@ -30,34 +30,34 @@ class PausingTool(Tool):
     A timeline from the call's start, with a 30 s timeout that progress notifications can extend to 60 s:
 
           30 s  timeout_ms         the first deadline
-          70 s  effect_window_ms   60 s + `settle_ms` (say 10 s), for which a timed-out request may still take effect
-          75 s                     `effect_window_ms` + `linger_ms` (say 5 s), for which an undo waits for a late result
-        1860 s  max_duration_ms    the latest deadline, 60 s + `pause_ms`; this property returns `max_timeout_ms`
+          70 s  quiet_ms           60 s + `settle_ms` (say 10 s), for which a timed-out request may still take effect
+          75 s                     `quiet_ms` + `linger_ms` (say 5 s), for which an undo waits for a late result
+        1860 s  longest_ms         the latest deadline, 60 s + `pause_ms`; this property returns `max_timeout_ms`
         1860 s  timeout_in_log_ms  the later of the previous two
     """
 
     pause_ms: int = _INPUT_PAUSE_MS
 
     @property
-    def effect_window_ms(self) -> int:
+    def quiet_ms(self) -> int:
         """How long after its start a call may still take effect.
 
         A call locks the resources (named data) that it writes. If aborted without an undo, it keeps them this long.
         """
         if self.in_doubt == "finish" and self.undo is None:
             return self.settle_ms  # the proxy has already waited for the call before aborting it
-        unpaused_timeout_ms = self.max_duration_ms - self.pause_ms  # pauses are too rare to hold every lock for one
+        unpaused_timeout_ms = self.longest_ms - self.pause_ms  # pauses are too rare to hold every lock for one
         return unpaused_timeout_ms + self.settle_ms
 
     @property
     def timeout_in_log_ms(self) -> int:
         """When the log's processor times the call out by itself, in case the proxy has died."""
-        return max(self.max_duration_ms, self.effect_window_ms + self.linger_ms)
+        return max(self.longest_ms, self.quiet_ms + self.linger_ms)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
         """Return a logged call's timeout without and with the pause."""
         if timeout_in_log_ms == self.timeout_in_log_ms:
-            return self.timeout_ms, self.max_duration_ms
+            return self.timeout_ms, self.longest_ms
         # The config has changed since the call opened. Guess from the total which pause it included.
         pause_ms = _FINISH_PAUSE_MS if timeout_in_log_ms > _FINISH_PAUSE_MS else _INPUT_PAUSE_MS
         return max(timeout_in_log_ms - pause_ms, 1), timeout_in_log_ms

@@ -30,6 +30,6 @@ async def abort_lost_calls(
         if call is not None and call.recovers_forward:
             await deliveries.adopt(call_id)
             await release_dead_attempt(runtime.log, call.tool, state)
-        elif call is not None and call.tool.recovers_forward and call.tool.undo is None:  # opened by release 0.4.0
+        elif call is not None and call.tool.finishes and call.tool.undo is None:  # opened by release 0.4.0
             await import_open_call(runtime, deliveries, state, read_body)
         await runtime.log.planner.give_up(state)

@@ -110,7 +110,7 @@ async def recover_task(
     is_running = isinstance(call_state, Running)
     if is_running:
         running_task = server_task if server_task.get("status") in RUNNING_STATUSES else task | {"status": "working"}
-        return RecoveredTask(running_task, abort=lambda: runtime.abort(call_id))
+        return RecoveredTask(running_task, abort=lambda: runtime.give_up(call_id))
     if isinstance(call_state, Committed) and undo_state is None:
         if not certainly_own:
             # The stored result may be another user's. Forwarding is safe here, because the success still holds.

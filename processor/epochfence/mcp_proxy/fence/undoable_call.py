@@ -143,7 +143,7 @@ class UndoableCall(ProxiedCall):
         if not self.reply.done():
             self.reply.set_result(None)  # send the client nothing
         if self.execution is not None:  # the request was sent
-            self._get_runtime().abort(self.execution.call_id)
+            self._get_runtime().give_up(self.execution.call_id)
 
     def send_reply(self, reply: bytes | str) -> None:
         """Report the outcome once: as the response, or as the task's result if the client has a task handle."""

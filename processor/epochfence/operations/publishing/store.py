@@ -175,7 +175,7 @@ class OutcomeStore:
                     summary = None
                 if summary is None:
                     summary = CallSummary(decision.call_id)
-                summary.apply(decision, event)
+                summary.take(decision, event)
                 summaries[decision.call_id] = summary
             for summary in summaries.values():
                 self._save_summary(summary)
@@ -200,7 +200,7 @@ class OutcomeStore:
         if previous is not None and (previous.to_json(), previous.answer) == (summary.to_json(), result):
             return
         if is_undo(summary.call_id):
-            self._mark_due(summary.undo_target_id)
+            self._mark_due(summary.undoes)
         elif _is_publishable(summary):
             self._mark_due(summary.call_id)
 

@@ -96,7 +96,7 @@ class ProbedCall:
             trusts_own_status=self._runtime_tool.trusts_own_status,  # may `ShopError(status=400)` stop retries?
         )
         is_in_doubt = verdict is AttemptVerdict.IN_DOUBT
-        retries_in_doubt = self._runtime_tool.recovers_forward  # its policy is to complete such a call, not undo it
+        retries_in_doubt = self._runtime_tool.finishes  # its policy is to complete such a call, not undo it
         return is_in_doubt and retries_in_doubt and self._runtime_tool.has_attempt_after(attempts)
 
     async def prepare(self) -> None:
