@@ -29,6 +29,7 @@ from epochfence.operations.watch_receivers import (
     format_alert_text,
 )
 from epochfence.operations.watch_rejections import RejectionWatcher
+from epochfence.text.alert_hints import suspect_address, suspect_script
 
 _POLL_INTERVAL_S = 0.5
 
@@ -85,6 +86,8 @@ def watch(
     receivers: list[Receiver] = []
     if command is not None:
         receivers.append(CommandReceiver(command))
+        if warning := suspect_address(command, url_fix="Use --webhook URL") or suspect_script(command):
+            notify(f"--exec {warning}")
     if webhook is not None:
         receivers.append(WebhookReceiver(webhook))
     stdout_only = not receivers

@@ -24,6 +24,7 @@ NUL_ERROR_MESSAGE = "it has NUL characters, as UTF-16 without a byte order mark 
 _CHUNK_BYTES = 1 << 16
 _DOS_EOF = b"\x1a"
 """Ctrl-Z, which `copy a+b c` appends on Windows."""
+_SQLITE_HEADER = b"SQLite format 3\0"
 _UTF_16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
@@ -59,6 +60,8 @@ def read_file(path: Path, advice: str = "") -> str:
     try:
         with path.open("rb") as file:
             data = file.read(FILE_MAX_BYTES + 1)
+        if data.startswith(_SQLITE_HEADER):
+            raise TextError("it is a database, not text. To name a log file, use --log file:PATH")
         if len(data) > FILE_MAX_BYTES:
             raise TextError(f"it is longer than {FILE_MAX_BYTES >> 20} MiB")
         return decode_text(data).replace("\r\n", "\n").replace("\r", "\n")

@@ -18,6 +18,11 @@ _FIX_BY_LINE = {
     r"//|;|/\*": "Start a comment with #",
     r"(export +)?EPOCHFENCE_": 'Variables belong in the shell. Here, write the setting, as in topic_prefix = "shop."',
     r"[\w.-]+ *= *(None|null|nil)?$": "TOML has no empty value. Write a value on this line, or remove the line",
+    r"[\w.-]+ *= *\(?[\d_.]+ *[*+] *\d": "TOML has no arithmetic. Write the result, such as 300 for 5 * 60",
+    r'[\w.-]+ *= *("[^"\\]*"|[\d_.]+|true|false) *(//|/\*|; *\w)': "Start a comment with #, and a key on a new line",
+    r'[\w.-]+ *= *("[^"\\]*"|[\d_.]+|true|false) *[;,]$': "Remove the comma or semicolon at the end of the line",
+    r'[\w.-]+ *= *"[^"]*"(, *"[^"]*")+$': 'Put a list in brackets, as in ["a", "b"], or write one text, as in "a,b"',
+    "```": "Remove this line of Markdown",
 }
 
 

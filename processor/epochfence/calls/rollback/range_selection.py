@@ -58,7 +58,8 @@ async def select_after_call(
         if after not in entry_number_by_id:
             raise UsageError(
                 f"{after!r:.300} is not a call of the conversation {conversation!r:.300}. See fence.calls_of, "
-                "and pass the call_id of the last call to keep, not its tool_call_id or step"
+                "and pass the call_id of the last call to keep, not its tool_call_id or step. "
+                "On the command line, `epochfence audit conversation ID` lists the calls"
             )
         after_entry = entry_number_by_id[after]
     return RollbackRange(conversation, after, head.incarnation, after_entry, head.count, tuple(requester_ids))

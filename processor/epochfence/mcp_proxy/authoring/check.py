@@ -161,6 +161,8 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
     for name, table in config.tools.items():
         for warning in suspect_values.find_suspect_names(table, tools[name]) if name in tools else ():
             print(printable(f"epochfence: {path} [tools.{name}]: {warning}"), file=sys.stderr)
+        for warning in suspect_values.find_suspect_roles(name, table, tools):
+            print(printable(f"epochfence: {path} [tools.{name}]: {warning}"), file=sys.stderr)
         if table.has_undo and drafts.has_finish_line(config_text, name):
             print(printable(f"epochfence: {path} [tools.{name}]: {_LEFTOVER_FINISH_HINT}"), file=sys.stderr)
     missing = [ListedTool(name) for name in config.tools if name not in tools]

@@ -23,6 +23,7 @@ _MALFORMED_PATH = re.compile(
 _PLACEHOLDER = re.compile(r"\$?\{\{[^{}]+\}\}|\$\{[^{}]+\}|\$\[.+\]|\$(response|output|input|params)\..+")
 _RESULT_FIELDS = ("content", "structuredContent", "json", "text", "isError", "_meta", "resultType")
 _PATH_EXAMPLES = 'such as "$.arguments.id", "$.result.json.id" or "$.before.text"'
+_WILDCARD_FIX = 'Names have no wildcards: write one table for each tool, or other_tools = "finish" under [server]'
 _NON_OBJECT_TYPES = ("array", "string", "integer", "number", "boolean")
 PATTERN_KEYS = (
     "absent",
@@ -93,7 +94,8 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
     """Yield warnings where the table disagrees with the server's tools and schemas."""
     tool = tools.get(name)
     if tool is None:
-        yield f"the server has no such tool, so this table fences nothing. {suggest_name(name, tools)}"
+        fix = _WILDCARD_FIX if "*" in name else suggest_name(name, tools)
+        yield f"the server has no such tool, so this table fences nothing. {fix}"
         return
     for argument in table.unlogged or ():
         if tool.parameters and argument not in tool.parameters:

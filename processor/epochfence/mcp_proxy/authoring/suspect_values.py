@@ -2,15 +2,17 @@
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from itertools import combinations
 from pathlib import Path
 
 from epochfence.mcp_proxy import json_paths
 from epochfence.mcp_proxy.authoring.config_mistakes import PATTERN_KEYS, find_placeholders
 from epochfence.mcp_proxy.config import Config, ServerConfig, ToolConfig
 from epochfence.mcp_proxy.json_paths import is_path
-from epochfence.mcp_proxy.transport.tool_hints import ListedTool
+from epochfence.mcp_proxy.transport.tool_hints import CONTENT_PARAMETERS, ListedTool
 from epochfence.system.usage_hints import suggest_name
+from epochfence.text.alert_hints import suspect_address
 from epochfence.text.time_units import suspect_milliseconds
 
 _MALFORMED_VARIABLE = re.compile(
@@ -46,6 +48,8 @@ def find_suspect_values(config: Config) -> Iterator[str]:
 def _find_ineffective_settings(server: ServerConfig) -> Iterator[str]:
     if server.all_clear and server.on_attention is None:
         yield "`all_clear` does nothing without `on_attention`. Set `on_attention` to a shell command"
+    if warning := suspect_address(server.on_attention or ""):
+        yield f"`on_attention` {warning}"
     if any(re.search(r"[$=,@ ]", name) for name in server.account or ()):
         yield '`account` takes only names of variables, such as ["API_TOKEN", "REGION"]'
 
@@ -72,6 +76,26 @@ def find_suspect_names(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
             yield f'`{key}`: {name!r} is the same text for every call. For the argument, write "$.arguments.{name}"'
     if table.before == tool.name and not tool.is_read_only and table.before_arguments.keys() >= tool.parameters.keys():
         yield "`before` calls this tool a second time. Name a tool that reads the old value"
+
+
+def find_suspect_roles(name: str, table: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[str]:
+    """Yield a warning for each tool that seems unfit for its role in the table, such as a `before` that deletes."""
+    helpers = {key: tools[called] for key, (called, _) in table.calls.items() if called in tools}
+    for key, helper in helpers.items():
+        if key in ("before", "lookup") and helper.name != name and helper.clearly_writes:
+            yield f"`{key}` must only read, but {helper.name!r} seems to write. Name a tool that reads the object"
+        if key in ("undo", "undo_new") and helper.is_read_only:
+            yield f"`{key}`: the server says that {helper.name!r} only reads. Name a tool that reverses the effect"
+
+    def accepts(tool: ListedTool, key: str) -> bool:
+        return set(tool.required) <= table.calls[key][1].keys() <= tool.parameters.keys()
+
+    for (key, tool), (other_key, other) in combinations(helpers.items(), 2):
+        if accepts(tool, other_key) and accepts(other, key) and not (accepts(tool, key) or accepts(other, other_key)):
+            yield f'two tools seem swapped. The arguments fit {key} = "{other.name}" and {other_key} = "{tool.name}"'
+    repeats_call = table.undo == name and all(v == f"$.arguments.{k}" for k, v in table.undo_arguments.items())
+    if repeats_call and table.before and CONTENT_PARAMETERS.intersection(table.undo_arguments):
+        yield '`undo_arguments` writes the new value again. For the old value, use a path such as "$.before.text"'
 
 
 def explain_failed_command(command: list[str]) -> str | None:

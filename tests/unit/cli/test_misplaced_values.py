@@ -1,0 +1,98 @@
+"""A valid value in the wrong place gets its fix, and the right place gets no warning."""
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from epochfence.cli.main import app
+from epochfence.errors import UsageError
+from epochfence.mcp_proxy.authoring import config_mistakes, suspect_values
+from epochfence.mcp_proxy.config import ToolConfig, parse_config
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool
+from epochfence.text.input import read_file
+
+SERVER = '[server]\nname = "kv"\ncommand = ["kv"]\n'
+KEY = {"key": "$.arguments.key"}
+TOOLS = {
+    "get": ListedTool("get", {"properties": {"key": {}}}, is_read_only=True),
+    "set": ListedTool("set", {"properties": {"key": {}, "value": {}}}),
+    "delete": ListedTool("delete", {"properties": {"key": {}}}),
+    "execute_sql": ListedTool("execute_sql", is_read_only=False),
+}
+WRITE_BACK = {
+    "before": "get",
+    "before_arguments": KEY,
+    "before_absent": "not found",
+    "undo": "set",
+    "undo_arguments": KEY | {"value": "$.before.text"},
+    "undo_new": "delete",
+    "undo_new_arguments": KEY,
+}
+
+
+@pytest.mark.parametrize(
+    ("change", "fix"),
+    [
+        ({"before": "delete"}, "must only read"),
+        ({"lookup": "delete", "lookup_arguments": KEY}, "must only read"),
+        ({"undo_new": "get"}, "reverses"),
+        ({"undo": "delete", "undo_new": "set"}, 'undo = "set" and undo_new = "delete"'),
+        ({"undo_arguments": KEY | {"value": "$.arguments.value"}}, "$.before.text"),
+        ({"before": "execute_sql"}, None),
+        ({}, None),
+    ],
+)
+def test_a_tool_in_the_wrong_role(change, fix):
+    warnings = suspect_values.find_suspect_roles("set", ToolConfig(**WRITE_BACK | change), TOOLS)
+    assert [fix in warning for warning in warnings] == ([True] if fix else [])
+
+
+def test_a_wildcard_as_a_tool():
+    assert "other_tools" in next(config_mistakes.find_server_mismatches("*", ToolConfig(), TOOLS))
+
+
+def test_a_url_as_on_attention():
+    config = parse_config(f'{SERVER}on_attention = "http://127.0.0.1/secret"', Path("kv.toml"))
+    [warning] = suspect_values.find_suspect_values(config)
+    assert "curl" in warning
+    assert "secret" not in warning
+
+
+def test_watch_checks_its_command_before_the_first_alert(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("EPOCHFENCE_LOG", "file:missing")
+    Path("alert.sh").touch(0o700)
+
+    def watch(command):
+        return CliRunner().invoke(app, ["watch", "--once", "--exec", command]).output
+
+    assert "--webhook" in watch("http://127.0.0.1/hook")
+    assert "| mail" in watch("me@example.com")
+    assert "./alert.sh" in watch("alert.sh now")
+    for command in ("./alert.sh now", "cd a && ./b.sh", "A=b.sh env", "curl http://127.0.0.1/hook", "exit 1"):
+        assert "--exec" not in watch(command)
+
+
+def test_a_log_as_a_text_file(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "log")) as database:
+        database.execute("create table a (b)")
+    with pytest.raises(UsageError, match="--log file:PATH"):
+        read_file(tmp_path / "log")
+
+
+@pytest.mark.parametrize(
+    ("line", "fix"),
+    [
+        ("linger_s = 5 * 60", "arithmetic"),
+        ("linger_s = 5 // seconds", "with #"),
+        ('doubtful = "a";', "end of the line"),
+        ('account = "A", "B"', "in brackets"),
+        ("```", "Markdown"),
+    ],
+)
+def test_another_language_in_toml(line, fix):
+    with pytest.raises(UsageError, match=fix):
+        parse_config(f"{SERVER}{line}\n", Path("kv.toml"))
