@@ -266,7 +266,7 @@ def test_third_party_imports_are_the_allowed_ones() -> None:
 @pytest.mark.parametrize("path", sorted((PACKAGE / "protocol").rglob("*.py")), ids=name_of)
 def test_the_protocol_cannot_reach_a_clock_chance_or_the_world(path: Path) -> None:
     outside = {module for module in imports_of(path) if not module.startswith("epochfence")}
-    if path.parent.name == "conventions":
+    if path.is_relative_to(PACKAGE / "protocol" / "conventions"):
         assert outside <= PROTOCOL_STANDARD_LIBRARY | {"json", "re", "urllib.parse"}
     else:
         assert outside <= PROTOCOL_STANDARD_LIBRARY
