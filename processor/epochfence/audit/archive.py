@@ -4,8 +4,6 @@ Clients write events to the input topics, and the processor writes one decision 
 numbered per partition by a gapless `seq`. A decision is *sealed*, and so valid, once the checkpoint that ends its
 transaction follows it. Unsealed decisions are skipped. A corrupt or missing one raises an error, because a partial
 result would look complete.
-
-The class names `Archive`, `Decided` and `Said` are fixed by the public API. The code uses the alias below each.
 """
 
 import heapq
@@ -63,7 +61,7 @@ class Archive(Protocol):
         """Return a reader for the committed records of one partition."""
 
 
-LogSource = Archive
+LogSource = Archive  # The source uses this name, because the released one cannot change.
 
 
 def default_extents(topic_metadata: TopicFacts) -> Mapping[int, Extent]:
@@ -132,9 +130,6 @@ class Decided(NamedTuple):
     decision: Decision
 
 
-DecodedDecision = Decided
-
-
 class Said(NamedTuple):
     """A record of an input topic, with the broker's timestamp. `event` is None if the value is undecodable."""
 
@@ -146,10 +141,7 @@ class Said(NamedTuple):
     event: Event | None
 
 
-DecodedInput = Said
-
-
-def read_decisions(archive: LogSource, partition: int, within: TimeRange = ALL_TIME) -> Iterator[DecodedDecision]:
+def read_decisions(archive: LogSource, partition: int, within: TimeRange = ALL_TIME) -> Iterator[Decided]:
     """Yield a partition's sealed decisions within a range of broker time, in seq order.
 
     Buffers one transaction. Raises LogError if a decision is corrupt or missing, UsageError if it has a newer rules
@@ -160,7 +152,7 @@ def read_decisions(archive: LogSource, partition: int, within: TimeRange = ALL_T
     return read_decisions_in(archive, partition, bounds)
 
 
-def read_decisions_in(log: LogSource, partition: int, bounds: Bounds) -> Iterator[DecodedDecision]:
+def read_decisions_in(log: LogSource, partition: int, bounds: Bounds) -> Iterator[Decided]:
     topic = log.facts.decisions_topic
     expected_seqs = fetch_expected_seqs(log, partition, bounds)
     previous_seq = None if expected_seqs.first is None else expected_seqs.first - 1
@@ -175,7 +167,7 @@ def read_decisions_in(log: LogSource, partition: int, bounds: Bounds) -> Iterato
                 "damaged. `epochfence audit verify` lists all faults"
             )
         previous_seq = decision.seq
-        yield DecodedDecision(partition, logged.offset, logged.timestamp_ms, decision)
+        yield Decided(partition, logged.offset, logged.timestamp_ms, decision)
     if sealed.trailing_gap_seq is not None:
         raise LogError(
             f"{topic}[{partition}]: seq {sealed.trailing_gap_seq} is missing, so later decisions are ignored: the "
@@ -204,7 +196,7 @@ def require_decision(logged: LoggedDecision, topic: str, partition: int) -> Deci
     return decision
 
 
-def read_inputs(archive: LogSource, partition: int, within: TimeRange = ALL_TIME) -> Iterator[DecodedInput]:
+def read_inputs(archive: LogSource, partition: int, within: TimeRange = ALL_TIME) -> Iterator[Said]:
     """Yield a partition's input events, decided or not, merged by broker timestamp.
 
     Ties are broken by topic, so the order may differ from that of the decisions. Buffers one record per topic. Raises
@@ -218,11 +210,11 @@ def read_inputs(archive: LogSource, partition: int, within: TimeRange = ALL_TIME
 
 def _read_input_topic(
     log: LogSource, partition: int, topic: str, decoder: EventDecoder, within: TimeRange
-) -> Iterator[DecodedInput]:
+) -> Iterator[Said]:
     history = log.partition(partition)
     for record in history.read(topic, *fetch_offset_bounds(history, topic, within)):
         event = decoder(record.key, record.value)
-        yield DecodedInput(topic, partition, record.offset, record.timestamp_ms, record.key, event)
+        yield Said(topic, partition, record.offset, record.timestamp_ms, record.key, event)
 
 
 Gap = MissingDecision

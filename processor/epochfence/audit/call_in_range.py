@@ -7,7 +7,7 @@ Suppose a booking times out, is undone, and then succeeds after all. That *orpha
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from epochfence.audit.archive import DecodedDecision
+from epochfence.audit.archive import Decided
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 from epochfence.stories.call_view import CallView
 
@@ -35,7 +35,7 @@ class CallInRange:
     compensation_offset: int | None = None
     """The input offset of the successful undo that ended the call."""
 
-    def apply(self, decided: DecodedDecision) -> None:
+    def apply(self, decided: Decided) -> None:
         decision = decided.decision
         view = self.view
         is_first_in_range = view.status is None
@@ -54,7 +54,7 @@ class CallInRange:
         # The view knows of a reported effect only from the decision that reports it, so that is in the range.
         exactly_now = WaitStart(decided.timestamp_ms, may_predate_range=False)
         self.operator_undo_wait = _update_wait_start(
-            view.unhandled_effect_epoch is not None, self.operator_undo_wait, exactly_now
+            view.reported_in_epoch is not None, self.operator_undo_wait, exactly_now
         )
 
     @property

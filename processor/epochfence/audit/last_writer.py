@@ -10,14 +10,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import DecodedDecision, LogSource, read_decisions
+from epochfence.audit.archive import Decided, LogSource, read_decisions
 from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.audit.what_if import CAVEAT, Position
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
 from epochfence.simulation.last_writer import LastWriter, NaiveState
-from epochfence.system.attribute_alias import Alias
 from epochfence.wire.routing import partition_for_key
 
 MAX_GHOSTS_PER_CALL = 20
@@ -49,18 +48,14 @@ class LastWriterCall:
     ghosts: list[GhostWrite] = field(default_factory=list)
     """The first MAX_GHOSTS_PER_CALL of its `count` ghost writes."""
     naive_end: NaiveState | None = None
-    computed_final_state = Alias[NaiveState | None]("naive_end")
+    """The final state if the last writer had won."""
     committed_end: NaiveState | None = None
     """The real outcome, expressed as a `NaiveState`. None if the call has not committed."""
-    logged_final_state = Alias[NaiveState | None]("committed_end")
 
     @property
-    def final_state_differs(self) -> bool:
+    def ends_otherwise(self) -> bool:
         """Whether the last writer's state contradicts the commit."""
-        return self.logged_final_state is not None and self.computed_final_state is not self.logged_final_state
-
-    # Released names.
-    ends_otherwise = final_state_differs
+        return self.committed_end is not None and self.naive_end is not self.committed_end
 
 
 @dataclass
@@ -70,7 +65,7 @@ class LastWriterWins:
     prefix: str
     partitions: tuple[int, ...]
     lacks: list[str] = field(default_factory=list)
-    missing_data = Alias[list[str]]("lacks")
+    """Descriptions of the data that is missing from the log."""
     decisions: int = 0
     calls: int = 0
     """The number of call_ids."""
@@ -79,7 +74,6 @@ class LastWriterWins:
     """`rejected` and `accepted` count the ghost writes by the processor's actual verdict."""
     differing: list[LastWriterCall] = field(default_factory=list)
     """In the order of their first ghost writes."""
-    differing_calls = Alias[list[LastWriterCall]]("differing")
 
     @property
     def ghost_writes(self) -> int:
@@ -94,7 +88,7 @@ class LastWriterWins:
             "change": "the last writer wins",
             "limit": CAVEAT,
             "partitions": list(self.partitions),
-            "lacks": self.missing_data,
+            "lacks": self.lacks,
             "decisions": self.decisions,
             "calls": self.calls,
             "ghost_writes": {
@@ -102,18 +96,18 @@ class LastWriterWins:
                 "rejected_here": self.rejected,
                 "accepted_here": self.accepted,
             },
-            "differing_calls": len(self.differing_calls),
-            "differing_ends": sum(call.final_state_differs for call in self.differing_calls),
+            "differing_calls": len(self.differing),
+            "differing_ends": sum(call.ends_otherwise for call in self.differing),
             "calls_that_differ": [
                 {
                     "partition": call.partition,
                     "call_id": call.call_id,
                     "ghost_writes": call.count,
                     "ghosts": [{**ghost._asdict(), "position": ghost.position._asdict()} for ghost in call.ghosts],
-                    "last_writer_end": call.computed_final_state,
-                    "committed_end": call.logged_final_state,
+                    "last_writer_end": call.naive_end,
+                    "committed_end": call.committed_end,
                 }
-                for call in self.differing_calls
+                for call in self.differing
             ],
         }
 
@@ -135,7 +129,7 @@ def last_writer_wins(
     result = LastWriterWins(archive.prefix, partition_ids, describe_missing_data(archive, partition_ids, within))
     for partition in partition_ids:
         _PartitionSimulation(partition, result, call_id).run(read_decisions(archive, partition, within))
-    result.differing_calls.sort(key=lambda call: (call.first_seq, call.partition))
+    result.differing.sort(key=lambda call: (call.first_seq, call.partition))
     return result
 
 
@@ -149,13 +143,13 @@ class _PartitionSimulation:
         self._committed: dict[str, tuple[int, NaiveState]] = {}
         """call_id -> (seq of the latest decision, real outcome), for committed calls."""
 
-    def run(self, decisions: Iterable[DecodedDecision]) -> None:
+    def run(self, decisions: Iterable[Decided]) -> None:
         for decided in decisions:
             if self._call_id in (None, decided.decision.call_id):
                 self._apply(decided)
         self._compare_final_states()
 
-    def _apply(self, decided: DecodedDecision) -> None:
+    def _apply(self, decided: Decided) -> None:
         decision = decided.decision
         call_id = decided.decision.call_id
         if decision.is_question or is_ledger_decision(decision):  # a state query, or the clients' bookkeeping
@@ -173,7 +167,7 @@ class _PartitionSimulation:
             # Not committed. Any stored outcome belongs to an earlier use of this call_id.
             self._committed.pop(call_id, None)
 
-    def _record_ghost_write(self, decided: DecodedDecision) -> None:
+    def _record_ghost_write(self, decided: Decided) -> None:
         decision = decided.decision
         if decision.verdict is Verdict.REJECT:
             self._result.rejected += 1
@@ -193,8 +187,8 @@ class _PartitionSimulation:
             if call_id not in self._differing_calls and self._last_writer.states.get(call_id) is not state:
                 self._differing_calls[call_id] = LastWriterCall(self._partition, call_id, seq)
             if call_id in self._differing_calls:
-                self._differing_calls[call_id].logged_final_state = state
+                self._differing_calls[call_id].committed_end = state
         for call_id, call in self._differing_calls.items():
-            call.computed_final_state = self._last_writer.states.get(call_id)
+            call.naive_end = self._last_writer.states.get(call_id)
         self._result.calls += len(self._last_writer.states)
-        self._result.differing_calls += self._differing_calls.values()
+        self._result.differing += self._differing_calls.values()

@@ -105,7 +105,7 @@ class OutcomeFilter(NamedTuple):
             (self.tool is None or matches_tool_name(view.tool, self.tool))
             and self.state in (None, view.state)
             and (view.is_unchecked or not self.unanswered)
-            and (view.is_recovered or not self.finished)
+            and (view.is_finished or not self.finished)
             and (view.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON) or not self.unresolved)
         )
 
@@ -303,7 +303,7 @@ def _to_columns(view: CallView) -> tuple[object, ...]:
         view.state,
         format_group_reason(view),
         view.is_unchecked,
-        view.is_recovered,
+        view.is_finished,
         view.began_ms,
     )
     return (

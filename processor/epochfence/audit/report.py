@@ -3,8 +3,6 @@
 Suppose a booking times out, which ends its *epoch* (attempt), and is undone by a *compensation*. Then it succeeds after
 all. The processor rejects that late result, but the booking exists: an *orphaned effect*. After an outage, the report
 shows an operator which such effects are left.
-
-Where a class or field has two names, the first is fixed by the public API, and the code uses the alias below it.
 """
 
 from collections import Counter
@@ -17,7 +15,6 @@ from epochfence.audit.time_ranges import TimeRange
 from epochfence.protocol.vocabulary import Outcome, Reason, Status, Verdict
 from epochfence.stories.states import State
 from epochfence.stories.story import CallSummary
-from epochfence.system.attribute_alias import Alias
 
 # ---- counts over time -------------------------------------------------------------------------------------------
 
@@ -148,9 +145,6 @@ class Noted(NamedTuple):
     timestamp_ms: int
 
 
-ProblemCount = Noted
-
-
 class Late(NamedTuple):
     """A call with late results. `times` counts them, and `seq` numbers the decision on the last one."""
 
@@ -158,14 +152,7 @@ class Late(NamedTuple):
     times: int
     seq: int
     latest_ms: int | None
-
-    @property
-    def max_delay_ms(self) -> int | None:
-        """The longest delay, or None if none could be measured."""
-        return self.latest_ms
-
-
-LateCall = Late
+    """The longest delay, or None if none could be measured."""
 
 
 class WaitingCall(NamedTuple):
@@ -179,11 +166,7 @@ class WaitingCall(NamedTuple):
     for_ms: int
     """The length of the wait, up to the report's `as_of_ms`."""
     since_before: bool
-
-    @property
-    def may_predate_range(self) -> bool:
-        """Whether the wait may have begun before the range. If so, `since_ms` is the call's first decision in it."""
-        return self.since_before
+    """Whether the wait may have begun before the range. If so, `since_ms` is the call's first decision in it."""
 
 
 class NotFinal(NamedTuple):
@@ -195,9 +178,6 @@ class NotFinal(NamedTuple):
     """The clients that ran those undos, as far as the log still shows them."""
 
 
-NonFinalUndos = NotFinal
-
-
 class Slow(NamedTuple):
     """A call that was opened and committed in the range."""
 
@@ -205,9 +185,6 @@ class Slow(NamedTuple):
     open_to_commit_ms: int
     epochs: int
     """How many epochs the call needed."""
-
-
-SlowCall = Slow
 
 
 @dataclass
@@ -218,7 +195,7 @@ class LateResults:
     lateness: Distribution = field(default_factory=Distribution)
     unmeasured: int = 0
     """Results whose delay is unknown, because the next epoch started before the range."""
-    calls: list[LateCall] = field(default_factory=list)
+    calls: list[Late] = field(default_factory=list)
     """Longest delay first."""
 
     @property
@@ -245,7 +222,7 @@ class GhostWrites:
     """Those that the real processor rejected."""
     accepted: int = 0
     """Those that the real processor accepted, because they belonged to the call's current epoch."""
-    calls: list[ProblemCount] = field(default_factory=list)
+    calls: list[Noted] = field(default_factory=list)
 
     @property
     def count(self) -> int:
@@ -270,16 +247,16 @@ class Report:
     """The prefix of the log's topic names."""
     partitions: tuple[int, ...]
     asked: TimeRange
-    time_range = Alias[TimeRange]("asked")
+    """The requested time range."""
     lacks: list[str] = field(default_factory=list)
-    missing_data = Alias[list[str]]("lacks")
+    """Descriptions of the data that is missing from the log."""
     as_of_ms: int = 0
     """The time up to which waits are measured."""
     first_ms: int | None = None
     last_ms: int | None = None
     """The broker's timestamps of the first and the last decision in the range, or None."""
     decided: DecisionCounts = field(default_factory=Counter)
-    decision_counts = Alias[DecisionCounts]("decided")
+    """The number of decisions of each kind in the range."""
     over_time: Buckets = field(default_factory=Buckets)
     opened: int = 0
     """The number of calls that opened in the range."""
@@ -291,29 +268,24 @@ class Report:
     epochs_per_call: Counter[int] = field(default_factory=Counter)
     """The number of calls by their last epoch."""
     late_results: LateResults = field(default_factory=LateResults)
-    orphaned_effects: list[ProblemCount] = field(default_factory=list)
+    orphaned_effects: list[Noted] = field(default_factory=list)
     unsettled: list[WaitingCall] = field(default_factory=list)
     """Calls whose orphaned effect awaits its automatic undo (`orphans=COMPENSATE`)."""
-    awaiting_auto_undo = Alias[list[WaitingCall]]("unsettled")
     escalated: list[WaitingCall] = field(default_factory=list)
     """Calls that have used up their epochs, and await an operator."""
-    double_compensations: list[ProblemCount] = field(default_factory=list)
+    double_compensations: list[Noted] = field(default_factory=list)
     open_to_commit: Distribution = field(default_factory=Distribution)
-    slowest: list[SlowCall] = field(default_factory=list)
+    slowest: list[Slow] = field(default_factory=list)
     """The slowest first."""
     ghost_writes: GhostWrites = field(default_factory=GhostWrites)
     undone_since: int = 0
     """How many of the orphaned effects were undone later in the range."""
-    orphans_undone = Alias[int]("undone_since")
     reported: list[WaitingCall] = field(default_factory=list)
     """Calls whose orphaned effect is undone only if an operator requests it (`orphans=REPORT`)."""
-    awaiting_undo_request = Alias[list[WaitingCall]]("reported")
     flagged: list[WaitingCall] = field(default_factory=list)
     """Calls whose orphaned effect must be undone by hand, because protocol version 1 discarded their arguments."""
-    awaiting_manual_undo = Alias[list[WaitingCall]]("flagged")
-    not_final: list[NonFinalUndos] = field(default_factory=list)
+    not_final: list[NotFinal] = field(default_factory=list)
     """The tool with the most calls first."""
-    non_final_undos = Alias[list[NonFinalUndos]]("not_final")
     outcomes: dict[str, Counter[State]] = field(default_factory=dict)
     """Per tool, the number of calls that started or changed in the range, by user-facing state, such as "done"."""
     outcomes_over_time: dict[int, Counter[State]] = field(default_factory=dict)
@@ -341,31 +313,31 @@ class Report:
     @property
     def decisions(self) -> int:
         """The number of decisions in the range."""
-        return self.decision_counts.total()
+        return self.decided.total()
 
     @property
-    def unresolved_calls(self) -> list[WaitingCall]:
+    def may_stand(self) -> list[WaitingCall]:
         """The calls whose side effect may still exist, without duplicates. Each list has the longest wait first."""
-        lists = (self.awaiting_auto_undo, self.escalated, self.awaiting_undo_request, self.awaiting_manual_undo)
+        lists = (self.unsettled, self.escalated, self.reported, self.flagged)
         return list({waiting.call: waiting for calls in lists for waiting in calls}.values())
 
     @property
-    def unresolved_by_tool(self) -> Counter[str | None]:
-        """The number of calls in `unresolved_calls` for each tool. The key is None if the tool is unknown."""
-        return Counter(waiting.call.tool for waiting in self.unresolved_calls)
+    def may_stand_by_tool(self) -> Counter[str | None]:
+        """The number of calls in `may_stand` for each tool. The key is None if the tool is unknown."""
+        return Counter(waiting.call.tool for waiting in self.may_stand)
 
     @property
     def escalated_before_by_tool(self) -> Counter[str | None]:
         """The number of calls in `escalated_before` for each tool."""
         return Counter(summary.tool for summary in self.escalated_before)
 
-    def iter_listed_calls(self, most: int) -> Iterator[CallName]:
+    def named(self, most: int) -> Iterator[CallName]:
         """Yield the first `most` calls of every list, without repeating a call_id."""
-        lists: tuple[Iterable[ProblemCount | LateCall | WaitingCall | SlowCall], ...] = (
-            self.awaiting_auto_undo,
+        lists: tuple[Iterable[Noted | Late | WaitingCall | Slow], ...] = (
+            self.unsettled,
             self.escalated,
-            self.awaiting_undo_request,
-            self.awaiting_manual_undo,
+            self.reported,
+            self.flagged,
             self.orphaned_effects,
             self.double_compensations,
             self.ghost_writes.calls,
@@ -386,24 +358,22 @@ class Report:
             "prefix": self.prefix,
             "partitions": list(self.partitions),
             "range": {
-                "since_ms": self.time_range.since_ms,
-                "until_ms": self.time_range.until_ms,
+                "since_ms": self.asked.since_ms,
+                "until_ms": self.asked.until_ms,
                 "first_ms": self.first_ms,
                 "last_ms": self.last_ms,
                 "as_of_ms": self.as_of_ms,
             },
-            "lacks": self.missing_data,
+            "lacks": self.lacks,
             "outcomes": [
                 {"tool": tool, "by_outcome": _state_counts_to_json(counts)} for tool, counts in self.outcomes.items()
             ],
             "groups": list(map(_group_to_json, self.groups)),
-            "may_still_stand": _tool_counts_to_json(self.unresolved_by_tool),
+            "may_still_stand": _tool_counts_to_json(self.may_stand_by_tool),
             "escalated_before_range": _tool_counts_to_json(self.escalated_before_by_tool),
-            "declared_final_and_not": [
-                {**entry._asdict(), "sources": list(entry.sources)} for entry in self.non_final_undos
-            ],
+            "declared_final_and_not": [{**entry._asdict(), "sources": list(entry.sources)} for entry in self.not_final],
             "decisions": self.decisions,
-            "by_verdict_and_reason": _decision_counts_to_json(self.decision_counts),
+            "by_verdict_and_reason": _decision_counts_to_json(self.decided),
             "over_time": {
                 "bucket_ms": self.over_time.width_ms,
                 "buckets": [
@@ -424,11 +394,11 @@ class Report:
                 "count": count_occurrences(self.orphaned_effects),
                 "calls": _calls_to_json(self.orphaned_effects),
             },
-            "orphaned_effects_undone_since": self.orphans_undone,
-            "unsettled": _calls_to_json(self.awaiting_auto_undo),
+            "orphaned_effects_undone_since": self.undone_since,
+            "unsettled": _calls_to_json(self.unsettled),
             "escalated": _calls_to_json(self.escalated),
-            "reported": _calls_to_json(self.awaiting_undo_request),
-            "flagged": _calls_to_json(self.awaiting_manual_undo),
+            "reported": _calls_to_json(self.reported),
+            "flagged": _calls_to_json(self.flagged),
             "double_compensations": {
                 "count": count_occurrences(self.double_compensations),
                 "calls": _calls_to_json(self.double_compensations),
@@ -438,13 +408,8 @@ class Report:
             "ghost_writes_of_the_last_writer": self.ghost_writes.to_json(),
         }
 
-    # Released names.
-    may_stand = unresolved_calls
-    may_stand_by_tool = unresolved_by_tool
-    named = iter_listed_calls
 
-
-def count_occurrences(entries: Iterable[ProblemCount]) -> int:
+def count_occurrences(entries: Iterable[Noted]) -> int:
     return sum(call.times for call in entries)
 
 
@@ -474,5 +439,5 @@ def _counter_to_json(counts: Counter[Any]) -> dict[str, int]:
     return {str(name): counts[name] for name in sorted(counts)}
 
 
-def _calls_to_json(rows: Iterable[ProblemCount | LateCall | WaitingCall | SlowCall]) -> list[dict[str, Any]]:
+def _calls_to_json(rows: Iterable[Noted | Late | WaitingCall | Slow]) -> list[dict[str, Any]]:
     return [{**row.call._asdict(), **{k: v for k, v in row._asdict().items() if k != "call"}} for row in rows]

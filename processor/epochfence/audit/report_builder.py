@@ -15,7 +15,7 @@ from epochfence.audit.export_reading import get_live_log
 from epochfence.audit.live_sources import FileSource
 from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.outcome_counts import CallIndex
-from epochfence.audit.report import NonFinalUndos, Report
+from epochfence.audit.report import NotFinal, Report
 from epochfence.audit.report_tally import MAX_SLOWEST_CALLS, PartitionTally
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.wire.codec import build_event_decoders
@@ -43,7 +43,7 @@ def make_report(
     """
     partition_ids = tuple(archive.partitions if partitions is None else partitions)
     report = Report(archive.prefix, partition_ids, within.checked())
-    report.missing_data = describe_missing_data(archive, partition_ids, within)
+    report.lacks = describe_missing_data(archive, partition_ids, within)
     live_log = get_live_log(archive)
     report.file_name = live_log.path.name if isinstance(live_log, FileSource) else None
     report.has_all_partitions = len(set(partition_ids)) == archive.facts.partition_count
@@ -60,8 +60,8 @@ def make_report(
     report.as_of_ms = min(ends_ms) if ends_ms else report.last_ms or 0
     for tally in tallies:
         tally.finish()
-    report.non_final_undos = _summarize_non_final_undos(archive, tallies)
-    waiting = ((entry.call.tool, entry.call.call_id, entry.since_ms) for entry in report.unresolved_calls)
+    report.not_final = _summarize_non_final_undos(archive, tallies)
+    waiting = ((entry.call.tool, entry.call.call_id, entry.since_ms) for entry in report.may_stand)
     report.without_undo = find_tools_without_undo(archive, waiting)
     _sort_call_lists(report)
     return report
@@ -69,12 +69,12 @@ def make_report(
 
 def add_earlier_escalations(log: LogSource, report: Report) -> None:
     """Add the calls still escalated from before an open-ended range. Raises ClusterError or LogError."""
-    since_ms, until_ms = report.time_range
+    since_ms, until_ms = report.asked
     if since_ms is None or until_ms is not None:
         return
     escalated = EscalatedCalls(log)
     escalated.refresh()
-    listed_ids = {waiting.call.call_id for waiting in report.unresolved_calls}
+    listed_ids = {waiting.call.call_id for waiting in report.may_stand}
     for summary in escalated.summaries:
         call_id = summary.undo_call_id or summary.call_id  # a rollback is logged under an id of its own
         partition = partition_for_key(key_of(call_id), log.facts.partition_count)
@@ -83,10 +83,10 @@ def add_earlier_escalations(log: LogSource, report: Report) -> None:
     # Whether a tool has an undo is already known if it has unresolved calls. Otherwise its newest call tells.
     newest_by_tool = {summary.tool: summary for summary in report.escalated_before}
     without_undo = {tool for tool, summary in newest_by_tool.items() if not summary.has_undo}
-    report.without_undo |= without_undo.difference(report.unresolved_by_tool)
+    report.without_undo |= without_undo.difference(report.may_stand_by_tool)
 
 
-def _summarize_non_final_undos(log: LogSource, tallies: Iterable[PartitionTally]) -> list[NonFinalUndos]:
+def _summarize_non_final_undos(log: LogSource, tallies: Iterable[PartitionTally]) -> list[NotFinal]:
     """Count, per tool, the calls that succeeded after their undo, and name the clients that ran those undos."""
     count_by_tool = Counter[str | None]()
     sources_by_tool = dict[str | None, set[str]]()
@@ -98,9 +98,7 @@ def _summarize_non_final_undos(log: LogSource, tallies: Iterable[PartitionTally]
             sources = sources_by_tool.setdefault(tool, set())
             if offset in source_by_offset:
                 sources.add(source_by_offset[offset])
-    return [
-        NonFinalUndos(tool, count, tuple(sorted(sources_by_tool[tool]))) for tool, count in count_by_tool.most_common()
-    ]
+    return [NotFinal(tool, count, tuple(sorted(sources_by_tool[tool]))) for tool, count in count_by_tool.most_common()]
 
 
 def _read_compensation_sources(log: LogSource, partition: int, offsets: Sequence[int]) -> dict[int | None, str]:
@@ -122,14 +120,12 @@ def _sort_call_lists(report: Report) -> None:
     for entries in (report.orphaned_effects, report.double_compensations, report.ghost_writes.calls):
         entries.sort(key=lambda entry: (entry.timestamp_ms, entry.call.partition, entry.seq))
     for waiting_calls in (
-        report.awaiting_auto_undo,
+        report.unsettled,
         report.escalated,
-        report.awaiting_undo_request,
-        report.awaiting_manual_undo,
+        report.reported,
+        report.flagged,
     ):
         waiting_calls.sort(key=lambda entry: (entry.since_ms, entry.call.partition, entry.call.call_id))
-    report.late_results.calls.sort(
-        key=lambda entry: (-1 if entry.max_delay_ms is None else entry.max_delay_ms, entry.times)
-    )
+    report.late_results.calls.sort(key=lambda entry: (-1 if entry.latest_ms is None else entry.latest_ms, entry.times))
     report.late_results.calls.reverse()
     report.slowest = heapq.nlargest(MAX_SLOWEST_CALLS, report.slowest, key=lambda entry: entry.open_to_commit_ms)

@@ -14,9 +14,9 @@ decisions repeat, so a stalled processor does not inflate them. Durations that b
 
 import heapq
 
-from epochfence.audit.archive import DecodedDecision
+from epochfence.audit.archive import Decided
 from epochfence.audit.call_in_range import CallInRange, WaitStart
-from epochfence.audit.report import CallName, LateCall, ProblemCount, Report, SlowCall, WaitingCall
+from epochfence.audit.report import CallName, Late, Noted, Report, Slow, WaitingCall
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import EventType, Reason, Verdict
@@ -39,14 +39,14 @@ class PartitionTally:
         self._calls: dict[str, CallInRange] = {}
         self._unfenced_client = LastWriter()
         self._repeated_undos = RepeatedUndoDetector()
-        self._orphans: dict[_CallKey, ProblemCount] = {}
-        self._double_compensations: dict[_CallKey, ProblemCount] = {}
-        self._ghost_writes: dict[_CallKey, ProblemCount] = {}
-        self._late_results: dict[_CallKey, LateCall] = {}
+        self._orphans: dict[_CallKey, Noted] = {}
+        self._double_compensations: dict[_CallKey, Noted] = {}
+        self._ghost_writes: dict[_CallKey, Noted] = {}
+        self._late_results: dict[_CallKey, Late] = {}
         self.non_final_undos: list[tuple[str | None, int | None]] = []
         """(tool, offset of the undo's result) for each call that succeeded after an undo meant to rule that out."""
 
-    def add(self, logged: DecodedDecision) -> None:
+    def add(self, logged: Decided) -> None:
         """Count the next decision, unless it only answers a state query or serves the clients' bookkeeping."""
         report = self._report
         decision = logged.decision
@@ -55,13 +55,13 @@ class PartitionTally:
             return
         report.first_ms = timestamp_ms if report.first_ms is None else min(report.first_ms, timestamp_ms)
         report.last_ms = timestamp_ms if report.last_ms is None else max(report.last_ms, timestamp_ms)
-        report.decision_counts[decision.verdict, decision.reason] += 1
+        report.decided[decision.verdict, decision.reason] += 1
         report.over_time.add(timestamp_ms, decision.verdict, decision.reason)
         # `call_seq` numbers a call's decisions from 1, and is 0 if the decision belongs to no call.
         tracked = self._update_call(logged) if decision.call_seq else None
         self._record_problems(logged, tracked)
 
-    def _record_problems(self, logged: DecodedDecision, tracked: CallInRange | None) -> None:
+    def _record_problems(self, logged: Decided, tracked: CallInRange | None) -> None:
         report = self._report
         decision = logged.decision
         name = CallName(self.partition, decision.call_id) if tracked is None else self._to_call_name(tracked.view)
@@ -83,9 +83,9 @@ class PartitionTally:
         report = self._report
         for call in self._calls.values():
             self._count_last_state(call)
-            self._append_if_waiting(call, call.auto_undo_wait, report.awaiting_auto_undo)
+            self._append_if_waiting(call, call.auto_undo_wait, report.unsettled)
             self._append_if_waiting(call, call.escalation_wait, report.escalated)
-            operator_list = report.awaiting_manual_undo if call.view.needs_manual_undo else report.awaiting_undo_request
+            operator_list = report.flagged if call.view.is_only_flagged else report.reported
             self._append_if_waiting(call, call.operator_undo_wait, operator_list)
         report.orphaned_effects += self._orphans.values()
         report.double_compensations += self._double_compensations.values()
@@ -95,7 +95,7 @@ class PartitionTally:
     def _to_call_name(self, view: CallView) -> CallName:
         return CallName(self.partition, view.call_id, view.incarnation, view.tool or None)
 
-    def _update_call(self, logged: DecodedDecision) -> CallInRange:
+    def _update_call(self, logged: Decided) -> CallInRange:
         decision = logged.decision
         call = self._calls.get(decision.call_id)
         if call is None or not call.view.is_continued_by(decision):  # a new or reused call_id
@@ -107,7 +107,7 @@ class PartitionTally:
         if decision.verdict is Verdict.COMMIT and call.view.opened_at_ms is not None:
             self._count_commit(call.view, decision.input.timestamp_ms - call.view.opened_at_ms)
         if call.pending_orphans and call.are_orphans_undone:
-            self._report.orphans_undone += call.pending_orphans
+            self._report.undone_since += call.pending_orphans
             call.pending_orphans = 0
         return call
 
@@ -129,7 +129,7 @@ class PartitionTally:
     def _count_commit(self, view: CallView, open_to_commit_ms: int) -> None:
         self._report.open_to_commit.add(open_to_commit_ms)
         slowest = self._report.slowest
-        slowest.append(SlowCall(self._to_call_name(view), open_to_commit_ms, view.live_epoch))
+        slowest.append(Slow(self._to_call_name(view), open_to_commit_ms, view.live_epoch))
         # Trim only occasionally, to amortize the cost.
         if len(slowest) > 100 * MAX_SLOWEST_CALLS:
             slowest[:] = heapq.nlargest(MAX_SLOWEST_CALLS, slowest, key=lambda entry: entry.open_to_commit_ms)
@@ -150,19 +150,17 @@ class PartitionTally:
             next_epoch_ms = tracked.epoch_start_ms.get(decision.epoch + 1)  # None if that was before the range
         key = name.call_id, name.incarnation
         previous = self._late_results.get(key)
-        longest_ms = None if previous is None else previous.max_delay_ms
+        longest_ms = None if previous is None else previous.latest_ms
         if next_epoch_ms is None:
             late.unmeasured += 1
         else:
             delay_ms = decision.input.timestamp_ms - next_epoch_ms
             late.lateness.add(delay_ms)
             longest_ms = delay_ms if longest_ms is None else max(longest_ms, delay_ms)
-        self._late_results[key] = LateCall(
-            name, 1 if previous is None else previous.times + 1, decision.seq, longest_ms
-        )
+        self._late_results[key] = Late(name, 1 if previous is None else previous.times + 1, decision.seq, longest_ms)
 
 
-def _record_occurrence(entries: dict[_CallKey, ProblemCount], name: CallName, logged: DecodedDecision) -> None:
+def _record_occurrence(entries: dict[_CallKey, Noted], name: CallName, logged: Decided) -> None:
     key = name.call_id, name.incarnation
     count = entries[key].times + 1 if key in entries else 1
-    entries[key] = ProblemCount(name, count, logged.decision.seq, logged.timestamp_ms)
+    entries[key] = Noted(name, count, logged.decision.seq, logged.timestamp_ms)

@@ -73,7 +73,7 @@ def _find_missing_target_ids(summaries: list[CallSummary]) -> set[str]:
 
 
 def _load_parent_states(log: LogSource, summaries: list[CallSummary]) -> list[CallSummary]:
-    """Set `parent_state` on each successful call that has an ancestor being undone or waiting for an operator.
+    """Set `outer_state` on each successful call that has an ancestor being undone or waiting for an operator.
 
     Such a call's own decisions say only "done", which would hide that it may be about to be undone.
     Each iteration reads one level of ancestors for all summaries at once.
@@ -97,7 +97,7 @@ def _load_parent_states(log: LogSource, summaries: list[CallSummary]) -> list[Ca
             if parent is None:
                 continue
             if parent.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON):
-                summary.parent_state = parent.state
+                summary.outer_state = parent.state
             elif parent.is_success and parent.outer is not None:
                 next_level.append((summary, parent.outer))
         pending = next_level

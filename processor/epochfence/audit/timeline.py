@@ -2,8 +2,6 @@
 
 `timeline_reader` builds it for `epochfence audit timeline` and the console. `seq` numbers the decisions of a partition,
 and `call_seq` those of a call. A call_id can be reused after it expires, and each use is an *incarnation*.
-
-Where a class or field has two names, the first is fixed by the public API, and the code uses the alias below it.
 """
 
 from dataclasses import dataclass, replace
@@ -19,7 +17,6 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Cause, EventType
 from epochfence.stories.story import CallSummary
-from epochfence.system.attribute_alias import Alias
 from epochfence.wire.jsonl import to_json
 
 
@@ -34,16 +31,13 @@ class Speaker(StrEnum):
     UNKNOWN = "sender"
 
 
-SenderRole = Speaker
-
-
 _ROLE_BY_EVENT = {
-    EventType.TOOL_CALL: SenderRole.PLANNER,
-    EventType.TIMEOUT: SenderRole.PLANNER,
-    EventType.RESULT: SenderRole.GATEWAY,
-    EventType.COMPENSATION: SenderRole.COMPENSATOR,
+    EventType.TOOL_CALL: Speaker.PLANNER,
+    EventType.TIMEOUT: Speaker.PLANNER,
+    EventType.RESULT: Speaker.GATEWAY,
+    EventType.COMPENSATION: Speaker.COMPENSATOR,
 }
-_ROLE_BY_CAUSE = {Cause.WATCHDOG: SenderRole.WATCHDOG, Cause.OPERATOR: SenderRole.OPERATOR}
+_ROLE_BY_CAUSE = {Cause.WATCHDOG: Speaker.WATCHDOG, Cause.OPERATOR: Speaker.OPERATOR}
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,13 +50,12 @@ class Moment:
     event: Event | None
     lost: str | None
     """Why `event` is None, such as "it was deleted"."""
-    missing_reason = Alias[str | None]("lost")
 
     @property
-    def sender_role(self) -> SenderRole:
+    def speaker(self) -> Speaker:
         """The role of the event's sender."""
         by_cause = None if self.decision.cause is None else _ROLE_BY_CAUSE.get(self.decision.cause)
-        return by_cause or _ROLE_BY_EVENT.get(self.decision.event, SenderRole.UNKNOWN)
+        return by_cause or _ROLE_BY_EVENT.get(self.decision.event, Speaker.UNKNOWN)
 
     @property
     def source(self) -> str | None:
@@ -78,7 +71,7 @@ class Moment:
         return f"({_format_optional(incarnation)}, {_format_optional(self.decision.epoch)})"
 
     @property
-    def event_label(self) -> str:
+    def said(self) -> str:
         """The event's type and its outcome or cause, such as `RESULT SUCCESS`."""
         decision = self.decision
         if decision.event is EventType.NONE:
@@ -87,32 +80,24 @@ class Moment:
         return f"{decision.event} {detail}" if detail else str(decision.event)
 
     @property
-    def sender_reason(self) -> str:
+    def remark(self) -> str:
         """The reason code and detail that the sender attached to the event, or an empty string."""
         return ": ".join(filter(None, parse_event_reason(self.decision.input.event_id)))
 
     def to_json(self) -> dict[str, Any]:
         """The entry as JSON data, including bodies."""
         return {
-            "speaker": str(self.sender_role),
+            "speaker": str(self.speaker),
             "source": self.source,
             "token": self.token,
             "sentence": explain_decision(self.decision),
             "released": None if self.decision.dispatch is None else format_dispatch(self.decision.dispatch),
             "event": to_json(self.event),
-            "event_lost": self.missing_reason,
+            "event_lost": self.lost,
             "decision": to_json(self.decision),
             "offset": self.offset,
             "timestamp_ms": self.timestamp_ms,
         }
-
-    # Released names.
-    speaker = sender_role
-    said = event_label
-    remark = sender_reason
-
-
-TimelineEntry = Moment
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,11 +106,10 @@ class Timeline:
 
     call_id: str
     partition: int
-    moments: tuple[TimelineEntry, ...]
+    moments: tuple[Moment, ...]
     """Excludes state queries, which do not change the call."""
-    entries = Alias[tuple[TimelineEntry, ...]]("moments")
     within: TimeRange = ALL_TIME
-    time_range = Alias[TimeRange]("within")
+    """The requested time range."""
     ends_early: bool = False
     """Whether the source is an export that stops before the end of the log."""
 
@@ -137,10 +121,9 @@ class Timeline:
     """All decisions read for this call_id, including state queries."""
     story: CallSummary | None = None
     """The summary of the latest incarnation, or None if no decision shows its state."""
-    summary = Alias[CallSummary | None]("story")
 
     @property
-    def corruption_message(self) -> str | None:
+    def broken(self) -> str | None:
         """A description of any gaps that indicate a corrupt log, or None.
 
         In each incarnation, call_seq counts up from 1. It is 0 if the processor has no record of the call.
@@ -165,32 +148,32 @@ class Timeline:
     @property
     def _missing_start_message(self) -> str | None:
         first_call_seq = next((decision.call_seq for decision in self.decided if decision.call_seq), 1)
-        if first_call_seq == 1 or self.time_range.since_ms is not None:
+        if first_call_seq == 1 or self.within.since_ms is not None:
             return None
         return f"its decisions before call_seq {first_call_seq} are missing"
 
     @property
-    def missing_data_message(self) -> str | None:
+    def lacks(self) -> str | None:
         """A description of everything missing from the timeline, whether corrupt, truncated or erased, or None."""
         problems = []
         if self._missing_start_message is not None and not self.begins_with_log:
             problems.append(self._missing_start_message)
-        if self.corruption_message is not None:
-            problems.append(self.corruption_message)
-        if self.ends_early and self.time_range.until_ms is None:
+        if self.broken is not None:
+            problems.append(self.broken)
+        if self.ends_early and self.within.until_ms is None:
             problems.append("the last decisions of the log are missing")
         if any(map(is_marked_erased, self.decided)):
             problems.append("it was archived without its arguments, answers, labels and error texts")
         return "; ".join(problems) or None
 
-    def for_display(self, log_options: str, *, bodies: bool = True) -> "Timeline":
+    def shown(self, log_options: str, *, bodies: bool = True) -> "Timeline":
         """Return the timeline for display, with the CLI options `log_options` in its suggested commands.
 
         If `bodies` is False, the summary omits the call's arguments and result.
         """
-        if self.summary is None:
+        if self.story is None:
             return self
-        summary = replace(self.summary, log_options=log_options)
+        summary = replace(self.story, log_options=log_options)
         if not bodies:
             # `uuid` is derived from the idempotency key, unless the bodies show that the tool received no UUID.
             # In that case clear the key too, so that removing the bodies does not make a UUID appear.
@@ -199,29 +182,23 @@ class Timeline:
         return replace(self, story=summary)
 
     @property
-    def last_status_decision(self) -> Decision | None:
+    def standing(self) -> Decision | None:
         """The latest decision that carries the call's status, or None."""
-        with_state = (entry.decision for entry in reversed(self.entries) if entry.decision.status is not None)
+        with_state = (entry.decision for entry in reversed(self.moments) if entry.decision.status is not None)
         return next(with_state, None)
 
     def to_json(self) -> dict[str, Any]:
         """The whole timeline as JSON data, including bodies."""
-        entries = [entry.to_json() for entry in self.entries]
+        entries = [entry.to_json() for entry in self.moments]
         return {
             "type": "timeline",
             "call_id": self.call_id,
             "partition": self.partition,
-            "range": self.time_range._asdict(),
-            "lacks": self.missing_data_message,
-            "story": None if self.summary is None else self.summary.to_json(bodies=True),
+            "range": self.within._asdict(),
+            "lacks": self.lacks,
+            "story": None if self.story is None else self.story.to_json(bodies=True),
             "moments": entries,
         }
-
-    # Released names.
-    broken = corruption_message
-    lacks = missing_data_message
-    shown = for_display
-    standing = last_status_decision
 
 
 def _format_incarnation(decision: Decision) -> str:

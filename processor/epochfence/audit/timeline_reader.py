@@ -11,7 +11,7 @@ from epochfence.audit.archive import LogSource, MissingDecision, read_records_at
 from epochfence.audit.missing_data import GapDetector
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, build_summaries, read_summaries
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
-from epochfence.audit.timeline import Timeline, TimelineEntry
+from epochfence.audit.timeline import Moment, Timeline
 from epochfence.log.interface import LogRecord, PartitionHistory
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.decisions import Decision
@@ -66,11 +66,11 @@ def _build_entries(
     history: PartitionHistory,
     decisions: list[tuple[LogRecord, Decision]],
     call_id_by_key: dict[bytes, str],
-) -> dict[str, list[TimelineEntry]]:
+) -> dict[str, list[Moment]]:
     """Pair each decision with its input event, and group the pairs by call_id."""
     inputs = _read_input_records(log, history, [decision for _, decision in decisions])
     decoders = dict(zip(log.facts.input_topics, build_event_decoders(log.lookup), strict=True))
-    entries: dict[str, list[TimelineEntry]] = {}
+    entries: dict[str, list[Moment]] = {}
     for record, decision in decisions:
         input_ref = decision.input
         input_record = inputs.get((input_ref.topic, input_ref.offset))
@@ -81,12 +81,12 @@ def _build_entries(
         else:
             event = decoders[input_ref.topic](input_record.key, input_record.value)
             missing_reason = "it does not decode" if event is None else None
-        entry = TimelineEntry(decision, record.offset, record.timestamp_ms, event, missing_reason)
+        entry = Moment(decision, record.offset, record.timestamp_ms, event, missing_reason)
         entries.setdefault(call_id_by_key[record.key or b""], []).append(entry)
     return entries
 
 
-def _summarize_latest_incarnation(entries: Iterable[TimelineEntry]) -> CallSummary | None:
+def _summarize_latest_incarnation(entries: Iterable[Moment]) -> CallSummary | None:
     summaries = build_summaries((entry.decision, entry.event) for entry in entries)
     return summaries[-1] if summaries and summaries[-1].has_state else None
 
@@ -96,7 +96,7 @@ def _load_rollback_states(log: LogSource, timelines: dict[str, Timeline]) -> dic
 
     A rollback is logged under another call_id, so the call's own decisions do not show it.
     """
-    summaries = {call_id: timeline.summary for call_id, timeline in timelines.items()}
+    summaries = {call_id: timeline.story for call_id, timeline in timelines.items()}
     succeeded = {call_id: summary for call_id, summary in summaries.items() if summary and summary.is_success}
     since_ms = max(0, min((summary.changed_at_ms for summary in succeeded.values()), default=0) - MAX_CLOCK_SKEW_MS)
     # A top-level call can only be rolled back under its undo id, so look for that. A nested call may also have been

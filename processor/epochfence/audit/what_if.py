@@ -5,8 +5,6 @@ that change. *Logged* values are what the processor really decided, and *compute
 
 An *epoch* is one attempt at a tool or its undo. An *orphaned effect* is a side effect whose result was rejected, such
 as a booking that went through after its timeout.
-
-Where a class or field has two names, the first is fixed by the public API, and the code uses the alias below it.
 """
 
 from collections import Counter
@@ -30,7 +28,6 @@ from epochfence.protocol.vocabulary import (
     Status,
     Verdict,
 )
-from epochfence.system.attribute_alias import Alias
 
 # ---- the change -------------------------------------------------------------------------------------------------
 
@@ -57,12 +54,8 @@ class Move(NamedTuple):
     """Reorders one record so that it is decided immediately before the record at `before`."""
 
     what: Position
+    """The record to move."""
     before: Position
-
-    @property
-    def source(self) -> Position:
-        """The record to move."""
-        return self.what
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,9 +85,9 @@ class Change:
         if self.retention_ms is not None and self.retention_ms < 1:
             raise UsageError(f"retention_ms must be at least 1, not {self.retention_ms}")
         if self.move is not None:
-            if self.move.source == self.move.before:
-                raise UsageError(f"{self.move.source} cannot be moved before itself")
-            if self.move.source.partition != self.move.before.partition:
+            if self.move.what == self.move.before:
+                raise UsageError(f"{self.move.what} cannot be moved before itself")
+            if self.move.what.partition != self.move.before.partition:
                 raise UsageError(
                     "an event cannot be moved to another partition, because its key determines the partition"
                 )
@@ -137,7 +130,7 @@ class Change:
         if self.retention_ms is not None:
             return f"retention_ms is {self.retention_ms}"
         if self.move is not None:
-            return f"{self.move.source} is decided right before {self.move.before}"
+            return f"{self.move.what} is decided right before {self.move.before}"
         return f"without {', '.join(map(str, self.without))}"
 
 
@@ -190,9 +183,6 @@ class Judgement(NamedTuple):
     dispatched_epoch: int | None
 
 
-ComparedFields = Judgement
-
-
 class LoggedEnd(NamedTuple):
     """The final state of a call, logged or computed."""
 
@@ -204,9 +194,6 @@ class LoggedEnd(NamedTuple):
     unsettled: bool
 
 
-FinalState = LoggedEnd
-
-
 class Differing(NamedTuple):
     """An event that is decided differently. `computed` is None if it was dropped."""
 
@@ -216,16 +203,9 @@ class Differing(NamedTuple):
     event: EventType
     epoch: int | None
     said: Outcome | Cause | None
-    logged: ComparedFields
-    computed: ComparedFields | None
-
-    @property
-    def outcome_or_cause(self) -> Outcome | Cause | None:
-        """The outcome of a result or undo, or the cause of a timeout."""
-        return self.said
-
-
-DecisionDiff = Differing
+    """The outcome of a result or undo, or the cause of a timeout."""
+    logged: Judgement
+    computed: Judgement | None
 
 
 @dataclass
@@ -236,20 +216,16 @@ class CallDifference:
     call_id: str
     first_seq: int
     count: int = 0
-    differing: list[DecisionDiff] = field(default_factory=list)
+    differing: list[Differing] = field(default_factory=list)
     """The first MAX_DIFFERENCES_PER_CALL of its `count` differences."""
-    decision_diffs = Alias[list[DecisionDiff]]("differing")
-    logged_end: FinalState | None = None
-    computed_end: FinalState | None = None
+    logged_end: LoggedEnd | None = None
+    computed_end: LoggedEnd | None = None
     """None if the call has no record."""
 
     @property
-    def final_state_differs(self) -> bool:
+    def ends_otherwise(self) -> bool:
         """Whether the change affects how the call ends."""
         return self.logged_end != self.computed_end
-
-    # Released names.
-    ends_otherwise = final_state_differs
 
 
 Totals = Counter[str]
@@ -264,24 +240,22 @@ class WhatIf:
     change: Change
     partitions: tuple[int, ...]
     lacks: list[str] = field(default_factory=list)
-    missing_data = Alias[list[str]]("lacks")
+    """Descriptions of the data that is missing from the log."""
     decisions: int = 0
     """The number of decisions replayed."""
     calls: int = 0
     """The number of calls replayed, including reuses of a call_id and calls cancelled before they opened."""
     not_folded: int = 0
     """The number of calls that could not be replayed."""
-    skipped_calls = Alias[int]("not_folded")
     differing: list[CallDifference] = field(default_factory=list)
     """Ordered by first difference."""
-    differing_calls = Alias[list[CallDifference]]("differing")
     logged: Totals = field(default_factory=Counter)
     computed: Totals = field(default_factory=Counter)
 
     @property
     def differing_decisions(self) -> int:
         """The number of different decisions of all calls."""
-        return sum(call.count for call in self.differing_calls)
+        return sum(call.count for call in self.differing)
 
     def to_json(self) -> dict[str, Any]:
         """The whole comparison of the logged and the computed decisions, as JSON data."""
@@ -291,16 +265,16 @@ class WhatIf:
             "prefix": self.prefix,
             "change": self.change.words(),
             "partitions": list(self.partitions),
-            "lacks": self.missing_data,
+            "lacks": self.lacks,
             "limit": CAVEAT,
             "decisions": self.decisions,
             "calls": self.calls,
-            "calls_not_folded": self.skipped_calls,
+            "calls_not_folded": self.not_folded,
             "differing_decisions": self.differing_decisions,
-            "differing_calls": len(self.differing_calls),
-            "differing_ends": sum(call.final_state_differs for call in self.differing_calls),
+            "differing_calls": len(self.differing),
+            "differing_ends": sum(call.ends_otherwise for call in self.differing),
             "totals": {name: {"logged": self.logged[name], "computed": self.computed[name]} for name in names},
-            "calls_that_differ": [_call_to_json(call) for call in self.differing_calls],
+            "calls_that_differ": [_call_to_json(call) for call in self.differing],
         }
 
 
@@ -315,11 +289,11 @@ def _call_to_json(call: CallDifference) -> dict[str, Any]:
                 "input": diff.position._asdict(),
                 "event": diff.event,
                 "epoch": diff.epoch,
-                "said": diff.outcome_or_cause,
+                "said": diff.said,
                 "logged": diff.logged._asdict(),
                 "computed": None if diff.computed is None else diff.computed._asdict(),
             }
-            for diff in call.decision_diffs
+            for diff in call.differing
         ],
         "logged_end": None if call.logged_end is None else call.logged_end._asdict(),
         "computed_end": None if call.computed_end is None else call.computed_end._asdict(),

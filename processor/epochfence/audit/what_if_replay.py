@@ -22,9 +22,9 @@ from epochfence.audit.what_if import (
     MAX_DIFFERENCES_PER_CALL,
     CallDifference,
     Change,
-    ComparedFields,
-    DecisionDiff,
-    FinalState,
+    Differing,
+    Judgement,
+    LoggedEnd,
     Position,
     Totals,
     WhatIf,
@@ -60,7 +60,7 @@ def what_if(archive: LogSource, change: Change) -> WhatIf:
     result = WhatIf(archive.prefix, change, partition_ids, describe_missing_data(archive, partition_ids))
     for partition in result.partitions:
         _PartitionComparison(archive, partition, change, result).run()
-    result.differing_calls.sort(key=lambda call: (call.first_seq, call.partition))
+    result.differing.sort(key=lambda call: (call.first_seq, call.partition))
     return result
 
 
@@ -138,8 +138,8 @@ class _PartitionComparison:
                 f"the log has no decision for {positions}: `epochfence audit timeline CALL_ID` shows the positions of "
                 "a call's events"
             )
-        self._result.differing_calls += self._differences.values()
-        self._result.skipped_calls += len(self._skipped_calls)
+        self._result.differing += self._differences.values()
+        self._result.not_folded += len(self._skipped_calls)
 
     def _start_from(self, checkpoint: Checkpoint, inputs: InputCursors) -> None:
         self._starts_mid_log = True
@@ -215,9 +215,9 @@ class _PartitionComparison:
     def _replay_both(self, decision: Decision, decoded: FoldInput, position: Position) -> None:
         move = self._change.move
         if move is not None and position == move.before:
-            self._replay_moved_event(move.source)
+            self._replay_moved_event(move.what)
         self._replay_unchanged(decision, decoded)
-        is_moved = move is not None and position == move.source
+        is_moved = move is not None and position == move.what
         if position in self._change.without:
             self._compare(decision, computed=None)
         elif not is_moved:
@@ -286,8 +286,8 @@ class _PartitionComparison:
             if call is None:
                 call = self._differences[logged.call_id] = CallDifference(self._partition, logged.call_id, logged.seq)
             call.count += 1
-            if len(call.decision_diffs) < MAX_DIFFERENCES_PER_CALL:
-                call.decision_diffs.append(_build_difference(logged, logged_fields, computed_fields))
+            if len(call.differing) < MAX_DIFFERENCES_PER_CALL:
+                call.differing.append(_build_difference(logged, logged_fields, computed_fields))
         if call is not None:
             call.logged_end = _to_final_state(self._logged_state.calls.get(logged.call_id))
             call.computed_end = _to_final_state(self._computed_state.calls.get(logged.call_id))
@@ -301,19 +301,15 @@ class _PartitionComparison:
         )
 
 
-def _build_difference(
-    logged: Decision, logged_fields: ComparedFields, computed_fields: ComparedFields | None
-) -> DecisionDiff:
+def _build_difference(logged: Decision, logged_fields: Judgement, computed_fields: Judgement | None) -> Differing:
     position = Position(logged.input.topic, logged.input.partition, logged.input.offset)
     outcome_or_cause = logged.outcome or logged.cause
-    return DecisionDiff(
-        logged.seq, position, logged.event, logged.epoch, outcome_or_cause, logged_fields, computed_fields
-    )
+    return Differing(logged.seq, position, logged.event, logged.epoch, outcome_or_cause, logged_fields, computed_fields)
 
 
-def _to_compared_fields(decision: Decision) -> ComparedFields:
+def _to_compared_fields(decision: Decision) -> Judgement:
     dispatch = decision.dispatch
-    return ComparedFields(
+    return Judgement(
         decision.verdict,
         decision.reason,
         decision.live_epoch,
@@ -328,10 +324,10 @@ def _to_compared_fields(decision: Decision) -> ComparedFields:
     )
 
 
-def _to_final_state(record: CallRecord | None) -> FinalState | None:
+def _to_final_state(record: CallRecord | None) -> LoggedEnd | None:
     if record is None:
         return None
-    return FinalState(
+    return LoggedEnd(
         record.status,
         record.live_epoch,
         record.committed_epoch,

@@ -71,7 +71,7 @@ def render_report(
         return
     for call_list in sections.lists:
         yield from _render_call_list(call_list)
-    listed_calls = list(report.iter_listed_calls(_MAX_CALLS))
+    listed_calls = list(report.named(_MAX_CALLS))
     if listed_calls:
         yield from ("", "timelines of the calls named here:")
     for call in listed_calls:

@@ -28,20 +28,20 @@ _MAX_KEY_WIDTH = 1_000
 
 def render_timeline(timeline: Timeline) -> Iterator[Text]:
     """Yield the call's summary, then one block per event. Untrusted text is escaped and truncated."""
-    summary = timeline.summary
+    summary = timeline.story
     if summary is not None:
         yield Text(summary.sentence, "bold")
         yield Text(f"  {'outcome':<13}").append(summary.headline, STATE_STYLES[summary.state])
         yield from (*render_fields(summary, detailed=True), *render_suggested_commands(summary), Text(""))
-    latest = timeline.last_status_decision
+    latest = timeline.standing
     status_text = "no record" if latest is None else f"{latest.status} in epoch {latest.live_epoch}"
     unsettled = ", unsettled" if latest is not None and latest.unsettled else ""  # a late effect awaits its undo
     # Users copy the id, so never truncate it.
     call_label = f"call {printable(timeline.call_id)}"
-    details = f"partition {timeline.partition}: {len(timeline.entries)} decisions, {status_text}{unsettled}"
+    details = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {status_text}{unsettled}"
     fits_one_line = cell_len(call_label) + len(", ") + cell_len(details) <= get_output_width()
     yield from map(Text, [f"{call_label}, {details}"] if fits_one_line else [call_label, details])
-    for limitation in filter(None, (describe_timeline_range(timeline), timeline.missing_data_message)):
+    for limitation in filter(None, (describe_timeline_range(timeline), timeline.lacks)):
         yield Text(f"in part: {limitation}")
     for row in build_entry_rows(timeline):
         yield from _render_event(row)
@@ -52,10 +52,10 @@ def _render_event(row: EntryRow) -> Iterator[Text]:
     decision = row.entry.decision
     yield Text("")
     yield Text(f"seq {decision.seq}  {format_utc_time(decision.input.timestamp_ms)}  {row.elapsed_ms:+,} ms", "bold")
-    missing_text = "" if event.missing_reason is None else f"; its record is not shown: {event.missing_reason}"
-    yield from _render_field("said", f"{event.event_label} {_describe_sender(row)}{missing_text}")
-    if event.sender_reason:
-        yield from _render_field("remark", event.sender_reason)
+    missing_text = "" if event.lost is None else f"; its record is not shown: {event.lost}"
+    yield from _render_field("said", f"{event.said} {_describe_sender(row)}{missing_text}")
+    if event.remark:
+        yield from _render_field("remark", event.remark)
     yield from _render_field("decided", f"{row.verdict}. {row.sentence}", VERDICT_STYLES.get(decision.verdict, ""))
     if decision.dispatch is not None:
         dispatch = decision.dispatch
@@ -76,9 +76,9 @@ def _describe_sender(row: EntryRow) -> str:
     event = row.entry
     source = truncate(event.source or "", _MAX_SENDER_WIDTH)
     if not sys.stdout.isatty():  # scripts may parse this form
-        return f"by the {event.sender_role}{source and f', calls itself {source}'}, token {event.token}"
+        return f"by the {event.speaker}{source and f', calls itself {source}'}, token {event.token}"
     # The quotes set the self-reported name apart from our own text.
-    sender = f"from {source!r}" if source else f"from the {event.sender_role}"
+    sender = f"from {source!r}" if source else f"from the {event.speaker}"
     return sender if event.token == "none" else f"{sender}, token {event.token}"
 
 

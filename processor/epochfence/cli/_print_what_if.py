@@ -16,7 +16,7 @@ from rich.table import Table
 from epochfence.audit import WhatIf
 from epochfence.audit.last_writer import LastWriterCall, LastWriterWins
 from epochfence.audit.report import format_verdict
-from epochfence.audit.what_if import CAVEAT, CallDifference, ComparedFields, DecisionDiff, FinalState
+from epochfence.audit.what_if import CAVEAT, CallDifference, Differing, Judgement, LoggedEnd
 from epochfence.cli._line_printer import LinePrinter, format_utc_time, get_output_width, truncate
 from epochfence.cli._streams import print_json
 from epochfence.text.printable import printable
@@ -37,19 +37,19 @@ def print_what_if(result: WhatIf | LastWriterWins, as_json: bool) -> None:
 
 def _render_what_if(result: WhatIf) -> Iterator[Table | str]:
     yield from _wrap_text(f"{result.prefix}*: what if {result.change.words()}?")
-    skipped_text = f"; {result.skipped_calls:,} calls could not be decided again" if result.skipped_calls else ""
-    changed_outcomes = sum(call.final_state_differs for call in result.differing_calls)
+    skipped_text = f"; {result.not_folded:,} calls could not be decided again" if result.not_folded else ""
+    changed_outcomes = sum(call.ends_otherwise for call in result.differing)
     yield from _wrap_text(
-        f"{result.differing_decisions:,} of {result.decisions:,} decisions differ, in {len(result.differing_calls):,} "
+        f"{result.differing_decisions:,} of {result.decisions:,} decisions differ, in {len(result.differing):,} "
         f"of {result.calls:,} calls; {changed_outcomes:,} calls have another end{skipped_text}"
     )
-    yield from _format_missing_data(result.missing_data)
+    yield from _format_missing_data(result.lacks)
     yield ""
     yield _build_totals_table(result)
-    for call in result.differing_calls[:_MAX_SHOWN_CALLS]:
+    for call in result.differing[:_MAX_SHOWN_CALLS]:
         yield ""
         yield from _format_call_diff(call)
-    yield from _format_omitted_calls(len(result.differing_calls))
+    yield from _format_omitted_calls(len(result.differing))
     yield ""
     yield from _wrap_text(CAVEAT)
 
@@ -63,13 +63,13 @@ def _render_last_writer(result: LastWriterWins) -> Iterator[Table | str]:
     yield from _wrap_text(
         f"{result.decisions:,} decisions of {result.calls:,} calls; ghost writes: {result.ghost_writes:,} "
         f"(rejected here: {result.rejected:,}, accepted here in a live epoch: {result.accepted:,}); "
-        f"calls with another end than here: {sum(call.final_state_differs for call in result.differing_calls):,}"
+        f"calls with another end than here: {sum(call.ends_otherwise for call in result.differing):,}"
     )
-    yield from _format_missing_data(result.missing_data)
-    for call in result.differing_calls[:_MAX_SHOWN_CALLS]:
+    yield from _format_missing_data(result.lacks)
+    for call in result.differing[:_MAX_SHOWN_CALLS]:
         yield ""
         yield from _format_ghost_writes(call)
-    yield from _format_omitted_calls(len(result.differing_calls))
+    yield from _format_omitted_calls(len(result.differing))
     yield ""
     yield from _wrap_text(CAVEAT)
 
@@ -88,18 +88,18 @@ def _build_totals_table(result: WhatIf) -> Table:
 
 def _format_call_diff(call: CallDifference) -> Iterator[str]:
     yield f"call {truncate(call.call_id, _ID_WIDTH)}, partition {call.partition}, differs in {call.count:,}:"
-    for difference in call.decision_diffs:
+    for difference in call.differing:
         yield from _format_decision_diff(difference)
-    if call.count > len(call.decision_diffs):
-        yield f"  and {call.count - len(call.decision_diffs):,} more"
-    if call.final_state_differs:
+    if call.count > len(call.differing):
+        yield f"  and {call.count - len(call.differing):,} more"
+    if call.ends_otherwise:
         yield "  ends"
         yield from _wrap_with_label("logged", _format_final_state(call.logged_end))
         yield from _wrap_with_label("what if", _format_final_state(call.computed_end))
 
 
-def _format_decision_diff(difference: DecisionDiff) -> Iterator[str]:
-    event_text = " ".join(str(word) for word in (difference.event, difference.outcome_or_cause) if word is not None)
+def _format_decision_diff(difference: Differing) -> Iterator[str]:
+    event_text = " ".join(str(word) for word in (difference.event, difference.said) if word is not None)
     epoch = "" if difference.epoch is None else f" of epoch {difference.epoch}"
     yield f"  seq {difference.seq}  {event_text}{epoch}  ({truncate(str(difference.position), _ID_WIDTH)})"
     yield from _wrap_with_label("logged", _format_decision(difference.logged))
@@ -107,7 +107,7 @@ def _format_decision_diff(difference: DecisionDiff) -> Iterator[str]:
     yield from _wrap_with_label("what if", computed)
 
 
-def _format_decision(decision: ComparedFields) -> str:
+def _format_decision(decision: Judgement) -> str:
     parts = [format_verdict(decision.verdict, decision.reason)]
     if decision.status is not None:
         parts.append(f"{decision.status} in epoch {decision.live_epoch}")
@@ -120,7 +120,7 @@ def _format_decision(decision: ComparedFields) -> str:
     return ", ".join(parts)
 
 
-def _format_final_state(state: FinalState | None) -> str:
+def _format_final_state(state: LoggedEnd | None) -> str:
     if state is None:
         return "no record"
     committed = ""
@@ -137,8 +137,8 @@ def _format_ghost_writes(call: LastWriterCall) -> Iterator[str]:
         yield f"  seq {ghost.seq}  {position}  here {verdict} at {format_utc_time(ghost.timestamp_ms)}"
     if call.count > len(call.ghosts):
         yield f"  and {call.count - len(call.ghosts):,} more"
-    if call.final_state_differs:
-        yield f"  ends as {call.computed_final_state}; here as {call.logged_final_state}"
+    if call.ends_otherwise:
+        yield f"  ends as {call.naive_end}; here as {call.committed_end}"
 
 
 def _format_missing_data(missing_data: list[str]) -> Iterator[str]:

@@ -191,7 +191,7 @@ class AlertNotifier:
     async def _deliver_all_clear(self, committed: CommittedDecision) -> AlertOutcome:
         call_id = committed.decision.call_id
         summary = await fetch_summary(self._connection, committed)
-        was_escalated = self._all_clears.is_owed(call_id) or summary.was_escalated
+        was_escalated = self._all_clears.is_owed(call_id) or summary.has_needed_a_person
         if summary.state.is_open or not was_escalated:
             return AlertOutcome.UNNECESSARY
         if not await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary)):

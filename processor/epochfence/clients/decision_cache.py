@@ -61,7 +61,7 @@ class DecisionCache:
         else:
             history = self._get_cached_prefix()
         view = CallView.of(self._call_id, (record.decision for record in history))
-        return view.abort_reason or "unknown"
+        return view.given_up_why or "unknown"
 
     async def fetch_history_or_cached(self, stop_at: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
         """Like `fetch_history`, but fall back to the cache on an error or timeout."""

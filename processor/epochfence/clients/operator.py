@@ -73,9 +73,6 @@ class Resolved(NamedTuple):
         return self.newest is not None and state_after(self.newest.decision) is State.KEPT
 
 
-ResolveResult = Resolved
-
-
 class Operator:
     """Resolves calls whose undo has run out of attempts, or whose tool succeeded late and has not been undone.
 
@@ -144,7 +141,7 @@ class Operator:
 
     async def compensate_all_again(
         self, call_ids: Iterable[str], *, silence_ms: int = 10_000
-    ) -> AsyncIterator[ResolveResult]:
+    ) -> AsyncIterator[Resolved]:
         """Retry the undos of many calls, and yield each call once it is closed or escalated again.
 
         If nothing happens to any of them for `silence_ms`, the rest are yielded in their current states. A call
@@ -160,7 +157,7 @@ class Operator:
             finally:
                 await cancel_and_wait([task for task in tasks if not task.done()])
 
-    async def _retry_undo_and_wait(self, call_id: str, idle_timer: IdleTimer) -> ResolveResult:
+    async def _retry_undo_and_wait(self, call_id: str, idle_timer: IdleTimer) -> Resolved:
         with self._connection.watch(call_id) as watch:
             tracker = ChangeTrackingWatch(watch)
             try:
@@ -169,8 +166,8 @@ class Operator:
                 await self._raise_if_nothing_to_resolve(epoch_response)
             except EpochfenceError as error:
                 if tracker.newest is not None and ends_call(tracker.newest.decision):
-                    return ResolveResult(call_id, tracker.newest)  # another client closed it first
-                return ResolveResult(call_id, None, str(error))
+                    return Resolved(call_id, tracker.newest)  # another client closed it first
+                return Resolved(call_id, None, str(error))
             idle_timer.start()
             newest = tracker.newest or epoch_response
             while not ends_call(newest.decision) and newest.decision.verdict is not Verdict.ESCALATE:
@@ -178,7 +175,7 @@ class Operator:
                 if response is None:
                     break
                 newest = tracker.newest or response
-            return ResolveResult(call_id, newest)
+            return Resolved(call_id, newest)
 
     async def done(
         self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None

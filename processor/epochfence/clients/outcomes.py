@@ -59,7 +59,7 @@ class Permit(HasUuid):
         return FenceToken(self.incarnation, self.epoch)
 
 
-Running = Permit
+Running = Permit  # The source uses this name, because the released one cannot change.
 """A `Permit` seen as the state of a call, which any process may be running."""
 
 

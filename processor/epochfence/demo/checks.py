@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from epochfence.audit.verification.findings import CLAIMS, VerificationReport
+from epochfence.audit.verification.findings import CLAIMS, Proof
 from epochfence.demo.story import LATE_CALL, ON_TIME_CALL
 from epochfence.demo.world import ReservationState, SeatSnapshot
 from epochfence.protocol.decisions import Decision
@@ -28,7 +28,7 @@ class DemoEvidence:
     on_time: SeatSnapshot  # call 6 with the fence
     late: SeatSnapshot  # call 7 with the fence
     decisions: Sequence[Decision]
-    proof: VerificationReport
+    proof: Proof
 
     @property
     def naive_check(self) -> DemoCheck:

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Container, Iterable, Sequen
 from enum import Enum
 from typing import NamedTuple
 
-from epochfence.clients.operator import NothingToResolveError, Operator, ResolveResult
+from epochfence.clients.operator import NothingToResolveError, Operator, Resolved
 from epochfence.clients.operator_requests import has_restarted_undo
 from epochfence.clients.round_trip import NoSuchCallError, cancel_and_wait
 from epochfence.errors import EpochfenceError, UsageError
@@ -171,13 +171,13 @@ class Resolver:
             return self._operator.done(call_id, self._note, reviewed=reviewed)
         return self._operator.compensate_again(call_id)
 
-    def _resolve_many(self, records: Sequence[CallRecord]) -> AsyncIterator[ResolveResult]:
+    def _resolve_many(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
         if self._action is ResolveAction.UNDO_AGAIN:
             timeout_ms = min(max(len(records) * _IDLE_TIMEOUT_PER_CALL_MS, _MIN_IDLE_TIMEOUT_MS), _MAX_IDLE_TIMEOUT_MS)
             return self._operator.compensate_all_again([record.call_id for record in records], silence_ms=timeout_ms)
         return self._close_all(records)
 
-    async def _close_all(self, records: Sequence[CallRecord]) -> AsyncIterator[ResolveResult]:
+    async def _close_all(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
         for start in range(0, len(records), _CLOSE_BATCH_SIZE):
             tasks = [asyncio.create_task(self._close(record)) for record in records[start : start + _CLOSE_BATCH_SIZE]]
             try:
@@ -186,9 +186,9 @@ class Resolver:
             finally:
                 await cancel_and_wait([task for task in tasks if not task.done()])
 
-    async def _close(self, record: CallRecord) -> ResolveResult:
+    async def _close(self, record: CallRecord) -> Resolved:
         try:
             decisions = [committed async for committed in self._send(record.call_id, reviewed=record)]
         except EpochfenceError as error:
-            return ResolveResult(record.call_id, newest=None, why_not=str(error))
-        return ResolveResult(record.call_id, decisions[-1])
+            return Resolved(record.call_id, newest=None, why_not=str(error))
+        return Resolved(record.call_id, decisions[-1])

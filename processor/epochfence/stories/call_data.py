@@ -6,14 +6,14 @@ booking that times out:
 | what happens            | `state`      | fields that are set                        |
 |-------------------------|--------------|--------------------------------------------|
 | the call opens          | RUNNING      | `tool`, `arguments`, `opened_at_ms`        |
-| it is aborted           | BEING_UNDONE | `aborted_at_ms`, `abort_cause`             |
+| it is aborted           | BEING_UNDONE | `given_up_at_ms`, `given_up_by`            |
 | its result arrives late | BEING_UNDONE | `answer`, `answered_at_ms`, `tool_outcome` |
 | its undo fails once     | BEING_UNDONE | `undo_failures`, `undo_error`              |
 | its undo succeeds       | UNDONE       | `closed_by`                                |
 
 An aborted call ends as KEPT instead if an operator or the agent decides to leave its effect in place.
 
-The fields' names and order are public API. Where an `Alias` follows a field, the code uses that clearer name.
+The fields' names and order are public API.
 """
 
 from dataclasses import KW_ONLY, dataclass, field, replace
@@ -27,7 +27,6 @@ from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status
 from epochfence.stories.states import State, state_after_rollback
-from epochfence.system.attribute_alias import Alias
 
 
 class AbortCause(StrEnum):
@@ -62,10 +61,9 @@ class CallData:
     changed_at_ms: int = 0
     """The time of the last change of `state`."""
     given_up_at_ms: int | None = None
-    aborted_at_ms = Alias[int | None]("given_up_at_ms")
+    """When the call was aborted."""
     given_up_by: str | None = None
     """The value of an `AbortCause`."""
-    abort_cause = Alias[str | None]("given_up_by")
     tool_outcome: Outcome | None = None
     """SUCCESS or FAILURE if the tool returned, on time or late. UNKNOWN if it raised."""
     answered_at_ms: int | None = None
@@ -77,10 +75,8 @@ class CallData:
     """False if the ToolCall or the process that runs undos says that the tool has no undo."""
     is_reported: bool = False
     """Whether the tool may have taken effect after the call closed, with no undo dispatched for that yet."""
-    has_unhandled_effect = Alias[bool]("is_reported")
     is_only_flagged: bool = False
     """Whether no undo can be dispatched for that effect, because the processor dropped the arguments."""
-    needs_manual_undo = Alias[bool]("is_only_flagged")
     resolved_by: str | None = None
     """The unverified name of the operator who closed the call with `epochfence resolve`."""
     note: str | None = None
@@ -91,7 +87,6 @@ class CallData:
     """Whether its undo is part of a sequence (a rollback, or a parent's undo), so that others wait for it."""
     outer_state: State | None = None
     """The state of an enclosing call that is being undone or is escalated, if this call succeeded."""
-    parent_state = Alias[State | None]("outer_state")
     log_options: str = ""
     """The CLI options that select this log, such as `--log file:shop.epochfence`."""
     seq: int = 0
@@ -151,32 +146,31 @@ class CallData:
     @property
     def is_success(self) -> bool:
         """Whether the call counts as successful, so that it has an effect that can be rolled back."""
-        return self.state is State.DONE or self.kept_by is Closer.AGENT
+        return self.state is State.DONE or self.kept_by is Closer.FENCE
 
     # ---- forward recovery --------------------------------------------------------------------------------------------
     # A tool can opt to have the agent obtain its result after a timeout, instead of running its undo.
 
     is_finishing: bool = False
-    uses_forward_recovery = Alias[bool]("is_finishing")
+    """Whether the call uses forward recovery."""
     answer_source: FinishedBy | None = None
     """Where the success came from: a late result, a retry, or a lookup in the backend."""
     is_resent: bool = False
     """Whether the successful attempt was sent because a lookup had found no effect."""
     is_finished: bool = False
     """Whether the agent accepted that success as the call's result."""
-    is_recovered = Alias[bool]("is_finished")
     kept_answer_seq: int | None = None
     """If the agent kept the call, the `seq` of the decision that holds its result."""
 
     @property
     def is_under_way(self) -> bool:
         """Whether the caller has stopped waiting, but the agent is still trying to obtain the result."""
-        return self.state is State.RUNNING and self.status is not Status.INFLIGHT and self.uses_forward_recovery
+        return self.state is State.RUNNING and self.status is not Status.INFLIGHT and self.is_finishing
 
     @property
     def finished_by(self) -> FinishedBy | None:
         """How forward recovery obtained the result. None if it has not, or if the tool returned in time."""
-        if not self.is_recovered:
+        if not self.is_finished:
             return None
         return self.answer_source or FinishedBy.LATE_ANSWER
 
@@ -184,7 +178,6 @@ class CallData:
 
     given_up_why: str | None = None
     """Why the call was first aborted, in text that is safe to show to a model."""
-    abort_reason = Alias[str | None]("given_up_why")
     undo_failure: UndoFailure | None = None
     """The kind of the undo's latest failure."""
     undo_failed_at_ms: int | None = field(default=None, metadata={"exclude": True})
@@ -193,11 +186,10 @@ class CallData:
     """Who closed the aborted call: its undo, an operator (PERSON) or the agent. Reset when a new epoch starts."""
     has_needed_a_person: bool = False
     """Whether it has been in NEEDS_A_PERSON since it opened, or since a late effect reopened it."""
-    was_escalated = Alias[bool]("has_needed_a_person")
 
     @property
     def kept_by(self) -> Closer | None:
-        """PERSON or AGENT if the call is kept. Otherwise None."""
+        """PERSON or FENCE (the agent) if the call is kept. Otherwise None."""
         if self.state is not State.KEPT:
             return None
         return self.closed_by or Closer.PERSON
@@ -219,7 +211,6 @@ class CallData:
 
     reported_in_epoch: int | None = None
     """The live epoch when the effect became known. Cleared when an undo in a later epoch succeeds."""
-    unhandled_effect_epoch = Alias[int | None]("reported_in_epoch")
     was_not_final: bool = False
     """Whether the tool succeeded after an undo that was meant to rule that out."""
     has_arguments: bool = False

@@ -68,13 +68,13 @@ class CallView(CallData):
         if decision.verdict is Verdict.OPEN:
             self._apply_opening(decision, event)
         elif decision.event is EventType.RESULT:
-            apply_result(self, decision, event)  # sets `has_unhandled_effect` for a late effect that no undo covers
+            apply_result(self, decision, event)  # sets `is_reported` for a late effect that no undo covers
         elif decision.event is EventType.COMPENSATION:
             apply_compensation(self, decision, event)
         elif decision.verdict is Verdict.FENCE and _is_request_to_recover_or_undo(decision):
             # The agent resumes forward recovery when a late result arrives. Any other sender wants the undo.
             reason = reason_codes.parse_event_reason(decision.input.event_id)
-            self.uses_forward_recovery = reason.code == ReasonCode.LATE_RESULT
+            self.is_finishing = reason.code == ReasonCode.LATE_RESULT
         if decision.dispatch is not None:
             self._apply_dispatch(decision, decision.dispatch)
         return self._transition_to(self._next_state(decision), decision.input.timestamp_ms)
@@ -87,7 +87,7 @@ class CallView(CallData):
         # Only calls from the agent library declare whether they have an undo. Assume that all others do.
         is_from_agent_library = failed_undos.is_opened_by_fence(call)
         self.has_undo = not (is_from_agent_library and failed_undos.has_no_undo(call))
-        self.uses_forward_recovery |= finishing.uses_forward_recovery(call.labels)
+        self.is_finishing |= finishing.uses_forward_recovery(call.labels)
 
     def _copy_protocol_state(self, decision: Decision) -> None:
         if decision.live_epoch != self.live_epoch:
@@ -103,7 +103,7 @@ class CallView(CallData):
 
     def _apply_opening(self, decision: Decision, event: Event | None) -> None:
         self.opened_at_ms = decision.input.timestamp_ms
-        self.uses_forward_recovery |= finishing.opens_with_forward_recovery(decision)
+        self.is_finishing |= finishing.opens_with_forward_recovery(decision)
         if isinstance(event, ToolCall):
             self.take_tool_call(event)
 
@@ -117,11 +117,11 @@ class CallView(CallData):
             self._store_bodies(dispatch)
         if dispatch.action is not Action.COMPENSATE:
             return
-        self.has_unhandled_effect = False  # this undo covers it
-        self.abort_reason = self.abort_reason or _describe_abort(decision)
+        self.is_reported = False  # this undo covers any unhandled late effect
+        self.given_up_why = self.given_up_why or _describe_abort(decision)
         if dispatch.attempt == 1 and decision.verdict is Verdict.FENCE:
-            self.aborted_at_ms = decision.input.timestamp_ms
-            self.abort_cause = _ABORT_CAUSE_BY_TIMEOUT_CAUSE.get(decision.cause, AbortCause.OPERATOR).value
+            self.given_up_at_ms = decision.input.timestamp_ms
+            self.given_up_by = _ABORT_CAUSE_BY_TIMEOUT_CAUSE.get(decision.cause, AbortCause.OPERATOR).value
 
     def _store_bodies(self, dispatch: Dispatch) -> None:
         self.arguments = self.arguments or dispatch.arguments
@@ -137,9 +137,9 @@ class CallView(CallData):
         state = state_after(decision)
         if state is None and self.state is State.KEPT and decision.reason is Reason.DOUBLE_COMPENSATION:
             state = State.UNDONE  # an undo was already running when the call was kept
-        if self.has_unhandled_effect and state in (State.UNDONE, State.KEPT):
+        if self.is_reported and state in (State.UNDONE, State.KEPT):  # a late effect is still unhandled
             return State.NEEDS_A_PERSON  # this undo was dispatched before the effect became known
-        if self.uses_forward_recovery and state is State.BEING_UNDONE:
+        if self.is_finishing and state is State.BEING_UNDONE:
             return State.RUNNING  # the agent defers the undo during forward recovery
         return state
 
@@ -147,9 +147,9 @@ class CallView(CallData):
         if state is None or (state is self.state and self.has_state):
             return False
         if state is State.NEEDS_A_PERSON:
-            self.was_escalated = True
+            self.has_needed_a_person = True
         elif state.is_open and not self.state.is_open:
-            self.was_escalated = False  # a late effect has reopened the call
+            self.has_needed_a_person = False  # a late effect has reopened the call
         self.state = state
         self.changed_at_ms = at_ms
         self.has_state = True

@@ -20,11 +20,11 @@ _DIGEST_LENGTH = 6
 
 def cause_key(view: CallView) -> str:
     """Return a shell-safe key for why the call was escalated, such as `undo-failed-RuntimeError`."""
-    if view.needs_manual_undo:  # a late effect that rules version 1 cannot undo
+    if view.is_only_flagged:  # a late effect that rules version 1 cannot undo
         return "undo-by-hand"
     if not view.has_undo:
         return "no-undo"
-    if view.has_unhandled_effect:  # the tool reported an effect after the call had committed
+    if view.is_reported:  # the tool reported an effect after the call had committed
         return "effect-after-undo"
     if not view.can_be_undone:
         return "inner-call-no-undo"
@@ -38,7 +38,7 @@ def cause_key(view: CallView) -> str:
 
 def describe_escalation(view: CallView) -> str:
     """Describe the cause. A failing undo takes precedence over the reason why the call was aborted."""
-    if not view.has_undo or not view.undo_error or view.has_unhandled_effect:
+    if not view.has_undo or not view.undo_error or view.is_reported:
         return format_group_reason(view)
     if view.refusal is not None:
         return f"the undo was refused: {view.refusal}"

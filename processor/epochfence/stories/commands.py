@@ -24,7 +24,7 @@ def suggest_commands(view: CallView) -> list[SuggestedCommand]:
     def suggest(when: str, subcommand: str, *options: str) -> SuggestedCommand:
         return SuggestedCommand(when, format_command(subcommand, call_id, *options, view.log_options))
 
-    if view.needs_manual_undo:  # a late effect for which the log cannot dispatch an undo
+    if view.is_only_flagged:  # a late effect for which the log cannot dispatch an undo
         return [suggest("Undo it by hand; its key is in the timeline", "audit timeline")]
     retry = suggest("When the undo can work again", "resolve")
     mark_undone = suggest("If there is no effect, or you have undone it", "resolve", "--done")

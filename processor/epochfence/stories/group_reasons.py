@@ -60,13 +60,13 @@ def _summarize_forward_recovery(view: CallView) -> str:
 def _summarize_abort(view: CallView) -> str:
     if is_rolled_back_success(view) or get_block_kind(view.call_id, view.tool) == ROLLBACK:
         return _TEXT_BY_ABORT_CAUSE[AbortCause.ROLLBACK]
-    if view.abort_cause == AbortCause.ERROR:
+    if view.given_up_by == AbortCause.ERROR:
         return view.tool_error or "error"
-    if view.abort_cause not in _TEXT_BY_ABORT_CAUSE:  # no abort is in the part of the log that was read
+    if view.given_up_by not in _TEXT_BY_ABORT_CAUSE:  # no abort is in the part of the log that was read
         return _LATE_NOUN_BY_OUTCOME.get(view.tool_outcome, "given up earlier")
     if view.state in (State.NEEDS_A_PERSON, State.KEPT) and view.tool_outcome in LATE_VERB_BY_OUTCOME:
-        return f"{_TEXT_BY_ABORT_CAUSE[view.abort_cause]}, then {LATE_VERB_BY_OUTCOME[view.tool_outcome]}"
-    return _TEXT_BY_ABORT_CAUSE[view.abort_cause]
+        return f"{_TEXT_BY_ABORT_CAUSE[view.given_up_by]}, then {LATE_VERB_BY_OUTCOME[view.tool_outcome]}"
+    return _TEXT_BY_ABORT_CAUSE[view.given_up_by]
 
 
 def _summarize_undo_problem(view: CallView) -> str:
@@ -77,9 +77,9 @@ def _summarize_undo_problem(view: CallView) -> str:
     if view.undo_failures and view.state.is_open:
         return f"the undo fails: {view.undo_error}" if view.undo_error else "the undo fails"
     if view.state is State.NEEDS_A_PERSON:
-        if view.has_unhandled_effect and view.tool_outcome is Outcome.SUCCESS:
+        if view.is_reported and view.tool_outcome is Outcome.SUCCESS:
             return "an effect came after the undo"
-        if view.has_unhandled_effect:
+        if view.is_reported:
             return "an error came after the undo"
         return "no undo has succeeded"
     if view.state is State.UNDONE and not view.is_answered and saw_call_open(view):

@@ -45,11 +45,11 @@ def describe_history(view: CallView) -> str:
 
 def is_rolled_back_success(view: CallView) -> bool:
     """A success is rolled back by a separate undo call. The view may be of either of the two."""
-    return view.abort_cause == AbortCause.ROLLBACK or is_undo(view.call_id)
+    return view.given_up_by == AbortCause.ROLLBACK or is_undo(view.call_id)
 
 
 def _is_kept_by_forward_recovery(view: CallView) -> bool:
-    return view.kept_by is Closer.AGENT
+    return view.kept_by is Closer.FENCE
 
 
 def saw_call_open(view: CallView) -> bool:
@@ -86,7 +86,7 @@ def _describe_tool(view: CallView) -> str:
     if view.state is State.RUNNING and not view.is_under_way:
         return "is running."
     if _is_kept_by_forward_recovery(view):
-        return f"{_describe_error(view) if view.abort_cause == AbortCause.ERROR else _describe_abort(view)}."
+        return f"{_describe_error(view) if view.given_up_by == AbortCause.ERROR else _describe_abort(view)}."
     if view.state is State.DONE:
         return f"succeeded{_format_elapsed(view, view.answered_at_ms)}."
     if view.state is State.FAILED:
@@ -97,7 +97,7 @@ def _describe_tool(view: CallView) -> str:
 
 
 def _describe_aborted_tool(view: CallView) -> str:
-    if view.abort_cause == AbortCause.ERROR and view.tool_outcome is not Outcome.SUCCESS:
+    if view.given_up_by == AbortCause.ERROR and view.tool_outcome is not Outcome.SUCCESS:
         return _end_sentence(_describe_error(view), view.tool_error)
     if view.did_not_start:
         return f"{_describe_abort(view)} and did not start."
@@ -105,16 +105,16 @@ def _describe_aborted_tool(view: CallView) -> str:
 
 
 def _describe_error(view: CallView) -> str:
-    return f"ended with an error{_format_elapsed(view, view.aborted_at_ms)}"
+    return f"ended with an error{_format_elapsed(view, view.given_up_at_ms)}"
 
 
 def _describe_abort(view: CallView) -> str:
-    elapsed = _format_elapsed(view, view.aborted_at_ms)
-    if view.abort_cause == AbortCause.TIMEOUT:
+    elapsed = _format_elapsed(view, view.given_up_at_ms)
+    if view.given_up_by == AbortCause.TIMEOUT:
         return f"timed out{elapsed}"
-    if view.abort_cause == AbortCause.WATCHDOG:
+    if view.given_up_by == AbortCause.WATCHDOG:
         return f"was ended by the watchdog{elapsed}"
-    if view.abort_cause == AbortCause.CANCELLED:
+    if view.given_up_by == AbortCause.CANCELLED:
         return f"was cancelled{elapsed}"
     return f"was given up{elapsed}"
 
@@ -124,8 +124,8 @@ def _describe_late_result(view: CallView) -> str:
     if view.answered_at_ms is None:
         return " and has not answered" if saw_call_open(view) and view.has_tool else ""
     delay = ""
-    if view.aborted_at_ms is not None:
-        delay = f"{format_rounded_duration(view.answered_at_ms - view.aborted_at_ms)} "
+    if view.given_up_at_ms is not None:
+        delay = f"{format_rounded_duration(view.answered_at_ms - view.given_up_at_ms)} "
     return f" and {LATE_VERB_BY_OUTCOME.get(view.tool_outcome or Outcome.UNKNOWN, 'ended with an error')} {delay}later"
 
 
@@ -137,8 +137,8 @@ def _describe_undo(view: CallView) -> str:
         if involves_operator:
             return "The tool has no undo."
         return ""  # left to `_describe_effect`
-    was_aborted = view.abort_cause is not None
-    if was_aborted and view.has_unhandled_effect:  # a late effect that no undo has covered
+    was_aborted = view.given_up_by is not None
+    if was_aborted and view.is_reported:  # a late effect that no undo has covered
         if view.tool_outcome is Outcome.SUCCESS:
             return "The success came after the undo."
         return "The error came after the undo."
@@ -208,7 +208,7 @@ def _describe_inferred_effect(view: CallView) -> str:
 
 def _describe_escalated_effect(view: CallView) -> str:
     has_succeeded = view.tool_outcome is Outcome.SUCCESS or is_undo(view.call_id)  # only successes get undo calls
-    if not has_succeeded or view.has_unhandled_effect:
+    if not has_succeeded or view.is_reported:
         return "An effect may stand."
     # An undo may have done its work before it failed, or without reporting a result.
     return "The effect stands, as far as the log knows." if view.has_undo else "The effect stands."
@@ -221,8 +221,8 @@ def describe_missing_result(view: CallView) -> str:
 
 
 def _describe_related_calls(view: CallView) -> str:
-    if view.is_success and view.parent_state is not None:
-        return _TEXT_BY_PARENT_STATE[view.parent_state]
+    if view.is_success and view.outer_state is not None:
+        return _TEXT_BY_PARENT_STATE[view.outer_state]
     is_stuck = view.state.is_open and view.undo_failures and view.refusal is None and view.has_undo
     if is_stuck and view.holds_up_others:
         return "Earlier calls that are taken back with it wait for this undo."

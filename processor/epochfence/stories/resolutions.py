@@ -9,7 +9,7 @@ def describe_resolution(decision: Decision) -> str:
     resolution = parse_resolution(decision)
     if resolution.closed_by is Closer.UNDO:
         return "undone by its undo"
-    if resolution.closed_by is Closer.AGENT:
+    if resolution.closed_by is Closer.FENCE:
         return "kept by the fence"
     action = "kept" if resolution.is_effect_kept else "recorded as undone"
     text = f"{action} by {resolution.operator_name or 'an operator'}"

@@ -27,7 +27,7 @@ _IDENTIFIER_NAME = re.compile(r"(.*_)?(id|order|invoice|booking|ticket|issue|pat
 """Matches the names of arguments that identify a business object, such as `order_id`."""
 _MAX_NAME_LENGTH = 200
 _MAX_SUBJECT_LENGTH = 60
-_KEPT_HEADLINES = {Closer.AGENT: "kept by the fence", Closer.PERSON: "kept by a person"}
+_KEPT_HEADLINES = {Closer.FENCE: "kept by the fence", Closer.PERSON: "kept by a person"}
 
 
 def short_tool_name(tool: str) -> str:
@@ -50,7 +50,7 @@ def format_headline(view: CallView) -> str:
     """Return the state in a few words, including who kept or recovered the call."""
     if view.kept_by is not None:
         return _KEPT_HEADLINES[view.kept_by]
-    if view.state is State.DONE and view.is_recovered:
+    if view.state is State.DONE and view.is_finished:
         return "done, finished by the fence"
     if view.is_under_way:
         return "running, the fence waits for its answer"

@@ -58,7 +58,7 @@ class Story(CallView):
         return sentences.format_alert(self)
 
 
-CallSummary = Story  # the name used within this project
+CallSummary = Story  # The source uses this name, because the released one cannot change.
 
 
 def summary_to_json(view: CallView, *, bodies: bool) -> dict[str, Any]:
@@ -77,7 +77,7 @@ def summary_to_json(view: CallView, *, bodies: bool) -> dict[str, Any]:
         "changed_at_ms": view.changed_at_ms,
         "answered_at_ms": view.answered_at_ms,
         "answered": view.is_answered,
-        "given_up_by": view.abort_cause,
+        "given_up_by": view.given_up_by,
         "tool_error": view.tool_error,
         "undo_failures": view.undo_failures,
         "undo_error": view.undo_error,

@@ -16,7 +16,7 @@ from epochfence.stories.error_texts import describe_definite_failure, describe_e
 
 def apply_result(call: CallData, decision: Decision, event: Event | None) -> None:
     if decision.reason is Reason.OVERSIZED:
-        call.abort_reason = call.abort_reason or ReasonCode.RESULT_TOO_LARGE.value
+        call.given_up_why = call.given_up_why or ReasonCode.RESULT_TOO_LARGE.value
     is_effect_after_commit = decision.orphaned_effect and decision.status is Status.COMMITTED
     if is_effect_after_commit and decision.dispatch is None:
         _apply_unhandled_effect(call, decision)
@@ -38,7 +38,7 @@ def apply_result(call: CallData, decision: Decision, event: Event | None) -> Non
         # If the agent recovered this success after a timeout, e.g. by retrying, the decision says how.
         call.answer_source = finishing.parse_finished_by(decision)
         call.is_resent = finishing.is_resent(decision)
-        call.is_recovered |= call.answer_source is not None and decision.verdict is Verdict.COMMIT
+        call.is_finished |= call.answer_source is not None and decision.verdict is Verdict.COMMIT
 
 
 def _adds_information(call: CallData, result: Decision) -> bool:
@@ -58,12 +58,12 @@ def _apply_unhandled_effect(call: CallData, decision: Decision) -> None:
     For example, a slow booking goes through after its undo has found nothing to cancel. Either the call has used up
     its undo attempts (epochs), or it was opened with `orphans = REPORT`, which leaves such effects to an operator.
     """
-    call.has_unhandled_effect = True
+    call.is_reported = True  # no undo covers this effect yet
     is_out_of_epochs = decision.unsettled  # the effect awaits an undo, so only the epoch limit prevented a dispatch
     if is_out_of_epochs:
         return
-    call.unhandled_effect_epoch = decision.live_epoch
-    call.needs_manual_undo = call.lost_arguments or drops_arguments_on_commit(decision)
+    call.reported_in_epoch = decision.live_epoch
+    call.is_only_flagged = call.lost_arguments or drops_arguments_on_commit(decision)
     if decision.outcome is Outcome.SUCCESS and decision.committed_by is CommittedBy.COMPENSATION:
         call.was_not_final = True
 

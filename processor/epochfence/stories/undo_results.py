@@ -53,12 +53,12 @@ def _apply_ok(call: CallData, decision: Decision) -> None:
     call.note = resolution.note or None
     if _should_credit_sender(call, decision, resolution.closed_by):
         call.closed_by = resolution.closed_by
-    is_sent_by_agent = resolution.closed_by is Closer.AGENT
-    call.uses_forward_recovery = call.uses_forward_recovery and is_sent_by_agent
-    call.is_recovered = is_sent_by_agent
+    is_sent_by_agent = resolution.closed_by is Closer.FENCE
+    call.is_finishing = call.is_finishing and is_sent_by_agent
+    call.is_finished = is_sent_by_agent  # forward recovery obtained the result
     call.kept_answer_seq = finishing.parse_kept_result_seq(decision)
     if _covers_unhandled_effect(call, decision):
-        call.unhandled_effect_epoch = None
+        call.reported_in_epoch = None
 
 
 def _should_credit_sender(call: CallData, ok: Decision, sender: Closer) -> bool:
@@ -71,13 +71,13 @@ def _should_credit_sender(call: CallData, ok: Decision, sender: Closer) -> bool:
 def _covers_unhandled_effect(call: CallData, ok: Decision) -> bool:
     """Return whether the undo was dispatched after a late effect became known. An earlier one may have missed it."""
     is_accepted_after_commit = ok.verdict is Verdict.SETTLE
-    is_later_attempt = call.unhandled_effect_epoch is not None and ok.live_epoch > call.unhandled_effect_epoch
+    is_later_attempt = call.reported_in_epoch is not None and ok.live_epoch > call.reported_in_epoch
     return is_accepted_after_commit and is_later_attempt
 
 
 def _apply_undo_failure(call: CallData, decision: Decision, payload: bytes | None) -> None:
     failure = failed_undos.classify_undo_failure(reason_codes.parse_event_reason(decision.input.event_id), payload)
-    call.uses_forward_recovery = False
+    call.is_finishing = False
     call.has_undo = failure is not UndoFailure.NO_UNDO
     if call.has_undo:
         call.undo_failure = failure

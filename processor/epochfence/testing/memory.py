@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 
 from epochfence.audit.archive import default_extents
-from epochfence.audit.verification.findings import VerificationReport
+from epochfence.audit.verification.findings import Proof
 from epochfence.audit.verification.verifier import prove
 from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, OwnerLoop
 from epochfence.clients.connections.log_reader import LogReader
@@ -139,7 +139,7 @@ class MemoryCluster:
         """Return the current record of every call that has not expired."""
         return [record for partition in self._partitions for record in partition.records]
 
-    def prove(self) -> VerificationReport:
+    def prove(self) -> Proof:
         """Verify the log like `epochfence audit verify`. This does not check your backend."""
         return prove(self)
 

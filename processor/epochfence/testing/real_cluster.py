@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 
 from epochfence.audit.live_sources import ClusterSource
-from epochfence.audit.verification.findings import VerificationReport
+from epochfence.audit.verification.findings import Proof
 from epochfence.audit.verification.verifier import prove
 from epochfence.clients.connections.kafka import KafkaConnection
 from epochfence.clients.connections.opening import connect
@@ -51,7 +51,7 @@ class RealCluster:
             assert isinstance(connection, KafkaConnection), "the settings name a cluster"
             yield connection
 
-    def prove(self) -> VerificationReport:
+    def prove(self) -> Proof:
         """Verify all decisions so far, like `epochfence audit verify`. Assert `.holds` on the result.
 
         Raises ClusterError if the cluster is unreachable.

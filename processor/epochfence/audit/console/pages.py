@@ -157,7 +157,7 @@ class PageRenderer:
         history = read_timeline(log, call_id)
         if history is None:
             raise NotFoundError(f"no call found with the id {call_id!r:.300}")
-        return timeline.page(history.for_display(self._log_options), served=True)
+        return timeline.page(history.shown(self._log_options), served=True)
 
     def render_error(self, text: str, query: Query, *, is_search: bool) -> str:
         return self._render(text[:1].upper() + text[1:], [], [], form_values=query, is_search=is_search)

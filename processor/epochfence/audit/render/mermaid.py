@@ -8,12 +8,12 @@ from collections.abc import Iterator
 
 from epochfence.audit.render.messages import escape_mermaid, truncate
 from epochfence.audit.render.timeline_sections import EntryRow, build_entry_rows
-from epochfence.audit.timeline import SenderRole, Timeline, TimelineEntry
+from epochfence.audit.timeline import Moment, Speaker, Timeline
 from epochfence.protocol.vocabulary import Action
 
 _PROCESSOR = "processor"
 _MAX_NAME_CHARS = 40
-_RECEIVER_BY_ACTION = {Action.CALL: SenderRole.GATEWAY, Action.COMPENSATE: SenderRole.COMPENSATOR}
+_RECEIVER_BY_ACTION = {Action.CALL: Speaker.GATEWAY, Action.COMPENSATE: Speaker.COMPENSATOR}
 
 
 def render_mermaid(timeline: Timeline) -> str:
@@ -27,22 +27,22 @@ def _render_lines(timeline: Timeline) -> Iterator[str]:
     yield f"    participant {_PROCESSOR}"
     for role in list_participants(timeline):
         yield f"    participant {role}"
-    if timeline.missing_data_message is not None:
-        yield f"    Note over {_PROCESSOR}: In part: {escape_mermaid(timeline.missing_data_message)}"
+    if timeline.lacks is not None:
+        yield f"    Note over {_PROCESSOR}: In part: {escape_mermaid(timeline.lacks)}"
     for row in build_entry_rows(timeline):
         yield from _render_entry(row)
 
 
-def list_participants(timeline: Timeline) -> list[SenderRole]:
+def list_participants(timeline: Timeline) -> list[Speaker]:
     """Return the roles that sent or received a message, in a fixed order."""
-    active = {entry.sender_role for entry in timeline.entries}
-    active |= {get_dispatch_receiver(entry) for entry in timeline.entries if entry.decision.dispatch is not None}
-    return [role for role in SenderRole if role in active]
+    active = {entry.speaker for entry in timeline.moments}
+    active |= {get_dispatch_receiver(entry) for entry in timeline.moments if entry.decision.dispatch is not None}
+    return [role for role in Speaker if role in active]
 
 
-def get_dispatch_receiver(entry: TimelineEntry) -> SenderRole:
+def get_dispatch_receiver(entry: Moment) -> Speaker:
     assert entry.decision.dispatch is not None
-    return _RECEIVER_BY_ACTION.get(entry.decision.dispatch.action, SenderRole.UNKNOWN)
+    return _RECEIVER_BY_ACTION.get(entry.decision.dispatch.action, Speaker.UNKNOWN)
 
 
 def _render_entry(row: EntryRow) -> Iterator[str]:
@@ -50,7 +50,7 @@ def _render_entry(row: EntryRow) -> Iterator[str]:
     decision = row.entry.decision
     source = "" if entry.source is None else f" by {escape_mermaid(truncate(entry.source, _MAX_NAME_CHARS))}"
     arrow = "-x" if row.is_rejected else "->>"
-    yield f"    {entry.sender_role}{arrow}{_PROCESSOR}: {escape_mermaid(row.event)}{source}"
+    yield f"    {entry.speaker}{arrow}{_PROCESSOR}: {escape_mermaid(row.event)}{source}"
     yield f"    Note over {_PROCESSOR}: seq {decision.seq} {row.verdict}<br/>{escape_mermaid(row.sentence)}"
     if decision.dispatch is not None:
         tool = escape_mermaid(truncate(decision.dispatch.tool, _MAX_NAME_CHARS))

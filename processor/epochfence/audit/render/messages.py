@@ -95,7 +95,7 @@ _STATE_QUERY_TEMPLATES = {
 }
 _KEPT_TEMPLATES = {
     Closer.PERSON: "Kept: a person has decided that the effect stays. Epoch {live} closes the call.",
-    Closer.AGENT: "Kept: the fence has taken the late success as the answer. Epoch {live} closes the call.",
+    Closer.FENCE: "Kept: the fence has taken the late success as the answer. Epoch {live} closes the call.",
 }
 """By who chose to leave an aborted call's effect in place. Users know the agent library as "the fence"."""
 

@@ -72,10 +72,10 @@ def write_pages(
         directory.mkdir(parents=True, exist_ok=True)
         for partition, call_ids in _group_listed_calls(report, archive.facts.partition_count).items():
             # `asked` is the requested time range.
-            within = TimeRange(None if report.opened_before else report.time_range.since_ms, report.time_range.until_ms)
+            within = TimeRange(None if report.opened_before else report.asked.since_ms, report.asked.until_ms)
             for call_id, timeline in read_timelines(archive, partition, call_ids, within).items():
                 name = to_timeline_file_name(call_id)
-                (directory / name).write_text(page(timeline.for_display(log_options, bodies=bodies)), "utf-8")
+                (directory / name).write_text(page(timeline.shown(log_options, bodies=bodies)), "utf-8")
                 links[call_id] = quote(os.path.relpath(directory / name, file.parent).replace(os.sep, "/"))
         file.write_text(render_report_page(report, links, log_options, warnings), "utf-8")
     except OSError as error:
@@ -86,7 +86,7 @@ def write_pages(
 def _group_listed_calls(report: Report, partition_count: int) -> Mapping[int, set[str]]:
     """Return the ids of the calls shown on the report page, by partition."""
     by_partition: dict[int, set[str]] = {}
-    for call in report.iter_listed_calls(MAX_CALLS_PER_LIST):
+    for call in report.named(MAX_CALLS_PER_LIST):
         by_partition.setdefault(call.partition, set()).add(call.call_id)
     for group in report.groups[:MAX_CALLS_PER_LIST]:
         partition = partition_for_key(group.example.encode(), partition_count)

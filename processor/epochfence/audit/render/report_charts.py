@@ -54,9 +54,7 @@ class Chart(NamedTuple):
 
 
 def build_decision_charts(report: Report, buckets: Sequence[Bucket]) -> Iterator[Chart]:
-    rejections = [
-        str(reason) for (verdict, reason), _ in report.decision_counts.most_common() if verdict is Verdict.REJECT
-    ]
+    rejections = [str(reason) for (verdict, reason), _ in report.decided.most_common() if verdict is Verdict.REJECT]
     top_reasons = rejections[:_MAX_REASON_SERIES]
     for title, names, count_series in (
         ("Decisions by verdict", [str(verdict) for verdict in VERDICTS], count_by_verdict),

@@ -26,10 +26,10 @@ from epochfence.audit.render.messages import (
 from epochfence.audit.render.sections import CallList, CallRow, CellKind, Column, CountTable, Figure
 from epochfence.audit.report import (
     Distribution,
-    LateCall,
-    ProblemCount,
+    Late,
+    Noted,
     Report,
-    SlowCall,
+    Slow,
     WaitingCall,
     count_occurrences,
     format_verdict,
@@ -37,7 +37,7 @@ from epochfence.audit.report import (
 from epochfence.audit.time_ranges import TimeRange, format_duration, format_timestamp
 from epochfence.stories.commands import SuggestedCommand
 
-CallEntryT = TypeVar("CallEntryT", ProblemCount, LateCall, WaitingCall, SlowCall)
+CallEntryT = TypeVar("CallEntryT", Noted, Late, WaitingCall, Slow)
 
 _WAITING_COLUMNS = (Column("status", CellKind.TEXT), Column("epoch"), Column("since", CellKind.TIME), Column("for"))
 _PROBLEM_COLUMNS = (Column("times"), Column("last seq"), Column("decided", CellKind.TIME, is_wide=True))
@@ -61,14 +61,12 @@ class ReportSections(NamedTuple):
 
 def build_report_sections(report: Report, max_rows: int, log_options: str = "") -> ReportSections:
     """`log_options` are the CLI options that select the log. They are appended to each suggested command."""
-    manual_undo_count = len(report.awaiting_manual_undo) + sum(
-        summary.needs_manual_undo for summary in report.escalated_before
-    )
+    manual_undo_count = len(report.flagged) + sum(summary.is_only_flagged for summary in report.escalated_before)
     return ReportSections(
         headline=_format_headline(report),
         advice=_suggest_commands(report, log_options),
         manual_undo_advice=format_manual_undo_advice(manual_undo_count) if manual_undo_count else "",
-        tool_warnings=[format_non_final_undo_warning(*entry) for entry in report.non_final_undos],
+        tool_warnings=[format_non_final_undo_warning(*entry) for entry in report.not_final],
         range=describe_report_range(report),
         figures=list(_build_figures(report)),
         counts=list(_build_count_tables(report)),
@@ -78,7 +76,7 @@ def build_report_sections(report: Report, max_rows: int, log_options: str = "") 
 
 def _format_headline(report: Report) -> str:
     earlier = report.escalated_before_by_tool
-    by_tool = report.unresolved_by_tool + earlier
+    by_tool = report.may_stand_by_tool + earlier
     if not by_tool:
         return ""
     if not earlier:
@@ -88,15 +86,15 @@ def _format_headline(report: Report) -> str:
 
 def _suggest_commands(report: Report, log_options: str = "") -> list[SuggestedCommand]:
     """Suggest commands for the unresolved calls, except those that can only be undone by hand."""
-    manual_calls = {waiting.call for waiting in report.awaiting_manual_undo}
-    tools = Counter(waiting.call.tool for waiting in report.unresolved_calls if waiting.call not in manual_calls)
-    tools.update(summary.tool for summary in report.escalated_before if not summary.needs_manual_undo)
+    manual_calls = {waiting.call for waiting in report.flagged}
+    tools = Counter(waiting.call.tool for waiting in report.may_stand if waiting.call not in manual_calls)
+    tools.update(summary.tool for summary in report.escalated_before if not summary.is_only_flagged)
     return suggest_commands(tools, report.without_undo, log_options)
 
 
 def describe_report_range(report: Report) -> str:
-    missing_suffix = f" In part: {'; '.join(report.missing_data)}." if report.missing_data else ""
-    range_suffix = format_range_suffix(report.time_range)
+    missing_suffix = f" In part: {'; '.join(report.lacks)}." if report.lacks else ""
+    range_suffix = format_range_suffix(report.asked)
     if report.first_ms is None or report.last_ms is None:
         return f"Nothing was decided in this range{range_suffix}.{missing_suffix}"
     partitions = "" if report.has_all_partitions else f" (partitions: {', '.join(map(str, report.partitions))})"
@@ -120,12 +118,10 @@ def format_time_range(within: TimeRange) -> str:
 
 def _build_figures(report: Report) -> Iterator[Figure]:
     """Yield the key metrics, most urgent first."""
-    yield _build_alert_figure(
-        "unsettled calls", len(report.awaiting_auto_undo), "a possible late effect is not undone yet"
-    )
+    yield _build_alert_figure("unsettled calls", len(report.unsettled), "a possible late effect is not undone yet")
     yield _build_alert_figure("escalated calls", len(report.escalated), "no epoch is left: a person must act")
     # A "final OK" is a successful undo, after which the tool was not expected to respond any more.
-    operator_undos = len(report.awaiting_undo_request) + len(report.awaiting_manual_undo)
+    operator_undos = len(report.reported) + len(report.flagged)
     yield Figure(
         "reported effects", operator_undos, "a success or error came after a final OK", is_alert=operator_undos > 0
     )
@@ -133,8 +129,8 @@ def _build_figures(report: Report) -> Iterator[Figure]:
     yield _build_alert_figure("double compensations", repeats, "a compensator ran twice for one key")
 
     meaning = "rejected results that may mean an effect"
-    if report.orphans_undone:
-        meaning += f"; {report.orphans_undone:,} undone since"
+    if report.undone_since:
+        meaning += f"; {report.undone_since:,} undone since"
     yield _build_alert_figure("orphaned effects", count_occurrences(report.orphaned_effects), meaning)
 
     late = report.late_results
@@ -165,7 +161,7 @@ def _format_percentiles(label: str, distribution: Distribution, max_label: str =
 
 
 def _build_count_tables(report: Report) -> Iterator[CountTable]:
-    verdicts = [(format_verdict(*pair), count) for pair, count in report.decision_counts.most_common()]
+    verdicts = [(format_verdict(*pair), count) for pair, count in report.decided.most_common()]
     yield CountTable("By verdict and reason", "verdict, reason", verdicts)
     epochs = [(str(epoch), count) for epoch, count in sorted(report.epochs_per_call.items())]
     yield CountTable("Epochs per call", "epochs per call", epochs, "The epoch that is live at the end of the range.")
@@ -186,17 +182,17 @@ def _build_call_lists(report: Report, max_rows: int) -> Iterator[CallList]:
 
     until = f"Until {format_timestamp(report.as_of_ms)}."
     caption = f"A possible late effect is not undone yet. {until}"
-    yield build_list("unsettled at the end", caption, report.awaiting_auto_undo, _WAITING_COLUMNS, _format_waiting)
+    yield build_list("unsettled at the end", caption, report.unsettled, _WAITING_COLUMNS, _format_waiting)
     caption = f"No epoch is left: a person must act. {until}"
     yield build_list("escalated at the end", caption, report.escalated, _WAITING_COLUMNS, _format_waiting)
     caption = "A success or error came after a final OK."
     rare_lists = {
-        "reported at the end": report.awaiting_undo_request,
-        "flagged under rules 1, at the end": report.awaiting_manual_undo,
+        "reported at the end": report.reported,
+        "flagged under rules 1, at the end": report.flagged,
     }
     for title, calls in rare_lists.items():
         yield build_list(title, caption, calls, _WAITING_COLUMNS, _format_waiting)._replace(hide_if_empty=True)
-    caption = f"Rejected results that may mean an effect. Undone since: {report.orphans_undone:,}."
+    caption = f"Rejected results that may mean an effect. Undone since: {report.undone_since:,}."
     yield build_list("orphaned effects", caption, report.orphaned_effects, _PROBLEM_COLUMNS, _format_problem)
     caption = "A compensator ran twice for one key. It is not idempotent."
     yield build_list("double compensations", caption, report.double_compensations, _PROBLEM_COLUMNS, _format_problem)
@@ -231,19 +227,19 @@ def _describe_late_results(report: Report) -> str:
 def _format_waiting(call: WaitingCall) -> list[str]:
     since = format_timestamp(call.since_ms)
     duration = format_duration(call.for_ms)
-    if call.may_predate_range:
+    if call.since_before:
         return [str(call.status), str(call.live_epoch), f"before {since}", f"over {duration}"]
     return [str(call.status), str(call.live_epoch), since, duration]
 
 
-def _format_problem(call: ProblemCount) -> list[str]:
+def _format_problem(call: Noted) -> list[str]:
     return [f"{call.times:,}", str(call.seq), format_timestamp(call.timestamp_ms)]
 
 
-def _format_late(call: LateCall) -> list[str]:
-    max_delay = "not measured" if call.max_delay_ms is None else format_duration(call.max_delay_ms)
+def _format_late(call: Late) -> list[str]:
+    max_delay = "not measured" if call.latest_ms is None else format_duration(call.latest_ms)
     return [f"{call.times:,}", str(call.seq), max_delay]
 
 
-def _format_slow(call: SlowCall) -> list[str]:
+def _format_slow(call: Slow) -> list[str]:
     return [str(call.epochs), format_duration(call.open_to_commit_ms)]

@@ -13,7 +13,7 @@ from epochfence.audit.render.mermaid import get_dispatch_receiver, list_particip
 from epochfence.audit.render.messages import truncate
 from epochfence.audit.render.pages import render_page
 from epochfence.audit.render.timeline_sections import EntryRow, build_entry_rows, describe_timeline_range
-from epochfence.audit.timeline import SenderRole, Timeline, TimelineEntry
+from epochfence.audit.timeline import Moment, Speaker, Timeline
 from epochfence.protocol.vocabulary import Action, Status, Verdict
 from epochfence.wire.jsonl import to_json
 
@@ -129,9 +129,9 @@ def _layout_rows(timeline: Timeline, x_by_lane: dict[str, int]) -> Iterator[_Row
     for entry_row in build_entry_rows(timeline):
         entry = entry_row.entry
         y = top + 26
-        text = entry.event_label if entry.token == "none" else f"{entry.event_label} {entry.token}"
+        text = entry.said if entry.token == "none" else f"{entry.said} {entry.token}"
         style = "rejected" if entry_row.is_rejected else "said"
-        arrow = _layout_arrow(style, x_by_lane[entry.sender_role], processor_x, y, text, crossed=entry_row.is_rejected)
+        arrow = _layout_arrow(style, x_by_lane[entry.speaker], processor_x, y, text, crossed=entry_row.is_rejected)
         box_style = _BOX_STYLES.get(entry.decision.verdict, "box")
         box = _DecisionBox(box_style, processor_x - _BOX_WIDTH // 2, y + 10, _BOX_WIDTH, _BOX_HEIGHT, processor_x)
         dispatch = entry.decision.dispatch
@@ -160,15 +160,13 @@ def _layout_arrow(style: str, start: int, end: int, y: int, text: str, *, crosse
 
 
 def _format_sources(timeline: Timeline, lane: str) -> str:
-    sources = {entry.source for entry in timeline.entries if entry.sender_role == lane and entry.source}
+    sources = {entry.source for entry in timeline.moments if entry.speaker == lane and entry.source}
     return truncate(", ".join(sorted(sources)), _MAX_SOURCE_CHARS)
 
 
 def _layout_lanes(timeline: Timeline) -> dict[str, int]:
     participants = list_participants(timeline)
-    requesters = [
-        role for role in participants if role in (SenderRole.PLANNER, SenderRole.WATCHDOG, SenderRole.OPERATOR)
-    ]
+    requesters = [role for role in participants if role in (Speaker.PLANNER, Speaker.WATCHDOG, Speaker.OPERATOR)]
     names: list[str] = [*requesters, "processor", *(role for role in participants if role not in requesters)]
     return {name: _LEFT_MARGIN + _LANE_WIDTH // 2 + _LANE_WIDTH * index for index, name in enumerate(names)}
 
@@ -197,7 +195,7 @@ def _layout_bands(rows: Sequence[_RowLayout]) -> Iterator[_Band]:
         yield current
 
 
-def _choose_band_style(entry: TimelineEntry, previous: _Band | None) -> str:
+def _choose_band_style(entry: Moment, previous: _Band | None) -> str:
     decision = entry.decision
     if decision.dispatch is not None:
         return "call" if decision.dispatch.action is Action.CALL else "compensation"

@@ -6,14 +6,14 @@ from epochfence.audit.render.messages import explain_decision
 from epochfence.audit.render.report_sections import format_time_range
 from epochfence.audit.report import format_verdict
 from epochfence.audit.time_ranges import ALL_TIME
-from epochfence.audit.timeline import Timeline, TimelineEntry
+from epochfence.audit.timeline import Moment, Timeline
 from epochfence.protocol.vocabulary import Verdict
 
 
 class EntryRow(NamedTuple):
-    """The display text for a `TimelineEntry`: one event and the processor's decision on it."""
+    """The display text for a `Moment`: one event and the processor's decision on it."""
 
-    entry: TimelineEntry
+    entry: Moment
     elapsed_ms: int
     """Time elapsed since the timeline's first event."""
     event: str
@@ -25,16 +25,16 @@ class EntryRow(NamedTuple):
 
 
 def build_entry_rows(timeline: Timeline) -> list[EntryRow]:
-    start_ms = timeline.entries[0].decision.input.timestamp_ms
-    return [_build_row(entry, start_ms) for entry in timeline.entries]
+    start_ms = timeline.moments[0].decision.input.timestamp_ms
+    return [_build_row(entry, start_ms) for entry in timeline.moments]
 
 
-def _build_row(entry: TimelineEntry, start_ms: int) -> EntryRow:
+def _build_row(entry: Moment, start_ms: int) -> EntryRow:
     decision = entry.decision
     return EntryRow(
         entry,
         elapsed_ms=decision.input.timestamp_ms - start_ms,
-        event=entry.event_label if entry.token == "none" else f"{entry.event_label} under {entry.token}",
+        event=entry.said if entry.token == "none" else f"{entry.said} under {entry.token}",
         verdict=format_verdict(decision.verdict, decision.reason),
         sentence=explain_decision(decision),
         is_rejected=decision.verdict is Verdict.REJECT,
@@ -42,6 +42,6 @@ def _build_row(entry: TimelineEntry, start_ms: int) -> EntryRow:
 
 
 def describe_timeline_range(timeline: Timeline) -> str | None:
-    if timeline.time_range == ALL_TIME:
+    if timeline.within == ALL_TIME:
         return None
-    return f"only what was decided from {format_time_range(timeline.time_range)}"
+    return f"only what was decided from {format_time_range(timeline.within)}"

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from epochfence.audit.verification.findings import VerificationReport
+from epochfence.audit.verification.findings import Proof
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import Reason, Verdict
@@ -11,7 +11,7 @@ _COUNTER_BY_VERDICT: Final = {Verdict.OPEN: "calls", Verdict.COMMIT: "commits", 
 
 
 class DecisionCounter:
-    def __init__(self, report: VerificationReport) -> None:
+    def __init__(self, report: Proof) -> None:
         self._report = report
         self.newest_ms = 0
         self._out_of_order_count = 0

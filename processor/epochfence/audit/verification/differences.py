@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import fields
 from typing import Any
 
-from epochfence.audit.verification.findings import FieldDifference, Finding, FindingKind, VerificationReport
+from epochfence.audit.verification.findings import FieldDifference, Finding, FindingKind, Proof
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol.decisions import Chain, Decision, Dispatch
 from epochfence.protocol.events import Input
@@ -53,7 +53,7 @@ def format_field_value(name: str, value: Any) -> str:
 class PartitionFindings:
     """Adds the findings of one partition to a report."""
 
-    def __init__(self, report: VerificationReport, topic_metadata: TopicFacts, partition: int) -> None:
+    def __init__(self, report: Proof, topic_metadata: TopicFacts, partition: int) -> None:
         self._report = report
         self._topic_metadata = topic_metadata
         self._partition = partition

@@ -14,7 +14,7 @@ from epochfence.audit.archive import Extent
 from epochfence.audit.erasure import NOT_RECOMPUTED
 from epochfence.audit.unreplayable_calls import UnreplayableCalls
 from epochfence.audit.verification.differences import PartitionFindings, describe_difference
-from epochfence.audit.verification.findings import CHECKS_NEEDING_INPUTS, ChainHead, FindingKind, VerificationReport
+from epochfence.audit.verification.findings import CHECKS_NEEDING_INPUTS, ChainHead, FindingKind, Proof
 from epochfence.audit.verification.table import TableChecker
 from epochfence.protocol.decisions import Chain
 
@@ -58,7 +58,7 @@ def check_export_head(end: ReplayEnd, extent: Extent, findings: PartitionFinding
 
 
 def check_table_position(
-    end: ReplayEnd, table: TableChecker, topic: str, report: VerificationReport, findings: PartitionFindings
+    end: ReplayEnd, table: TableChecker, topic: str, report: Proof, findings: PartitionFindings
 ) -> None:
     """Report an epoch table that is ahead of or behind the decisions, or that could not be compared.
 
@@ -72,7 +72,7 @@ def check_table_position(
     if table_seq is None:
         _report_table_without_checkpoint(end, table, topic, report, findings)
     elif table_seq > end.seq and end.has_void_tail:
-        report.incomplete_checks.add(FindingKind.TABLE)
+        report.partly.add(FindingKind.TABLE)
         report.unverified.append(f"{position}, which no sealed decision has: the next start builds it again")
     elif table_seq > end.seq:
         detail = "it is ahead of the last decision: decisions were lost"
@@ -86,25 +86,25 @@ def check_table_position(
     elif not table.compared and end.is_consistent and is_before_verified_part:
         report.unverified.append(f"{position}, before the verified part: it was not compared")
     elif not table.compared:  # a fault that is already reported may be the reason
-        report.incomplete_checks.add(FindingKind.TABLE)
+        report.partly.add(FindingKind.TABLE)
 
 
 def _report_table_without_checkpoint(
-    end: ReplayEnd, table: TableChecker, topic: str, report: VerificationReport, findings: PartitionFindings
+    end: ReplayEnd, table: TableChecker, topic: str, report: Proof, findings: PartitionFindings
 ) -> None:
     if not table.readable:
         return  # already reported
     if end.seq:
         reason = "has no checkpoint" if table.exists else "was not exported, since the range ends before the log"
         report.unverified.append(f"{topic}[{end.partition}] {reason}: it was not compared")
-        report.incomplete_checks.add(FindingKind.TABLE)
+        report.partly.add(FindingKind.TABLE)
     elif table.record_count:
         detail = "it has calls, but there is no decision: decisions were lost"
         findings.add_for_table(call_id=None, detail=detail, field="calls", logged=table.record_count, computed=0)
 
 
 def record_unverified(
-    report: VerificationReport,
+    report: Proof,
     end: ReplayEnd,
     topic: str,
     calls: UnreplayableCalls,
@@ -112,24 +112,24 @@ def record_unverified(
     unknown_schemas: Counter[str],
 ) -> None:
     if end.start_seq:
-        report.incomplete_checks |= set(FindingKind)
+        report.partly |= set(FindingKind)
         report.unverified.append(
             f"{topic}[{end.partition}] is verified after seq {end.start_seq} only: the decisions before are missing, "
             f"and {calls.opened_before_count} calls that opened before were not folded again"
         )
     if not end.seq and end.log_start:
-        report.incomplete_checks |= set(FindingKind)
+        report.partly |= set(FindingKind)
         report.unverified.append(
             f"{topic}[{end.partition}] has no decision left: all before offset {end.log_start} were deleted"
         )
     if deleted_inputs:
-        report.incomplete_checks |= CHECKS_NEEDING_INPUTS
+        report.partly |= CHECKS_NEEDING_INPUTS
         report.unverified.append(
             f"{end.partition}: the inputs of {deleted_inputs} decisions were deleted, so {calls.missing_input_count} "
             "calls were not folded again; seq, call_seq and the chain over the decisions were checked"
         )
     if unknown_schemas:
-        report.incomplete_checks |= CHECKS_NEEDING_INPUTS
+        report.partly |= CHECKS_NEEDING_INPUTS
         schema_names = ", ".join(list(unknown_schemas)[:_MAX_SCHEMAS_SHOWN])
         report.unverified.append(
             f"{end.partition}: the schemas of {unknown_schemas.total()} inputs cannot be found any more "
@@ -137,7 +137,7 @@ def record_unverified(
         )
 
 
-def record_erased(report: VerificationReport, partition: int, erased_count: int) -> None:
+def record_erased(report: Proof, partition: int, erased_count: int) -> None:
     if erased_count:
-        report.incomplete_checks |= _CHECKS_NEEDING_BODIES
+        report.partly |= _CHECKS_NEEDING_BODIES
         report.unverified.append(f"{partition}: {erased_count:,} decisions {NOT_RECOMPUTED}")

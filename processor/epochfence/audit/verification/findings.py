@@ -2,8 +2,6 @@
 
 The report collects a `Finding` for each fault, and derives from them whether each guarantee in `CLAIMS` holds. Several
 checks concern the checkpoint that ends each transaction. It stores a hash chain over all decisions and inputs so far.
-
-Where a class or field has two names, the first is fixed by the public API, and the code uses the alias below it.
 """
 
 from collections import Counter
@@ -12,7 +10,6 @@ from enum import StrEnum
 from typing import Any, Literal, NamedTuple
 
 from epochfence.audit.verification.undo_order import UndoCall
-from epochfence.system.attribute_alias import Alias
 
 
 class FieldDifference(NamedTuple):
@@ -225,7 +222,6 @@ class Proof:
     """One sentence for each part that could not be verified."""
     partly: set[FindingKind] = field(default_factory=set)
     """The checks that could cover only part of the log."""
-    incomplete_checks = Alias[set[FindingKind]]("partly")
     void: list[VoidDecisions] = field(default_factory=list)
     undos: list[UndoCall] = field(default_factory=list, repr=False)
     """Working state for the undo order check, cleared once all partitions are read."""
@@ -253,18 +249,18 @@ class Proof:
         if len(self.findings) < MAX_FINDINGS:
             self.findings.append(finding)
 
-    def add_parameter_change(self, stated: ParametersStated) -> None:
+    def note_parameters(self, stated: ParametersStated) -> None:
         """Add a change of parameters."""
         if len(self.parameter_changes) < MAX_FINDINGS:
             self.parameter_changes.append(stated)
 
-    def add_void(self, void: VoidDecisions) -> None:
+    def note_void(self, void: VoidDecisions) -> None:
         """Add void decisions."""
         self.counts["void_decisions"] += void.decisions
         if len(self.void) < MAX_FINDINGS:
             self.void.append(void)
 
-    def merge(self, other: "Proof") -> None:
+    def add_all(self, other: "Proof") -> None:
         """Merge in the report for other partitions."""
         self.counts.update(other.counts)
         self.findings_by_kind.update(other.findings_by_kind)
@@ -279,18 +275,18 @@ class Proof:
         self.parameter_changes += other.parameter_changes[: MAX_FINDINGS - len(self.parameter_changes)]
         self.void += other.void[: MAX_FINDINGS - len(self.void)]
         self.unverified += other.unverified
-        self.incomplete_checks |= other.incomplete_checks
+        self.partly |= other.partly
         self.undos += other.undos
 
-    def confirms(self, claim: ProofClaim) -> bool:
+    def bears_out(self, claim: ProofClaim) -> bool:
         """Whether the claim is true for this log."""
         return not claim.broken_by & self.findings_by_kind.keys()
 
     def verdict_on(self, claim: ProofClaim) -> Literal["yes", "part", "NO"]:
         """The verdict on a claim. `part` means true as far as it could be verified."""
-        if not self.confirms(claim):
+        if not self.bears_out(claim):
             return "NO"
-        if claim.broken_by & self.incomplete_checks:
+        if claim.broken_by & self.partly:
             return "part"
         return "yes"
 
@@ -310,19 +306,10 @@ class Proof:
             "out_of_broker_order": {"decisions": self.departures, "largest_ms": self.largest_departure_ms},
             "parameter_changes": [change._asdict() for change in self.parameter_changes],
             "claims": [
-                {"claim": claim.text, "holds": self.confirms(claim), "wholly": self.verdict_on(claim) != "part"}
+                {"claim": claim.text, "holds": self.bears_out(claim), "wholly": self.verdict_on(claim) != "part"}
                 for claim in CLAIMS
             ],
             "findings": [{**finding._asdict(), "kind": str(finding.kind)} for finding in self.findings],
             "findings_by_kind": {str(kind): count for kind, count in self.findings_by_kind.items()},
             "chain": [head._asdict() for head in self.heads],
         }
-
-    # Released names.
-    note_parameters = add_parameter_change
-    note_void = add_void
-    add_all = merge
-    bears_out = confirms
-
-
-VerificationReport = Proof

@@ -5,7 +5,7 @@ in offset order. The checkpoint at the end of each transaction stores the next o
 """
 
 from epochfence.audit.verification.differences import PartitionFindings, describe_difference
-from epochfence.audit.verification.findings import Finding, FindingKind, VerificationReport
+from epochfence.audit.verification.findings import Finding, FindingKind, Proof
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol.decisions import Decision
 from epochfence.replay.input_matching import FoldInput, InputMatcher, InputStatus, SkippedRecords
@@ -21,7 +21,7 @@ class InputChecker:
         metadata: TopicFacts,
         matcher: InputMatcher,
         findings: PartitionFindings,
-        report: VerificationReport,
+        report: Proof,
     ) -> None:
         self._partition = partition
         self._topics = metadata.input_topics
@@ -98,7 +98,7 @@ class RepairChecker:
         matcher: InputMatcher,
         input_checker: InputChecker,
         findings: PartitionFindings,
-        report: VerificationReport,
+        report: Proof,
     ) -> None:
         self._partition = partition
         self._matcher = matcher
@@ -131,7 +131,7 @@ class RepairChecker:
             self._findings.add(FindingKind.DOUBLE_DECISION, logged.offset, decision, detail)
         self._input_checker.report_undecided(inputs.skip_until(topic_index, end))  # records that still exist
         inputs.skip_deleted(topic_index, end - 1)
-        self._report.incomplete_checks |= {FindingKind.UNDECIDED_INPUT, FindingKind.MISSING_INPUT}
+        self._report.partly |= {FindingKind.UNDECIDED_INPUT, FindingKind.MISSING_INPUT}
         self._report.unverified.append(
             f"{self._partition}: a repair at seq {decision.seq} skipped {ref.topic} from offset {ref.offset} to "
             f"{end - 1}: these records were deleted before their decision, and their content is unknown"

@@ -27,7 +27,7 @@ from epochfence.audit.verification.final_checks import (
     record_erased,
     record_unverified,
 )
-from epochfence.audit.verification.findings import FindingKind, ParametersStated, VerificationReport, VoidDecisions
+from epochfence.audit.verification.findings import FindingKind, ParametersStated, Proof, VoidDecisions
 from epochfence.audit.verification.inputs import InputChecker, RepairChecker
 from epochfence.audit.verification.replay import ReplayChecker
 from epochfence.audit.verification.snapshots import SnapshotChecker
@@ -55,7 +55,7 @@ class PartitionVerifier:
         log: LogSource,
         partition: int,
         decoders: tuple[EventDecoder, ...],
-        report: VerificationReport,
+        report: Proof,
         on_disk: bool,
     ) -> None:
         self._log = log
@@ -149,7 +149,7 @@ class PartitionVerifier:
         if continues_log and last.checkpoint is not None:  # it looks complete, so its checkpoint may be corrupt
             self._chain.check_void_run(run, last.checkpoint)
         void = VoidDecisions(self._partition, run[0].offset, run[-1].offset, first.seq, last.seq, len(run))
-        self._report.add_void(void)
+        self._report.note_void(void)
 
     def _check_transaction(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> None:
         last = transaction[-1]
@@ -176,7 +176,7 @@ class PartitionVerifier:
         parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         replay.begin_transaction(parameters)
         if _is_configuration_change(transaction, replay.state.parameters, parameters):
-            self._report.add_parameter_change(
+            self._report.note_parameters(
                 ParametersStated(self._partition, checkpoint.seq, parameters.retention_ms, parameters.max_body_bytes)
             )
         self._chain.detect_erasure(transaction, checkpoint)

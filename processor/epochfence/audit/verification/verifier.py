@@ -17,7 +17,7 @@ from typing import Final
 from epochfence.audit.archive import LogSource
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.missing_data import format_missing_partitions
-from epochfence.audit.verification.findings import Finding, FindingKind, VerificationReport
+from epochfence.audit.verification.findings import Finding, FindingKind, Proof
 from epochfence.audit.verification.partition import PartitionVerifier, ProgressCallback
 from epochfence.audit.verification.undo_order import UndoCall, find_duplicate_undos, find_premature_undos
 from epochfence.errors import EpochfenceError, UsageError
@@ -34,7 +34,7 @@ def prove(
     at_rest: bool = True,
     progress: ProgressCallback = _NO_PROGRESS,
     on_disk: bool = False,
-) -> VerificationReport:
+) -> Proof:
     """Verify the given partitions of a log, or all of them.
 
     `at_rest` asserts that no processor is running, so an undecided input is a finding instead of lag. `on_disk` is
@@ -55,13 +55,13 @@ def prove(
     return report
 
 
-def create_report(log: LogSource) -> VerificationReport:
+def create_report(log: LogSource) -> Proof:
     """Start a report, with any missing partitions listed as unverified. Raises LogError for a modified export."""
-    report = VerificationReport(log.prefix)
+    report = Proof(log.prefix)
     if isinstance(log, ExportSource):
         log.check_files()
     if missing := format_missing_partitions(log):
-        report.incomplete_checks |= set(FindingKind)
+        report.partly |= set(FindingKind)
         count = log.facts.partition_count
         report.unverified.append(
             f"of the {count} partitions of {log.facts.decisions_topic} these are missing: {missing}"
@@ -69,7 +69,7 @@ def create_report(log: LogSource) -> VerificationReport:
     return report
 
 
-def _check_undos(report: VerificationReport, topic: str) -> None:
+def _check_undos(report: Proof, topic: str) -> None:
     """Check that calls were undone newest first, and only once. This comes last, as a rollback spans partitions."""
 
     def add_finding(kind: FindingKind, undo: UndoCall, detail: str) -> None:
@@ -85,7 +85,7 @@ def _check_undos(report: VerificationReport, topic: str) -> None:
 
 
 def verify_partitions(
-    report: VerificationReport,
+    report: Proof,
     log: LogSource,
     partitions: Iterable[int],
     at_rest: bool,
@@ -103,7 +103,7 @@ def verify_in_parallel(
     open_log: Callable[[], LogSource],
     partitions: Sequence[int],
     progress: ProgressCallback,
-) -> VerificationReport:
+) -> Proof:
     """Verify a possibly live log in worker processes. `progress` is called once per partition.
 
     Each worker calls `open_log`, which must be picklable, and needs enough memory for one partition. Raises the same
@@ -116,7 +116,7 @@ def verify_in_parallel(
         with ProcessPoolExecutor(processes, get_context("spawn")) as pool:
             for count, partial_report in enumerate(pool.map(partial(_verify_in_worker, open_log), partitions)):
                 progress(partitions[count], count + 1, len(partitions))
-                report.merge(partial_report)
+                report.add_all(partial_report)
     except BrokenProcessPool:
         raise EpochfenceError(
             f"one of {processes} worker processes was killed, so nothing is verified. The usual reason is too little "
@@ -126,9 +126,9 @@ def verify_in_parallel(
     return report
 
 
-def _verify_in_worker(open_log: Callable[[], LogSource], partition: int) -> VerificationReport:
+def _verify_in_worker(open_log: Callable[[], LogSource], partition: int) -> Proof:
     reduce_gc_frequency()
     log = open_log()
-    report = VerificationReport(log.prefix)
+    report = Proof(log.prefix)
     verify_partitions(report, log, [partition], at_rest=False)
     return report

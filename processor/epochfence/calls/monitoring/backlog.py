@@ -78,15 +78,15 @@ class Backlog:
 def _describe_transition(view: CallView, decision: Decision) -> BacklogChange | None:
     """Describe the state that a call has just entered. Escalations are logged by the alerting code instead."""
     if view.state is State.RUNNING:  # `apply` skips healthy calls, so this one's result is being recovered
-        return BacklogChange("a call is in doubt", is_problem=True, reason=view.abort_reason)
+        return BacklogChange("a call is in doubt", is_problem=True, reason=view.given_up_why)
     if view.state is State.BEING_UNDONE:
-        if view.was_escalated:
+        if view.has_needed_a_person:
             return BacklogChange("the undo of an escalated call is retried")
         if is_undo(view.call_id):
             return BacklogChange("a call is being rolled back")
         if decision.status is Status.COMMITTED:  # it had already ended, so this undo is for a late effect
             return BacklogChange("a possible late effect is being undone")
-        return BacklogChange("a call is given up", reason=view.abort_reason)
+        return BacklogChange("a call is given up", reason=view.given_up_why)
     if view.closed_by is Closer.PERSON:
         return BacklogChange("an operator has resolved a call", reason=view.state.value)
     if view.state is State.UNDONE:

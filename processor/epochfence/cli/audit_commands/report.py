@@ -96,7 +96,7 @@ def report(
 
 def _read_sender_faults(log: LogSource, incident: Report, time_window: TimeRange) -> Rejections:
     """Read the events of misconfigured senders: rejected ones, and *strays* in partitions that the log does not use."""
-    has_faults = any(reason in SENDER_FAULTS for _verdict, reason in incident.decision_counts)
+    has_faults = any(reason in SENDER_FAULTS for _verdict, reason in incident.decided)
     if not has_faults and not fetch_strays(log):
         return Rejections()
     ranges = {}

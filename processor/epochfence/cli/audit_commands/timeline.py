@@ -67,7 +67,7 @@ def timeline(
         raise EpochfenceError(
             f"there is no decision about call {call_id!r}{scope_text}. {suggest_search(call_id, options)}"
         ).with_missing(Missing.CALL)
-    history = history.for_display(format_current_options(bootstrap_servers, prefix), bodies=not no_bodies)
+    history = history.shown(format_current_options(bootstrap_servers, prefix), bodies=not no_bodies)
     printer = LinePrinter()
     if html_file is not None:
         _write_file(html_file, page(history))
@@ -81,10 +81,9 @@ def timeline(
     printer.flush()
     if time_window.until_ms is None:
         warn_of_rejected_successes(log, format_current_options(bootstrap_servers, prefix), {call_id})
-    if history.corruption_message is not None:
+    if history.broken is not None:
         raise EpochfenceError(
-            f"the log lacks decisions about call {call_id!r}: {history.corruption_message}. "
-            "`epochfence audit verify` shows more"
+            f"the log lacks decisions about call {call_id!r}: {history.broken}. `epochfence audit verify` shows more"
         )
 
 

@@ -13,7 +13,7 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
-from epochfence.audit.verification.findings import CLAIMS, Finding, FindingKind, VerificationReport
+from epochfence.audit.verification.findings import CLAIMS, Finding, FindingKind, Proof
 from epochfence.audit.verification.verifier import prove, verify_in_parallel
 from epochfence.cli import _log_options
 from epochfence.cli._line_printer import LinePrinter, fix_plurals
@@ -74,7 +74,7 @@ def verify(
     report_proof(proof, as_json)
 
 
-def report_proof(proof: VerificationReport, as_json: bool) -> None:
+def report_proof(proof: Proof, as_json: bool) -> None:
     """Print the result. Raises LogError for a contradiction, and EpochfenceError for client faults or gaps."""
     printer = LinePrinter()
     if as_json:
@@ -108,7 +108,7 @@ def _describe_contradiction(finding: Finding) -> str:
     return f"the log contradicts itself. First place: {finding}{mismatch}"
 
 
-def format_proof(proof: VerificationReport) -> Iterator[str]:
+def format_proof(proof: Proof) -> Iterator[str]:
     counts = proof.counts
     yield fix_plurals(
         f"{proof.prefix}*: {counts['decisions']:,} decisions in {counts['transactions']:,} transactions, "

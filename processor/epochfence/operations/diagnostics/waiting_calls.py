@@ -136,7 +136,7 @@ def _diagnose_outstanding_effects(
 
 def _diagnose_non_final_undos(report: Report) -> Iterator[Diagnosis]:
     """Warn about tools that succeeded after an undo that was declared final."""
-    for tool_calls in report.non_final_undos:
+    for tool_calls in report.not_final:
         message = format_non_final_undo_warning(*tool_calls)
         yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {tool_calls.tool}", message)
 
@@ -172,7 +172,7 @@ def _diagnose_overdue_undos(overdue: list[_ProblemCall], topic: str, now_ms: int
 
 def _legacy_drop_undone(calls: list[_ProblemCall], report: Report) -> list[_ProblemCall]:
     """Drop the LEGACY_LATE calls whose undo came after the effect. Their records lack that order; the audit has it."""
-    outstanding = {(entry.call.partition, entry.call.call_id) for entry in report.unresolved_calls}
+    outstanding = {(entry.call.partition, entry.call.call_id) for entry in report.may_stand}
     return [
         call
         for call in calls

@@ -99,4 +99,4 @@ def classify_doubt_resolution(decision: Decision) -> DoubtResolution | None:
     resolution = parse_resolution(decision)
     if not resolution.is_effect_kept:
         return None
-    return DoubtResolution.KEPT_BY_FENCE if resolution.closed_by is Closer.AGENT else DoubtResolution.KEPT_BY_PERSON
+    return DoubtResolution.KEPT_BY_FENCE if resolution.closed_by is Closer.FENCE else DoubtResolution.KEPT_BY_PERSON

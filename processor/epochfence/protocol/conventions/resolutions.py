@@ -27,12 +27,11 @@ _OPERATOR_EPOCH_PREFIX = f"{ReasonCode.OPERATOR_EPOCH}/"
 
 
 class Closer(StrEnum):
-    """Who sent an OK, as claimed by the sender. `PERSON` is an operator."""
+    """Who sent an OK, as claimed by the sender. `PERSON` is an operator, and `FENCE` is the agent."""
 
     UNDO = "undo"
     PERSON = "person"
     FENCE = "fence"
-    AGENT = FENCE  # an alias: the `Fence` runs in the agent
 
 
 class Resolution(NamedTuple):
@@ -62,7 +61,7 @@ def parse_resolution(ok_decision: Decision) -> Resolution:
             return Resolution(Closer.PERSON, is_effect_kept=False, operator_name=operator_name, note=note)
         return Resolution(Closer.UNDO, is_effect_kept=False)
     if code == ReasonCode.KEPT_BY_FENCE:
-        return Resolution(Closer.AGENT, is_effect_kept=True)
+        return Resolution(Closer.FENCE, is_effect_kept=True)
     if code == ReasonCode.KEPT:
         return Resolution(Closer.PERSON, is_effect_kept=True, operator_name=operator_name, note=note)
     return Resolution(Closer.PERSON, is_effect_kept=True)
