@@ -28,7 +28,7 @@ class BeforeFailedError(Exception):
 def serialize_before(tool: FencedTool, value: Any) -> dict[str, Any]:
     """Serialize the value returned by `before`. Raises UsageError if part of it would be omitted from the log."""
     # `shape` and `type_tag` describe what the JSON lacks to rebuild the Python value.
-    json_value, shape, type_tag = tool.before_codec.serialize(value)
+    json_value, shape, type_tag = tool.form_of_before.serialize(value)
     if has_omitted_fields(shape):
         tool.warn_once("before= gave a secret or an excluded field, which is not stored: no undo could restore it")
         raise UsageError("the value of before= has a secret or an excluded field, which the log does not store")
@@ -52,10 +52,10 @@ class AttemptRunner:
 
     async def run_attempt(self, tool_body: Callable[[ExecutionContext], Any], call: ExecutionContext) -> bytes:
         """Run the tool once. `slot` is a permit to use a thread, so hold it only while using one."""
-        slot = call.execution.slot
+        slot = call.run.slot
         if slot is None or not needs_thread(tool_body):
             # Any slot was only needed for `before`.
-            call.execution.release_slot()
+            call.run.release_slot()
             return await self._run_in_caller_context(tool_body, call)
         with slot:
             return await self._run_in_caller_context(with_early_slot_release(tool_body, slot), call)

@@ -80,7 +80,7 @@ class CallWaiter:
         """Start the call, add it to the enclosing transaction, and await its outcome. Runs on the fence's loop."""
         runtime = self._bridge.runtime
         if self._transaction_member is not None:
-            await self._transaction_member.transaction.wait_for_rollbacks()
+            await self._transaction_member.transaction.until_calls_may_start()
         if self.is_abandoned:
             raise OuterCallEndedError
         if request.exclusive_run is not None:

@@ -133,9 +133,7 @@ def check_tools(
     agent_prefix = "" if name is None else f"{name}/"
     current_tools, _ = collect_tools(tools)
     # `was` lists a tool's former names.
-    tools_by_name = {
-        agent_prefix + alias: tool for tool in current_tools.values() for alias in (tool.name, *tool.former_names)
-    }
+    tools_by_name = {agent_prefix + alias: tool for tool in current_tools.values() for alias in (tool.name, *tool.was)}
     source_log = _open_log(log, connection)
     time_range = TimeRange(None if since is None else int(since.timestamp() * 1000))
     all_calls = _read_calls(_iter_decisions(source_log, time_range), tools_by_name)
@@ -267,6 +265,6 @@ def _check_before_values(
         if call is None or response is None or response.body is None:
             continue
         try:
-            tools[call.tool].decode_before(ledgers.StartEntry.from_fields(parse_json_object(response.body)).before)
+            tools[call.tool].old_state(ledgers.StartEntry.from_fields(parse_json_object(response.body)).before)
         except PersonNeeded as error:
             call.mismatches.append(ArgumentMismatch(MismatchConsequence.ESCALATES, error.reason))

@@ -405,20 +405,18 @@ class Fence(LegacyRunMixin):
     async def _fetch_calls(self, conversation: str) -> list[ListedCall]:
         tools = self._index_tools_by_log_name()
         calls = await self._bridge.runtime.calls_of(conversation)
-        return [call_descriptions.to_listed_call(call, tools, stands=call.may_have_effect) for call in calls]
+        return [call_descriptions.to_listed_call(call, tools, stands=call.may_stand) for call in calls]
 
     def _index_tools_by_log_name(self) -> dict[str, FencedTool]:
         """Include each tool's former names (`was`), under which older calls were logged."""
-        return {self.in_log(name): tool for tool in self.tools.values() for name in (tool.name, *tool.former_names)}
+        return {self.in_log(name): tool for tool in self.tools.values() for name in (tool.name, *tool.was)}
 
     # ---- adapter interface -------------------------------------------------------------------------------------------
 
     def tool_of(self, given: object) -> FencedTool | None:
         """Find this fence's tool by function, framework tool object or name. Return None if there is no match."""
         if isinstance(given, str):
-            alias_matches = (
-                tool for tool in self.tools.values() if given in (tool.function.__name__, *tool.former_names)
-            )
+            alias_matches = (tool for tool in self.tools.values() if given in (tool.function.__name__, *tool.was))
             return self.tools.get(given) or next(alias_matches, None)
         tool = find_fenced_tool(given)
         return tool if tool is not None and self.has(tool) else None
@@ -496,7 +494,7 @@ class Fence(LegacyRunMixin):
             return
         conversation = site.conversation()
         turn = None if root_call.turn is None else root_call.turn()
-        if conversation is None or turn is None or turn.exclusive_run is not root_call.exclusive_run:
+        if conversation is None or turn is None or turn.run is not root_call.exclusive_run:
             raise UsageError(
                 "an exclusive run needs a conversation id, and a turn whose `run` is the ModelCall's `exclusive_run`"
             )
@@ -543,7 +541,7 @@ class Fence(LegacyRunMixin):
         registered = self.tools.get(tool.name)
         if registered is tool:
             return True
-        if registered is None or not registered.is_redefined_by(tool):
+        if registered is None or not registered.is_defined_again_by(tool):
             return False
         tool.require_undo()
         self._replace_tool(tool)

@@ -79,7 +79,7 @@ class WrapOptions:
             if value is None:
                 return None
             # Reject [], which could mean "not found" or an empty result, before `convert` hides it.
-            self.template.validate_lookup_result(value)
+            self.template.require_answer(value)
             return convert(value)
 
         return replace(self, template=replace(self.template, lookup=lookup), original_lookup=original_lookup)

@@ -39,7 +39,7 @@ from epochfence.agents.history.turns import is_exclusive
 from epochfence.agents.identity.adk_identity import build_identity
 from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.agents.scope.adk_exclusive_runs import find_exclusive_run, start_exclusive_run
-from epochfence.agents.scope.call_sites import create_model_tool_call
+from epochfence.agents.scope.call_sites import ModelToolCall
 from epochfence.agents.toolset_support import AdkInterrupt
 from epochfence.errors import extra
 from epochfence.system.usage_hints import explain_arguments
@@ -69,7 +69,7 @@ class FencePlugin(BasePlugin):
         super().__init__("epochfence")
         warn_if_not_fence("FencePlugin", fence)
         self._fence = fence
-        self._restore_mode = restoring.validate_mode(restore)
+        self._restore_mode = restoring.checked(restore)
 
     async def before_run_callback(self, *, invocation_context: Any) -> None:
         """Set up the `exclusive` option."""
@@ -103,7 +103,7 @@ class FencePlugin(BasePlugin):
         history = replace(
             build_history(conversation_of(context.session), events, context, tools), unanswered=unanswered
         )
-        additions = await restoring.fetch_additions(self._fence, history)
+        additions = await restoring.restored(self._fence, history)
         await fill_in_results(unanswered, additions, context, tools)
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
@@ -112,7 +112,7 @@ class FencePlugin(BasePlugin):
         llm_request.contents = prepare_agent_contents(llm_request.contents, context.session)
         events = drop_rewound(context.session.events)
         history = build_history(conversation_of(context.session), events, context, llm_request.tools_dict)
-        additions = await restoring.fetch_additions(self._fence, history, self._restore_mode)
+        additions = await restoring.restored(self._fence, history, self._restore_mode)
         if self._restore_mode == "nothing":
             return
         await add_to_session_and_request(additions, context, llm_request)
@@ -166,13 +166,13 @@ async def _run_fenced(tool: BaseTool, run_tool: Any, *, args: dict[str, Any], to
     if fence is None:
         return await handler()
     name = tool.name
-    call = create_model_tool_call(
+    call = ModelToolCall(
         identity=lambda: build_identity(conversation_of(tool_context.session), tool_context, (name, args)),
         name=name,
         tool_call_id=tool_context.function_call_id or "",
         arguments=args,
         tool=fence.tool_of(tool),
-        interrupt_types=(AdkInterrupt,),  # a result of this type requests user input, and means no effect
+        asks=(AdkInterrupt,),  # a result of this type requests user input, and means no effect
         turn=lambda: find_turn(drop_rewound(tool_context.session.events), tool_context),
         exclusive_run=find_exclusive_run(tool_context),
     )

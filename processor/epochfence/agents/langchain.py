@@ -136,7 +136,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         super().__init__()
         warn_if_not_fence("FenceMiddleware", fence)
         self._fence = fence
-        self._restore = restoring.validate_mode(restore)
+        self._restore = restoring.checked(restore)
         self._repair_class = NoRepair if restore == "nothing" else HistoryRepair
 
     # ---- tool calls --------------------------------------------------------------------------------------------------
@@ -290,7 +290,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         snapshot = MessageSnapshot(state, config, tools)
         replays = ReplayTracker(self._fence, config)
         with _bubble_up_fatal_errors():
-            missing = await restoring.fetch_additions(self._fence, snapshot.history, self._restore)
+            missing = await restoring.restored(self._fence, snapshot.history, self._restore)
         return self._repair_class(snapshot, replays, missing)
 
     def _prepare_repair_blocking(
@@ -301,7 +301,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         snapshot = MessageSnapshot(state, config, tools)
         replays = ReplayTracker(self._fence, config)
         with _bubble_up_fatal_errors():
-            missing = restoring.fetch_additions_blocking(self._fence, snapshot.history, self._restore)
+            missing = restoring.restored_blocking(self._fence, snapshot.history, self._restore)
         return self._repair_class(snapshot, replays, missing)
 
     def _needs_log(self, config: RunnableConfig) -> bool:

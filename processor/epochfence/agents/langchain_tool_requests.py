@@ -13,7 +13,7 @@ from epochfence.agents.fence import Fence
 from epochfence.agents.history import langchain_turns, langgraph_runs
 from epochfence.agents.history.langchain_messages import get_messages
 from epochfence.agents.history.langchain_tool_replay import has_artifact
-from epochfence.agents.scope.call_sites import ModelToolCall, create_model_tool_call
+from epochfence.agents.scope.call_sites import ModelToolCall
 from epochfence.errors import UsageError, extra
 
 with extra("langchain"):
@@ -30,14 +30,14 @@ def to_model_tool_call(fence: Fence, request: ToolCallRequest, method: str) -> M
     tool_call = request.tool_call
     # Parallel agents on the same thread must not mistake this call for one that their own history has lost.
     langgraph_runs.record_call(request.runtime.config, tool_call["id"] or "", tool_call["name"])
-    return create_model_tool_call(
+    return ModelToolCall(
         partial(_build_identity, request),
         tool_call["name"],
         tool_call["id"] or "",
         tool_call["args"],
         tool=tool,
-        interrupt_types=(GraphBubbleUp,),  # an interrupt requests user input before the tool has any effect
-        rebuild_result=tuple if has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
+        asks=(GraphBubbleUp,),  # an interrupt requests user input before the tool has any effect
+        rebuild=tuple if has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
         turn=partial(langchain_turns.find_turn, request.state, request.runtime.config),
         exclusive_run=langgraph_runs.find_exclusive_run(request.runtime.config),
     )
@@ -65,7 +65,7 @@ def should_end_turn(request: ToolCallRequest) -> bool:
     if not getattr(request.tool, "return_direct", False):
         return False
     turn = langchain_turns.find_turn(request.state, request.runtime.config)
-    return turn is not None and turn.get_digests() is not None  # None if the history has no user message
+    return turn is not None and turn.texts() is not None  # None if the history has no user message
 
 
 def build_tool_request(tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolCallRequest:

@@ -119,7 +119,7 @@ class ToolLoop:
         self._format = _FORMATS[api]
         self._render = render
         self._writer = LoopMessageWriter(messages, self._format, render)
-        self._restore_mode = restoring.validate_mode(restore)
+        self._restore_mode = restoring.checked(restore)
         self._exclusive_run = create_exclusive_run(exclusive=exclusive)
         self._turn_ids = TurnIds.declared(turn, after, self._exclusive_run)  # None if `turn` is not given
         self._validate = validate
@@ -133,13 +133,13 @@ class ToolLoop:
         Raises FenceAwayError if the log is unavailable.
         """
         history = self._build_history()
-        self._apply_additions(history, await restoring.fetch_additions(self._fence, history, self._restore_mode))
+        self._apply_additions(history, await restoring.restored(self._fence, history, self._restore_mode))
 
     @explain_arguments("loop.restore_blocking()")
     def restore_blocking(self) -> None:
         """Blocking version of `restore`."""
         history = self._build_history()
-        self._apply_additions(history, restoring.fetch_additions_blocking(self._fence, history, self._restore_mode))
+        self._apply_additions(history, restoring.restored_blocking(self._fence, history, self._restore_mode))
 
     def _build_history(self, *, for_rewind: bool = False) -> History:
         warn_if_wrong_messages(self._messages[-1:], self._api)

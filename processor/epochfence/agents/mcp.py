@@ -56,7 +56,7 @@ from epochfence.agents.mcp_versions import (
     get_subject,
     is_error,
 )
-from epochfence.agents.scope.call_sites import ModelToolCall, create_model_tool_call
+from epochfence.agents.scope.call_sites import ModelToolCall
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.advice.rules import Advice
 from epochfence.calls.advice.texts import ADVICE
@@ -154,16 +154,16 @@ class McpToolRequest:
 
     def to_model_call(self, arguments: dict[str, Any] | None) -> ModelToolCall:
         request_id = self.identity.step
-        return create_model_tool_call(
+        return ModelToolCall(
             lambda: self.identity,
             self._name,
             request_id,
             arguments or {},
             tool=self._fence.tool_of(self._name),
-            interrupt_types=(InputRequiredResult,),  # this result requests client input, before any effect
+            asks=(InputRequiredResult,),  # this result requests client input, before any effect
             undo_if_cancelled=not self.has_idempotency_key,
-            rejects_changed_arguments=True,  # reusing the key with other arguments is an error
-            rebuild_result=_rebuild_result,
+            refuse_changes=True,  # reusing the key with other arguments is an error
+            rebuild=_rebuild_result,
             conversation=lambda: self.conversation,
         )
 
@@ -207,7 +207,7 @@ class McpToolRequest:
             return []
         bookmarks[self.conversation] = missed.bookmark
         # Skip updates that depend on the client's history. A tool result may quote untrusted text, such as arguments.
-        updates = missed.updates
+        updates = missed.news
         unredacted_texts = [update.for_a_tool for update in updates if update.audience is Audience.EVERY]
         return [TextContent(type="text", text=text) for text in unredacted_texts]
 

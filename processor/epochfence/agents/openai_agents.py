@@ -218,7 +218,7 @@ def _find_turn_ids(context: ToolContext[Any]) -> TurnIds | None:
 
 def _find_exclusive_run(context: ToolContext[Any]) -> ExclusiveRun | None:
     turn_ids = _find_turn_ids(context)
-    return None if turn_ids is None else turn_ids.exclusive_run
+    return None if turn_ids is None else turn_ids.run
 
 
 def _find_turn(context: ToolContext[Any]) -> Turn | None:
@@ -306,9 +306,7 @@ def fenced_run(
         raise UsageError("group_id differs from the conversation id: omit group_id, because fenced_run sets it")
     user_filter = options.pop("call_model_input_filter", None)
     turn_ids = TurnIds.declared(turn, after, create_exclusive_run(exclusive=exclusive))
-    input_filter = _RestoringFilter(
-        fence, conversation, session, restoring.validate_mode(restore), turn_ids, user_filter
-    )
+    input_filter = _RestoringFilter(fence, conversation, session, restoring.checked(restore), turn_ids, user_filter)
     return RunConfig(call_model_input_filter=input_filter, **options)
 
 
@@ -339,9 +337,7 @@ class _RestoringFilter:
     async def __call__(self, data: CallModelData[Any]) -> ModelInputData:
         for tool in data.agent.tools:
             if isinstance(tool, FunctionTool) and not hasattr(tool, _WRAPPED_MARKER):
-                _wrap_tool_if_needed(
-                    tool, is_exclusive=self.turn_ids is not None and self.turn_ids.exclusive_run is not None
-                )
+                _wrap_tool_if_needed(tool, is_exclusive=self.turn_ids is not None and self.turn_ids.run is not None)
         model_data = replace(data.model_data, input=await self._restore_input(data))
         if self.user_filter is None:
             return model_data
@@ -353,7 +349,7 @@ class _RestoringFilter:
         with _propagate_fatal_errors():
             if self.restore == "nothing":
                 _CURRENT_RESTORER.set(None)
-                await restoring.fetch_additions(self.fence, History(self.conversation, turn=restorer.turn), "nothing")
+                await restoring.restored(self.fence, History(self.conversation, turn=restorer.turn), "nothing")
                 return data.model_data.input  # only the turn was recorded
             _CURRENT_RESTORER.set(restorer)
             _install_end_hook(data.agent)

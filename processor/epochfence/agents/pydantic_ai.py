@@ -55,13 +55,13 @@ from epochfence.agents.history.pydantic_ai_history import (
     wrap_message,
 )
 from epochfence.agents.history.pydantic_ai_restoring import HistoryRestorer, rebuild_result
-from epochfence.agents.history.rules import RequestedCall
+from epochfence.agents.history.rules import AskedCall
 from epochfence.agents.history.turns import TurnIds, is_exclusive
 from epochfence.agents.identity.pydantic_ai_identity import build_identity, legacy_list_identities
 from epochfence.agents.pydantic_ai_toolset import FencedToolset as FencedToolset
 from epochfence.agents.pydantic_ai_toolset import find_tool_function
 from epochfence.agents.restoring import BOOKMARK, History, Restore
-from epochfence.agents.scope.call_sites import create_model_tool_call
+from epochfence.agents.scope.call_sites import ModelToolCall
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.clients.misuse import require_attribute
@@ -104,7 +104,7 @@ class FenceCapability(AbstractCapability[Any]):
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         warn_if_not_fence("FenceCapability", fence)
         self._fence = fence
-        self._restore_mode = restoring.validate_mode(restore)
+        self._restore_mode = restoring.checked(restore)
 
     def get_ordering(self) -> CapabilityOrdering:
         """The fence is innermost, so that retries happen outside of it."""
@@ -119,7 +119,7 @@ class FenceCapability(AbstractCapability[Any]):
         return clone
 
     def _get_turn_ids(self, ctx: RunContext[Any]) -> TurnIds | None:
-        return TurnIds.from_options(ctx.metadata, ctx.run_id, self._exclusive_run)
+        return TurnIds.of_run(ctx.metadata, ctx.run_id, self._exclusive_run)
 
     async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> Any:
         """Allow a new prompt after a crash in a fenced tool.
@@ -137,9 +137,7 @@ class FenceCapability(AbstractCapability[Any]):
         if not unanswered:
             return False
         calls = await self._fence.calls_of(ctx.conversation_id)
-        calls_in_effect = [
-            RequestedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.may_have_effect
-        ]
+        calls_in_effect = [AskedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.stands]
         return any(matching.is_same_call(call, logged) for call in unanswered for logged in calls_in_effect)
 
     async def wrap_tool_execute(
@@ -151,15 +149,15 @@ class FenceCapability(AbstractCapability[Any]):
             return await handler(args)
         tool = self._fence.tool_of(find_tool_function(ctx, call.tool_name) or call.tool_name)
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
-        model_call = create_model_tool_call(
+        model_call = ModelToolCall(
             identity=partial(build_identity, ctx, call, is_renamed=is_renamed),  # the same for every retry
             name=call.tool_name,
             tool_call_id=call.tool_call_id,
             arguments=args,
             tool=tool,
-            interrupt_types=_INTERRUPT_TYPES,  # raised to ask for user input, before any effect
-            rebuild_result=rebuild_result,
-            legacy_identities=partial(legacy_list_identities, ctx, call, is_renamed=is_renamed),  # of older releases
+            asks=_INTERRUPT_TYPES,  # raised to ask for user input, before any effect
+            rebuild=rebuild_result,
+            earlier=partial(legacy_list_identities, ctx, call, is_renamed=is_renamed),  # of older releases
             conversation=lambda: ctx.conversation_id,
             turn=lambda: find_turn(ctx.messages, self._get_turn_ids(ctx)),
             exclusive_run=self._exclusive_run,
@@ -183,7 +181,7 @@ class FenceCapability(AbstractCapability[Any]):
         reapply_results(ctx.messages, request_context)
         reapply_notices(ctx.messages, request_context)
         history = self._describe_history(ctx, request_context)
-        additions = await restoring.fetch_additions(self._fence, history, self._restore_mode)
+        additions = await restoring.restored(self._fence, history, self._restore_mode)
         restorer = HistoryRestorer(self._fence, additions, ctx, request_context)
         filled_results_json = await restorer.fill_in_results(history.unanswered)
         await restorer.add_calls_and_notice(last_message.instructions)
@@ -194,7 +192,7 @@ class FenceCapability(AbstractCapability[Any]):
         # bookmark on the response would wrongly mark the browser's history as up to date.
         has_restored = any(message.run_id == ctx.run_id and is_restored(message) for message in ctx.messages)
         response: ModelResponse = await handler(request_context)
-        set_metadata(NOTICE_KEY, additions.notice, response)
+        set_metadata(NOTICE_KEY, additions.note, response)
         set_metadata(FILLED_RESULTS_KEY, filled_results_json, response)
         if not has_restored:
             set_metadata(BOOKMARK, additions.bookmark, response)

@@ -17,17 +17,17 @@ def link_to_site(
 
     `is_direct` means that the model itself requested `tool`.
     """
-    request.parent = site.parent_execution if site.parent_fence is fence else None
+    request.outer = site.parent_execution if site.parent_fence is fence else None
     if site.parent_execution is not None and site.parent_fence is not fence:
         tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
     # The metadata is stored with the call, so that the call can later be matched to the chat history.
-    request.metadata = site.register_request(tool.name, is_direct=is_direct)
+    request.note = site.register_request(tool.name, is_direct=is_direct)
     # An *exclusive* agent run may start tools only while it is its conversation's newest. The runtime can check
     # that only if the run was recorded in this fence's log.
     if (agent_run := site.exclusive_run) and agent_run.has_begun_in(bridge.runtime.log):
         request.exclusive_run = agent_run
         if agent_run.conversation == request.conversation:
-            request.metadata = add_run_id(request.metadata, agent_run.id)
+            request.note = add_run_id(request.note, agent_run.id)
 
 
 def to_resource_names(tool: FencedTool, resources: Any) -> list[Any]:

@@ -10,8 +10,7 @@ may book again. Likewise, it must learn that a booking which it sees has been un
 
 `rollback_to` does the reverse: when the user returns to an earlier message, it undoes the calls made since.
 
-A `call_id` names a call in the log, and a `tool_call_id` names it in the history. Class and field names are fixed by
-the public API, in which an "answer" is a tool's result. Where an alias follows one, the code uses the alias.
+A `call_id` names a call in the log, and a `tool_call_id` names it in the history. An "answer" is a tool's result.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -35,7 +34,7 @@ from epochfence.agents.history.overridden_results import ResultGetter
 from epochfence.agents.history.result_counts import ResultMatcher, count_results
 from epochfence.agents.history.retained_history import RetainedHistory
 from epochfence.agents.history.rewinding import fetch_end_bookmark
-from epochfence.agents.history.rules import Message, RequestedCall
+from epochfence.agents.history.rules import AskedCall, Message
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turn_reader import HistoryResults, TurnReader
 from epochfence.agents.history.turns import Turn
@@ -45,7 +44,6 @@ from epochfence.calls.rollback import UnknownConversationError
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
-from epochfence.system.attribute_alias import Alias
 
 log = Logger()
 
@@ -104,7 +102,7 @@ class History:
     said: Sequence[str] = ()
     tool_call_ids: Collection[str] = ()
     tools: Collection[str] | None = None
-    unanswered: Sequence[RequestedCall] = ()
+    unanswered: Sequence[AskedCall] = ()
     keeps_ids: bool = True
     successes: Collection[str] = ()
     turn: Turn | None = None
@@ -126,54 +124,46 @@ class Restored:
     - `calls`: calls to add, with their results.
     - `in_place`: results for calls in `History.unanswered`.
 
-    Results must go through the framework's tool output hooks. If they cannot, send `describe_without_result(call)`.
+    Results must go through the framework's tool output hooks. If they cannot, send `left_out(call)`.
     """
 
     bookmark: str | None = None
     calls: list[MissedCall] = field(default_factory=list)
     note: str = ""
-    notice = Alias[str]("note")
     in_place: list[MissedCall] = field(default_factory=list)
-    recovered_results = Alias[list[MissedCall]]("in_place")
     can_recall: bool = False
     """Whether the model has `recall_tool`, with which it can look up the arguments and result of a call."""
 
-    def with_calls_as_notice(self) -> "HistoryAdditions":
+    def as_note(self) -> "HistoryAdditions":
         """Return a copy with the calls moved into the notice, for providers that reject injected tool calls."""
-        return replace(self.with_notice_lines([call.notice for call in self.calls]), calls=[])
+        return replace(self.with_lines([call.note for call in self.calls]), calls=[])
 
-    def with_notice_lines(self, lines: Sequence[str]) -> "HistoryAdditions":
+    def with_lines(self, lines: Sequence[str]) -> "HistoryAdditions":
         """Return a copy with these lines appended to the notice, without duplicates."""
         # Strip the header line and the hint. Both are added back below.
-        existing_lines = [line for line in self.notice.splitlines()[1:] if line != _RECALL_HINT]
+        existing_lines = [line for line in self.note.splitlines()[1:] if line != _RECALL_HINT]
         all_lines = list(dict.fromkeys([*existing_lines, *lines]))
         if all_lines and self.can_recall:
             all_lines.append(_RECALL_HINT)
         return replace(self, note=history_rules.build_notice(all_lines))
 
-    def pair_with_results(self, unanswered: Sequence[RequestedCall]) -> list[tuple[RequestedCall, MissedCall | None]]:
-        """Pair each unanswered call with its match in `recovered_results`, or with None if it needs a placeholder."""
+    def for_each(self, unanswered: Sequence[AskedCall]) -> list[tuple[AskedCall, MissedCall | None]]:
+        """Pair each unanswered call with its match in `in_place`, or with None if it needs a placeholder."""
         calls: list[MissedCall | None] = [None] * len(unanswered)
-        for call in self.recovered_results:
+        for call in self.in_place:
             free_indexes = (index for index, assigned in enumerate(calls) if assigned is None)
             calls[next(index for index in free_indexes if is_same_call(unanswered[index], call))] = call
         return list(zip(unanswered, calls, strict=True))
 
-    def describe_without_result(self, call: MissedCall) -> str:
+    def left_out(self, call: MissedCall) -> str:
         """Return the text that replaces a result which did not pass the framework's tool output hooks."""
-        lines = [call.notice, "Its answer is left out."]
+        lines = [call.note, "Its answer is left out."]
         if self.can_recall:
             lines.append(_RECALL_HINT)
         return "\n".join(lines)
 
-    # Released names.
-    as_note = with_calls_as_notice
-    with_lines = with_notice_lines
-    for_each = pair_with_results
-    left_out = describe_without_result
 
-
-HistoryAdditions = Restored
+HistoryAdditions = Restored  # The source uses this name, because the released one cannot change.
 
 
 def warn_hook_failed(call: MissedCall, error: Exception) -> None:
@@ -206,12 +196,6 @@ def restored_blocking(fence: Fence, history: History, restore: Restore = "calls"
     return HistoryAdditions(history.bookmark)
 
 
-# The descriptive names that the adapters use.
-validate_mode = checked
-fetch_additions = restored
-fetch_additions_blocking = restored_blocking
-
-
 def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> Callable[[], Any] | None:
     """Return the async function to run on the fence's loop, or None if the log is not needed."""
     if history.conversation is None:
@@ -242,7 +226,7 @@ def _prepare_turn_start(fence: Fence, history: History) -> Callable[[], Any] | N
     turn_log = _create_turn_log(fence, history, history.bookmark)
     if turn_log is None or turn is None or not turn.is_declared:
         return None
-    exclusive_run = turn.exclusive_run
+    exclusive_run = turn.run
     if exclusive_run is not None:
         exclusive_run.raise_if_superseded()
     must_claim_conversation = exclusive_run is not None and exclusive_run.conversation is None
@@ -316,7 +300,7 @@ async def check_rewind(fence: Fence, history: History) -> None:
 
 async def _fetch_end_bookmark(reader: MissedCallsReader, history: History) -> str | None:
     conversation = _require_conversation(history)
-    digests = None if history.turn is None else history.turn.get_digests()
+    digests = None if history.turn is None else history.turn.texts()
     salted = None if digests is None else digests.with_salt(conversation)
     retained = RetainedHistory(salted, count_results(history.answered), history.messages, history.has_all_calls)
     return await fetch_end_bookmark(reader, conversation, history.bookmark, retained)
@@ -341,7 +325,7 @@ def _require_conversation(history: History) -> str:
 
 
 def _build_additions(missed: Missed, history: History, restore: Restore) -> HistoryAdditions:
-    has_changes = bool(missed.calls or missed.updates)  # if not, avoid scanning the whole history
+    has_changes = bool(missed.calls or missed.news)  # if not, avoid scanning the whole history
     builder = AdditionsBuilder(
         history_text="\n".join(history.said) if has_changes else "",
         history_ids=history.tool_call_ids,
@@ -355,10 +339,10 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Hist
         builder.add(missed)
     can_recall = RECALL_TOOL_NAME in (history.tools or ())
     additions = HistoryAdditions(missed.bookmark, in_place=builder.recovered_results, can_recall=can_recall)
-    additions = additions.with_notice_lines(builder.format_lines(history.list_calls))
+    additions = additions.with_lines(builder.format_lines(history.list_calls))
     # If the user has resent "book it", repeat the first attempt's booking after it, or the model would book again.
-    copies, lines = builder.copy_for_resent_message(missed.of_earlier_tries, additions.notice)
-    return replace(additions, calls=[*copies, *builder.calls]).with_notice_lines(lines)
+    copies, lines = builder.copy_for_resent_message(missed.of_earlier_tries, additions.note)
+    return replace(additions, calls=[*copies, *builder.calls]).with_lines(lines)
 
 
 def _has_success(history: History, call: MissedCall) -> bool:

@@ -155,7 +155,7 @@ class ResultConverter:
             self._raise_result_not_stored(call_result, reason=stored[NOT_STORED])
         # Without a return annotation, a duplicate gives application code plain JSON, such as a list for a tuple. The
         # first call must do the same, or code that works at first would break on a retry.
-        needs_json_form = self._model_call is None and not self._tool.codecs["return"].is_annotated
+        needs_json_form = self._model_call is None and not self._tool.forms["return"].is_annotated
         if has_original and not _is_duplicate(call_result) and not needs_json_form:
             return self._invocation.return_value
         return self._deserialize(stored, call_result.outcome.call_id)
@@ -257,7 +257,7 @@ class ResultConverter:
 
 def _is_duplicate(call_result: CallResult) -> bool:
     """Return whether the outcome comes from a call that another request started."""
-    return call_result.execution is None
+    return call_result.run is None
 
 
 def is_in_database_transaction(tool: FencedTool) -> bool:
@@ -290,7 +290,7 @@ def _deserialize_result(
     The stored *shape* names the types that JSON loses, such as `{"dict": {"price": "Decimal"}}`. `for_framework` is set
     if the result is for a model's tool request. `rebuild` then converts an unannotated result to the framework's type.
     """
-    codec = tool.codecs["return"]
+    codec = tool.forms["return"]
     json_value = stored.get("returned")
     shape = stored.get("shape")
     type_tag = stored.get("kind")

@@ -36,15 +36,15 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
 
     async def lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None
-        with use_owner_threads(owner=lookup, pre_start_check=effect.require_still_needed):
+        with use_owner_threads(owner=lookup, pre_start_check=effect.check_last):
             result = await _run_callback(tool.lookup, tool, effect)
         if result is None:
             return None
-        tool.validate_lookup_result(result)  # raises for a value that may mean "not found"
+        tool.require_answer(result)  # raises for a value that may mean "not found"
         try:
-            stored, payload = serialize_lookup_result(tool.codecs["return"], result)
+            stored, payload = serialize_lookup_result(tool.forms["return"], result)
         except NoBodyError:
-            tool.reject_lookup_result(f"a {type(result).__name__} without a JSON form")  # raises UsageError
+            tool.reject_finding(f"a {type(result).__name__} without a JSON form")  # raises UsageError
         if tool.refused is not None and to_sync_bool(tool.refused(result)):  # the user's test for a definite failure
             raise NoEffect(stored | {"refused": True})
         return payload
@@ -71,13 +71,13 @@ def build_runtime_tools(tool: FencedTool, agent_prefix: str) -> list[Tool]:
     current = to_runtime_tool(tool, agent_prefix)
     return [
         current,
-        *(replace(current, name=agent_prefix + name, target_scope=current.name) for name in tool.former_names),
+        *(replace(current, name=agent_prefix + name, target_scope=current.name) for name in tool.was),
     ]
 
 
 async def _run_callback(function: Callable[[Undo], Any], tool: FencedTool, effect: Effect) -> Any:
     """Run an undo or lookup. If it read an unrecoverable argument, escalate even if it caught that error."""
-    undo = tool.build_undo(effect)  # the callback's argument
+    undo = tool.undo_of(effect)  # the callback's argument
     assert isinstance(undo.args, UndoArguments)
     try:
         result = await call_function(function, undo)

@@ -72,7 +72,7 @@ def _format_call_list(calls: Sequence[ListedCall], requested_number: int) -> str
     lines = [
         f"{number}: {call.tool} {json.dumps(call.arguments, ensure_ascii=False):.{_MAX_ARGUMENT_CHARS}}"
         for number, call in enumerate(calls, 1)
-        if call.may_have_effect
+        if call.stands
     ]
     heading = ""
     if requested_number:

@@ -36,7 +36,7 @@ def collect_tools(tools: Iterable[object]) -> tuple[dict[str, FencedTool], dict[
             raise UsageError(f"{label!r:.60} is not fenced: {_suggest_fix(candidate)}")
         if by_name.setdefault(tool.name, tool) is not tool:
             raise UsageError(f"two tools are called {tool.name}: rename one with @fenced(name=…)")
-        for name in (tool.name, *tool.former_names):
+        for name in (tool.name, *tool.was):
             other = by_name_or_alias.setdefault(name, tool)
             if other is not tool:
                 raise UsageError(f"{other.name} and {tool.name} both claim the calls of {name}: remove it from was=")

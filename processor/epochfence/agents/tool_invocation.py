@@ -116,14 +116,14 @@ class ToolInvocation:
         self._run = call.run
         # An error of this call can propagate through the calls that enclose it, so they must hide these values too.
         for value in self.arguments.unlogged_values:
-            for run in call.execution.chain:  # this call and those that enclose it
+            for run in call.run.chain:  # this call and those that enclose it
                 run.unlogged_arguments[id(value)] = value
-        return create_tool_site(self._fence, call, self.tool.name, self.site, is_rerun=call.execution.is_rerun)
+        return create_tool_site(self._fence, call, self.tool.name, self.site, is_rerun=call.run.is_rerun)
 
     def _drain_if_lazy(self, value: Any) -> Any:
         """Drain an unannotated tool's generator into a list, so that its code runs within the attempt."""
         is_lazy = inspect.isgenerator(value) or isinstance(value, map)
-        return list(value) if is_lazy and not self.tool.codecs["return"].is_annotated else value
+        return list(value) if is_lazy and not self.tool.forms["return"].is_annotated else value
 
     def _bind_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
         """Bind the arguments, restoring the logged value of any that an earlier attempt mutated."""
@@ -169,7 +169,7 @@ class ToolInvocation:
         self.success_payload = None
         if isinstance(value, self.interrupt_types):
             raise NoEffect({"asks": True})
-        codec = self.tool.codecs["return"]  # based on the return annotation
+        codec = self.tool.forms["return"]  # based on the return annotation
         stored, payload = serialize_result(codec, value)
         if was_awaitable:
             stored, payload = mark_awaited(stored)
@@ -189,7 +189,7 @@ class ToolInvocation:
 
     def _warn_if_lossy(self, value: Any, stored: dict[str, Any]) -> None:
         """Warn if a repeated call, which has only the `stored` JSON, would not get `value` back."""
-        codec = self.tool.codecs["return"]
+        codec = self.tool.forms["return"]
         if NOT_STORED in stored:
             self.tool.warn_once(
                 "this tool's answer cannot be stored, so a repeated call and the undo do not get it",
@@ -222,5 +222,5 @@ class ToolInvocation:
 
 def _require_not_aborted(call: ExecutionContext) -> None:
     """Check again that the call is still wanted, since it may have waited long for a thread or a busy event loop."""
-    if call.execution.is_too_late_to_start:
+    if call.run.is_too_late_to_start:
         raise NoEffect(NOT_STARTED_PAYLOAD)

@@ -3,7 +3,7 @@
 Take `@fenced(undo=cancel) def book(seat)`. The decorator attaches a `FencedTool` to `book`. Each call of `book` then
 goes through a *fence*, the object that runs tools and logs their arguments and results.
 
-If a booking times out, `cancel` may run in another process, even after a deploy has changed `book`. So `build_undo`
+If a booking times out, `cancel` may run in another process, even after a deploy has changed `book`. So `undo_of`
 rebuilds its argument from the log. If a value cannot be restored, it raises `PersonNeeded`, which alerts an operator.
 """
 
@@ -26,7 +26,6 @@ from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.tool_errors.declaration import ErrorMatcher, NoEffectDeclaration
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
-from epochfence.system.attribute_alias import Alias
 from epochfence.wire.call_uuid import HasUuid
 
 log = Logger()
@@ -73,7 +72,7 @@ class Undo(HasUuid):
         key = run.call_idempotency_key
         late_result = run.evidence
         effect = Effect(run.call_id, arguments, key, late_result, before=None, labels={}, is_last=True, run=run)
-        return tool.build_undo(effect)
+        return tool.undo_of(effect)
 
 
 class FenceInterface(Protocol):  # the subset of `Fence` that fenced calls depend on
@@ -126,7 +125,6 @@ class FencedTool:
     warned: set[str] = field(default_factory=set, repr=False)  # messages already logged by `warn_once`
     was: tuple[str, ...] = ()
     """Former names, whose logged calls this tool inherits."""
-    former_names = Alias[tuple[str, ...]]("was")
     in_doubt: InDoubt = "undo"  # the policy for a call whose outcome is unknown
     max_attempts: int | None = None
     has_settle: bool = False  # whether the user set `settle_ms`, rather than leaving the default
@@ -166,7 +164,7 @@ class FencedTool:
         """The matcher for the exceptions declared in `no_effect`."""
         return NoEffectDeclaration(self.name, self.no_effect)
 
-    def is_redefined_by(self, other: "FencedTool") -> bool:
+    def is_defined_again_by(self, other: "FencedTool") -> bool:
         """Return whether `other` is a new definition of this tool, e.g. after a script or a notebook cell reran.
 
         A function defined inside another never counts, since each definition may have captured different values.
@@ -199,17 +197,17 @@ class FencedTool:
         return self.parameters.signature
 
     @property
-    def codecs(self) -> dict[str, ValueCodec]:
+    def forms(self) -> dict[str, ValueCodec]:
         """The codec for each parameter, and for the result under the key `return`."""
         return self.parameters.codecs
 
     @cached_property
-    def before_codec(self) -> ValueCodec:
+    def form_of_before(self) -> ValueCodec:
         """The codec for the value returned by `before`, which a deploy may have removed since the call."""
         return ValueCodec(self.before, "return") if self.before else self.parameters.untyped_codec
 
     @property
-    def context_parameters(self) -> frozenset[str]:
+    def contexts(self) -> frozenset[str]:
         """The names of the parameters that receive a framework's context objects."""
         return self.parameters.contexts
 
@@ -218,11 +216,11 @@ class FencedTool:
         """Default values by parameter name."""
         return self.parameters.defaults
 
-    def flatten_arguments(self, logged: Mapping[str, Any]) -> dict[str, Any]:
+    def by_name(self, logged: Mapping[str, Any]) -> dict[str, Any]:
         """Return a logged call's arguments with `**kwargs` flattened, and without metadata keys such as "@types"."""
         return self.parameters.flatten({name: value for name, value in logged.items() if not name.startswith("@")})
 
-    def bind_arguments(self, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
+    def arguments(self, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
         """Bind arguments to parameter names, dropping `self`. Raises TypeError on a signature mismatch."""
         arguments = dict(self.signature.bind(*args, **named).arguments)
         arguments.pop("self", None)
@@ -234,7 +232,7 @@ class FencedTool:
 
     # ---- rebuilding a call from the log ------------------------------------------------------------------------------
 
-    def build_undo(self, effect: Effect) -> Undo:
+    def undo_of(self, effect: Effect) -> Undo:
         """Decode a call's logged arguments and result into the argument for `undo` and `lookup`.
 
         Raises PersonNeeded if the current code cannot read the call.
@@ -246,47 +244,35 @@ class FencedTool:
                 parameters=", ".join(args.assumed_defaults),
                 what_to_do="if a default has changed since, check the undos of the older calls",
             )
-        result = extract_result_json(parse_json_object(effect.result))
-        return Undo(args, result, effect.idempotency_key, effect.run, self.decode_before(effect.before), effect.labels)
+        result = extract_result_json(parse_json_object(effect.answer))
+        return Undo(args, result, effect.idempotency_key, effect.run, self.old_state(effect.before), effect.labels)
 
-    def decode_before(self, body: bytes | None) -> Any:
+    def old_state(self, body: bytes | None) -> Any:
         """Deserialize the stored `before` value. Raises PersonNeeded if the current types would alter it."""
         stored = parse_json_object(body)
         if not stored:
             return None
         try:
-            return self.before_codec.deserialize_checked(StoredValue.from_json(stored))
+            return self.form_of_before.deserialize_checked(StoredValue.from_json(stored))
         except ValueChangedError as error:
             raise PersonNeeded(f"the value of before= is in the log, but {error}") from None
 
     # ---- validating what `lookup` returns ----------------------------------------------------------------------------
 
-    def validate_lookup_result(self, found: object) -> None:
+    def require_answer(self, found: object) -> None:
         """Raise UsageError if `lookup` returned an ambiguous value, such as `[]`, False or an iterator.
 
         A lookup reports "not found" with None, and an accepted value becomes the result of a successful call. A search
         that returns `[]` for "no match" would thus confirm a booking that was never made.
         """
         if may_mean_absent(found):
-            self.reject_lookup_result(f"an empty or unread {type(found).__name__}")
+            self.reject_finding(f"an empty or unread {type(found).__name__}")
 
-    def reject_lookup_result(self, what: str) -> NoReturn:
+    def reject_finding(self, what: str) -> NoReturn:
         """Warn and raise UsageError for an invalid `lookup` result, described by `what`. The effect stays unknown."""
         advice = "return the tool's answer, or None if the backend has no effect of the call"
         self.warn_once(f"a lookup has returned {what}, so the effect is unknown", what_to_do=advice)
         raise UsageError(f"the lookup of {self.name} has returned {what}: {advice}")
-
-    # Released names.
-    arguments = bind_arguments
-    is_defined_again_by = is_redefined_by
-    by_name = flatten_arguments
-    undo_of = build_undo
-    old_state = decode_before
-    require_answer = validate_lookup_result
-    reject_finding = reject_lookup_result
-    contexts = Alias[frozenset[str]]("context_parameters")
-    forms = Alias[dict[str, ValueCodec]]("codecs")
-    form_of_before = Alias[ValueCodec]("before_codec")
 
 
 def find_fenced_tool(obj: object) -> FencedTool | None:

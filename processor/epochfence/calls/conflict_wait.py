@@ -28,7 +28,7 @@ class ConflictWait:
         self._request = request
         self._catch_up_with_log = services.wait_until_current
         self._resource_wait = ResourceWait(
-            services.resources, request.resources, request.parent, self._open_calls.is_in_flight, services.spawn
+            services.resources, request.resources, request.outer, self._open_calls.is_in_flight, services.spawn
         )
         self.has_waited_for_undo = False
         self.resources_to_lock: list[FreeResource] = []

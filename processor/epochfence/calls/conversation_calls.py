@@ -57,7 +57,7 @@ def _build_interim_entry(agent: str, conversation: str, reported: LoggedCall) ->
     assert isinstance(request, CallRequested), "only a missing call is reported in an interim state"
     interim = InterimReported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
     state = reported.state
-    effect = classify_effect(state, reported.advice_inputs) if isinstance(state, AbortedState) else None
+    effect = classify_effect(state, reported.facts) if isinstance(state, AbortedState) else None
     return replace(interim, expects_escalation=effect is ReportedEffect.ESCALATED, expects_undo=effect in NOT_DONE)
 
 

@@ -2,8 +2,6 @@
 
 A chat history can lose a call in a crash, so the log keeps its own list of each conversation's requests, the *ledger*.
 A *bookmark*, saved with the history, marks how much of it the model has seen.
-
-These class and field names are fixed by the public API. Where an alias follows, our code uses that.
 """
 
 from dataclasses import dataclass, field
@@ -14,7 +12,6 @@ from epochfence.calls.call_states import OpenedState, has_no_effect
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions.request_metadata import RequestView
 from epochfence.protocol.events import ToolCall
-from epochfence.system.attribute_alias import Alias
 
 
 class Seen(NamedTuple):
@@ -36,24 +33,12 @@ class Seen(NamedTuple):
         return RequestView(self.entry)
 
     @property
-    def may_have_effect(self) -> bool:
+    def may_stand(self) -> bool:
         """Whether the call's effect exists or may exist."""
         return not has_no_effect(self.state) and not has_no_effect(self.undo)
 
-    @property
-    def position(self) -> int:
-        return self.number
 
-    @property
-    def advice_inputs(self) -> AdviceInputs:
-        return self.facts
-
-    @property
-    def may_stand(self) -> bool:  # the released name of `may_have_effect`
-        return self.may_have_effect
-
-
-LoggedCall = Seen
+LoggedCall = Seen  # The source uses this name, because the released one cannot change.
 
 
 @dataclass
@@ -69,17 +54,16 @@ class Unseen:
     """Successful calls whose rollback has started or completed."""
     ends: list[LoggedCall] = field(default_factory=list)
     """Calls that the history shows in an interim state, and that have since completed or been escalated."""
-    new_outcomes = Alias[list[LoggedCall]]("ends")
     made_again: set[str] = field(default_factory=set)
-    """The ids in `new_outcomes` that left no effect, but have a later duplicate whose effect may exist."""
+    """The ids in `ends` that left no effect, but have a later duplicate whose effect may exist."""
 
     def add_lost(self, lost: LoggedCall, outer: OpenedState | None) -> None:
         """Add a call that is missing from the history. `outer` is the state of a parent being undone, if any."""
         has_succeeded = isinstance(lost.state, Committed)
-        if lost.may_have_effect:
+        if lost.may_stand:
             self.lost.append(lost._replace(undo=lost.undo or outer) if has_succeeded else lost)
         elif has_succeeded:
             self.lost_and_undone.append(lost)
 
 
-ConversationUpdates = Unseen
+ConversationUpdates = Unseen  # The source uses this name, because the released one cannot change.

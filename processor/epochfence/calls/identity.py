@@ -74,7 +74,7 @@ class Identity:
         doubt_about: AmbiguityCheck = lambda _: None,
     ) -> None:
         self.first_id = call_id or call_ids.mint()
-        self.is_minted = not call_id
+        self.is_minted = not call_id  # the id is random
         self._is_same = is_same
         self._check_ambiguity = doubt_about
         self._fallback_id = changed_id

@@ -29,7 +29,7 @@ _InterimRecord = LedgerRecord[InterimReported]
 async def collect_outcomes(
     scan: ConversationScan, records: list[ConversationRecord], delivered_ids: set[str], lost_ids: Container[str]
 ) -> list[_InterimRecord]:
-    """Add to `scan.updates.new_outcomes`. Return the calls left out because another conversation is undoing them.
+    """Add to `scan.updates.ends`. Return the calls left out because another conversation is undoing them.
 
     The chat history has the final result of `delivered_ids`, and no result of `lost_ids`.
     """
@@ -104,7 +104,7 @@ async def _collect_outcome(
     is_new_escalation = isinstance(state, Escalated) and not is_escalation_reported
     if has_ended or is_new_escalation:
         call = await scan.call_log.fetch_tool_call(state.call_id, state.incarnation)
-        scan.updates.new_outcomes.append(LoggedCall(interim.entry.to_fields(), call, state, undo, interim.number))
+        scan.updates.ends.append(LoggedCall(interim.entry.to_fields(), call, state, undo, interim.number))
     if has_ended:
         return
     if is_escalation_reported or is_new_escalation:
@@ -114,18 +114,18 @@ async def _collect_outcome(
 
 
 async def mark_retried_calls(scan: ConversationScan, requests: list[RequestRecord]) -> None:
-    for ended in scan.updates.new_outcomes:
-        if not ended.may_have_effect and await _was_retried(scan, ended, requests):
+    for ended in scan.updates.ends:
+        if not ended.may_stand and await _was_retried(scan, ended, requests):
             scan.updates.made_again.add(ended.call.call_id)
 
 
 async def _was_retried(scan: ConversationScan, original: LoggedCall, requests: list[RequestRecord]) -> bool:
     """Return whether a later, equal request may have an effect. If so, the model must not be told to retry."""
     for request in requests:
-        if request.number > original.position and request.entry.tool == original.call.tool:
+        if request.number > original.number and request.entry.tool == original.call.tool:
             state = await scan.call_log.fetch_state(request.entry.call_id)
             retry = await load_call(scan.call_log, request, scan.conversation, state)
-            if retry is not None and retry.may_have_effect and retry.call.arguments == original.call.arguments:
+            if retry is not None and retry.may_stand and retry.call.arguments == original.call.arguments:
                 return True
     return False
 

@@ -96,7 +96,7 @@ class Call:
         Raises BusyError, OuterCallEndedError, KeyConflictError, errors from the request's callbacks and the planner,
         and ClusterError if the log does not respond.
         """
-        if (parent := self.request.parent) is not None:  # the tool or transaction that makes this call
+        if (parent := self.request.outer) is not None:  # the tool or transaction that makes this call
             parent.has_nested_requests = True
         for _ in range(_MAX_RUNS):
             try:
@@ -140,8 +140,8 @@ class Call:
         assert isinstance(state, Running), "only an open call starts"
         assert event is not None
         runner = self._create_runner(state, event)
-        if self.request.parent is not None:
-            self.request.parent.nested_call_ids.append(state.call_id)
+        if self.request.outer is not None:
+            self.request.outer.nested_call_ids.append(state.call_id)
         runner.start_first_attempt(self._admission.conflicts.resources_to_lock, is_delayed=response.is_delayed)
         return runner
 
@@ -164,7 +164,7 @@ class Call:
         subscription = self._opener.subscription
         assert subscription is not None, "the run is watched"
         request = self.request
-        execution = ToolExecution(request.tool, state.call_id, request.parent, self._services.record_heartbeat)
+        execution = ToolExecution(request.tool, state.call_id, request.outer, self._services.record_heartbeat)
         # A tool that stopped for user input resumes in a new run. Its `lineage` is the run in which it began.
         execution.mark_opened(state.incarnation, self._runs.inherits_from)
         execution.resources = frozenset(request.resources)
@@ -197,8 +197,8 @@ class Call:
             # Time spent on retries does not count against the timeout for waiting on other calls.
             self._wait.restart_timeout()
         may_still_change = recovers_forward and not repetition_rules.is_final(state)  # by a late result
-        if self.request.parent is not None and not may_still_change:
-            await record_nested_outcome(self._call_log, self.request.parent, self.request.tool.name, state)
+        if self.request.outer is not None and not may_still_change:
+            await record_nested_outcome(self._call_log, self.request.outer, self.request.tool.name, state)
 
         if self._prerequisites.error is not None:  # it kept the tool from starting, in the runner's task
             raise self._prerequisites.error

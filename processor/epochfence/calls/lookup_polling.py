@@ -81,7 +81,7 @@ def build_lookup_effect(call: ToolRun, before: bytes | None, labels: Mapping[str
     )
     effect = Effect(call.call_id, arguments, key, answer=None, before=before, labels=labels, is_last=False, run=run)
     if isinstance(call, ExecutionContext):
-        return effect.with_pre_start_check(call.execution.raise_if_too_late)
+        return effect.with_pre_start_check(call.run.raise_if_too_late)
     return effect
 
 

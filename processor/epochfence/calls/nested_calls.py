@@ -59,16 +59,16 @@ async def wait_for_nested_undo(services: Services, request: Request, outcome: Ru
 
     Otherwise the parent's tool could resume and make a write that the undo then erases.
     """
-    if request.parent is None or request.tool.undo is None or not isinstance(outcome, Compensating):
+    if request.outer is None or request.tool.undo is None or not isinstance(outcome, Compensating):
         return outcome
     conflicting_parents = [
-        parent for parent in request.parent.chain if not parent.resources.isdisjoint(request.resources)
+        parent for parent in request.outer.chain if not parent.resources.isdisjoint(request.resources)
     ]
     if not conflicting_parents:
         return outcome
     deadline_s = asyncio.get_running_loop().time() + services.wait_timeout_ms / 1000
     states = services.call_log.watch_states(outcome.call_id, deadline_s, with_reason=True)
-    with pause_deadlines(request.parent):
+    with pause_deadlines(request.outer):
         async with aclosing(states):
             async for state in states:
                 if state is not None and not isinstance(state, Running) and is_settled_or_escalated(state):

@@ -67,8 +67,8 @@ def _build_labels(request: Request, identity: Identity, run_number: int, lineage
     labels = {**request.labels, **tracing.get_span_labels()}
     if request.conversation is not None:
         labels[relations.CONVERSATION_LABEL] = to_label(request.conversation)
-    if request.parent is not None:
-        labels[relations.PARENT_LABEL] = request.parent.lineage.call_id
+    if request.outer is not None:
+        labels[relations.PARENT_LABEL] = request.outer.lineage.call_id
     if request.resources:
         labels[relations.CLAIMS_LABEL] = str(len(request.resources))
     if lineage is not None:

@@ -30,26 +30,26 @@ class OutcomeRecorder:
         if not repetition_rules.is_final(outcome):
             await self.append(self.build_unreported_entry(outcome.call_id, outcome))
         elif not self.is_caller_cancelled and self._may_follow_interim_outcome(call_result):
-            await self.append(OutcomeReported(outcome.call_id, self.services.agent, self.request.metadata))
+            await self.append(OutcomeReported(outcome.call_id, self.services.agent, self.request.note))
 
     def _may_follow_interim_outcome(self, call_result: CallResult) -> bool:
         """Whether an earlier request may have left with one. Only aborted and `in_doubt="finish"` calls have them."""
         is_aborted = not isinstance(call_result.outcome, Committed | Failed)
-        was_run_by_other_request = call_result.execution is None
+        was_run_by_other_request = call_result.run is None
         was_accepted_after_abort = isinstance(call_result.outcome, KeptAnswer | Kept)
         return (was_run_by_other_request or was_accepted_after_abort) and (is_aborted or self.request.tool.finishes)
 
     def build_unreported_entry(self, call_id: str, outcome: RunOutcome | None = None) -> InterimReported:
         """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""
         request = self.request
-        parent_id = None if request.parent is None else request.parent.lineage.call_id
+        parent_id = None if request.outer is None else request.outer.lineage.call_id
         effect = classify_effect(outcome, self.advice_inputs) if isinstance(outcome, AbortedState) else None
         return InterimReported(
             call_id,
             request.tool.name,
             self.services.agent,
             parent_id,
-            request.metadata,
+            request.note,
             expects_escalation=effect in (ReportedEffect.UNKNOWN, ReportedEffect.ESCALATED),
             expects_undo=effect in NOT_DONE and not self.is_caller_cancelled,
         )

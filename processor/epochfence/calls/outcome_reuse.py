@@ -55,12 +55,12 @@ class OutcomeReuse:
 
     async def _try_acquire_hold(self, success: Committed) -> bool:
         """Return False if the rollback of the success has already started."""
-        return await self._services.rollback.acquire_hold(success, self._request.conversation, self._request.parent)
+        return await self._services.rollback.acquire_hold(success, self._request.conversation, self._request.outer)
 
     def record_permanent_failure(self, completed: CompletedRun) -> None:
         """Flag this call on its parent if every retry of the parent's tool would get the same failure."""
-        if self._request.parent is not None and repetition_rules.is_permanent_failure(completed):
-            self._request.parent.failed_nested_ids.add(completed.outcome.call_id)
+        if self._request.outer is not None and repetition_rules.is_permanent_failure(completed):
+            self._request.outer.failed_nested_ids.add(completed.outcome.call_id)
 
     async def load_completed_run(self, outcome: RunOutcome) -> CompletedRun:
         """Load the inputs that `repetition_rules.choose_action` asks for, until it can decide."""

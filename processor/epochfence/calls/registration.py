@@ -134,8 +134,8 @@ class Registration:
     async def _register_and_check(self, call_id: str) -> bool:
         """Register the call, and return whether the tool may start."""
         round_trips: list[Awaitable[Any]] = []
-        if self._request.parent is not None:
-            round_trips.append(self._register_with_parent(call_id, self._request.parent))
+        if self._request.outer is not None:
+            round_trips.append(self._register_with_parent(call_id, self._request.outer))
         if self._request.conversation is not None:
             round_trips.append(self._register_in_conversation(call_id, self._request.conversation))
         if self._runs.identity.is_key and self._runs.number == 0:
@@ -181,9 +181,9 @@ class Registration:
             call_id,
             self._tool.name,
             self._services.agent,
-            parent_id=None if request.parent is None else request.parent.lineage.call_id,
+            parent_id=None if request.outer is None else request.outer.lineage.call_id,
             step=identity.step or None,
             rerun_of=identity.first_id if self._runs.number else None,
-            metadata=request.metadata,
+            metadata=request.note,
             request_digest=self.redirect.compute_digest(),
         )

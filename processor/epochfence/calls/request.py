@@ -2,8 +2,6 @@
 
 The `@fenced` wrapper or the MCP proxy passes a `Request` to `CallRuntime.run`, which waits for conflicting calls,
 opens the call in the log, and awaits `execute`. Requests with the same `identity` share one call and its outcome.
-
-Where something has two names, the first is fixed by the public API, and our code uses the second.
 """
 
 import asyncio
@@ -26,7 +24,6 @@ from epochfence.clients.planner_call import CallDriver, RunningTools
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import Heartbeat
-from epochfence.system.attribute_alias import Alias
 from epochfence.system.bulkhead import Bulkhead, ThreadSlot
 
 
@@ -50,7 +47,6 @@ class Request:
     conversation: str | None = None
     outer: ToolExecution | None = None
     """The running tool or transaction in which this call is nested."""
-    parent = Alias[ToolExecution | None]("outer")
     resources: Collection[str] = ()
     """Names to lock through the log, such as "seat/12"."""
     before: Callable[[], Awaitable[bytes]] | None = None
@@ -58,7 +54,6 @@ class Request:
     labels: Mapping[str, str] = field(default_factory=dict)
     note: Mapping[str, Any] = field(default_factory=dict)
     """Extra fields for the call's entry in the conversation's list of calls."""
-    metadata = Alias[Mapping[str, Any]]("note")
     undo_if_cancelled: bool = False
     """Abort the call when the last request waiting for it is cancelled."""
     alone_on: Sequence[bytes] = ()
@@ -74,18 +69,13 @@ class Request:
 
 
 class Ended(NamedTuple):
-    """The result of a request. `run` is None if another request opened the call."""
+    """The result of a request. `run` is the tool's execution, or None if another request opened the call."""
 
     outcome: RunOutcome
     run: ToolExecution | None
 
-    @property
-    def execution(self) -> ToolExecution | None:
-        """The same as `run`."""
-        return self.run
 
-
-CallResult = Ended
+CallResult = Ended  # The source uses this name, because the released one cannot change.
 
 
 @dataclass(slots=True)
@@ -107,7 +97,7 @@ class Services:
         if not request.needs_thread:
             return None
         # Each depth has its own slots, or parents could hold them all while waiting for their nested calls.
-        ancestors = [] if request.parent is None else request.parent.chain
+        ancestors = [] if request.outer is None else request.outer.chain
         depth = sum(ancestor.slot is not None for ancestor in ancestors)
         return self.thread_slots.request(request.tool.name, depth, has_priority=is_retry)
 

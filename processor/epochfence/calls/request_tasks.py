@@ -48,7 +48,7 @@ class RequestTasks:
         self._has_checked_ledgers = False
 
     def start(self, request: Request) -> "tuple[Call, asyncio.Task[CallResult]]":
-        if self.is_closing and request.parent is None:  # running tools may still make nested calls
+        if self.is_closing and request.outer is None:  # running tools may still make nested calls
             raise ConnectionClosedError
         _validate_request(request)
         call = Call(self._services, request, on_open=self._apply_cancellation)

@@ -26,7 +26,7 @@ from epochfence.protocol.conventions import ledgers
 
 async def execute_with_lookup(request: Request, context: ExecutionContext, prior_state: bytes | None) -> bytes:
     """Run the tool. After an ambiguous error, poll `lookup` for the result, and re-raise if none is found."""
-    execution = context.execution
+    execution = context.run
     is_retry = context.attempt > 1
     try:
         return await request.execute(context)

@@ -82,7 +82,7 @@ class RunOpener:
                     await identity.choose(self._call_log)
                 call_id = identity.run_id(self._runs.number)
                 is_admitted = is_admitted or await self._admission.try_admit(call_id)
-                has_parent_ended = self._request.parent is not None and self._request.parent.rejects_nested_calls
+                has_parent_ended = self._request.outer is not None and self._request.outer.rejects_nested_calls
                 self.unsubscribe()
                 may_open = is_admitted and not has_parent_ended
                 response = await self._send_tool_call(call_id) if may_open else await self._find_run(call_id)

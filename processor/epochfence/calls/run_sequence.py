@@ -21,7 +21,7 @@ class RunSequence:
     def __init__(self, call_log: CallLog, identity: Identity) -> None:
         self._call_log = call_log
         self.identity = identity
-        """Maps run numbers to call_ids. Its `base_id` is that of run 0."""
+        """Maps run numbers to call_ids. Its `first_id` is that of run 0."""
         self.number = 0
         self.newest_stored_number = 0
         self.undone_run_id: str | None = None

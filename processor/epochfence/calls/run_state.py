@@ -18,7 +18,6 @@ from epochfence.clients.compensator import NoAnswer
 from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.system.attribute_alias import Alias
 from epochfence.system.bulkhead import ThreadSlot
 
 HEARTBEAT_INTERVAL_MS = 2_000
@@ -209,26 +208,23 @@ class RunningCall(ToolRun):
     """The current call, as passed to the tool's function. `deadline_s` is the initial deadline."""
 
     run: ToolExecution
-    execution = Alias[ToolExecution]("run")
+    """The state of the call in this process."""
 
     @classmethod
-    def from_attempt(cls, given: ToolRun, run: ToolExecution) -> "ExecutionContext":
+    def of(cls, given: ToolRun, run: ToolExecution) -> "ExecutionContext":
         """Copy an attempt's fields, and attach the execution and its deadline."""
         call_fields = given.call_id, given.tool, given.arguments, given.token, given.idempotency_key, given.execution_id
         return cls(*call_fields, deadline_s=run.deadline_s, attempt=given.attempt, run=run)
 
     def heartbeat(self) -> None:
         """Signal that the tool is still working. This restarts its timeout, up to `max_timeout`."""
-        tool = self.execution.tool
+        tool = self.run.tool
         if tool.max_timeout_ms is None and not tool.finishes:
             warn_of_argument(
                 f"heartbeat() has no effect, because {tool.name} has no max_timeout: add max_timeout=SECONDS to "
                 "@fenced, or max_timeout_ms to its Tool"
             )
-        self.execution.heartbeat()
-
-    # Released names.
-    of = from_attempt
+        self.run.heartbeat()
 
 
-ExecutionContext = RunningCall
+ExecutionContext = RunningCall  # The source uses this name, because the released one cannot change.

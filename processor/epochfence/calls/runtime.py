@@ -1,7 +1,5 @@
 """The per-process runtime that runs tool calls and undoes those that were aborted or rolled back.
 
-The name `Calls` and its parameter names are fixed by the public API. Our code imports it as `CallRuntime`.
-
 If `book_flight` times out or its process dies, the booking may exist although the agent never hears of it. So each call
 is recorded in a durable log (*opened*) before its tool runs. If it is later *aborted*, by a timeout or a cancellation,
 a background worker (the *compensator*) sees that in the log and runs the tool's undo.
@@ -61,7 +59,6 @@ from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import require_type
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.relations import ROLLBACK, TRANSACTION
-from epochfence.system.attribute_alias import Alias
 
 WAIT_TIMEOUT_MS = 120_000
 _TOOL_GRACE_FRACTION = 0.8
@@ -126,11 +123,11 @@ class Calls:
     def __init__(self, shared: Services, tools: dict[str, Tool], caretaker: CallRecovery) -> None:
         services, recovery = shared, caretaker
         self.log = services.call_log
-        self.open_calls = services.open_calls
+        self.unfinished = services.open_calls
         self._services = services
         self._tools = tools
         self.recovery = recovery
-        self._rollbacks = Rollbacks(self.log, services.agent, self.open_calls, services.rollback)
+        self._rollbacks = Rollbacks(self.log, services.agent, self.unfinished, services.rollback)
         self._compensations = CompensationRunner(services, tools, recovery, self._rollbacks)
         self._requests = RequestTasks(services, lambda call_id: self.give_up(call_id))
         self._tools_grace_ms = DEFAULT_TIMEOUT_MS
@@ -221,13 +218,13 @@ class Calls:
         self.recovery.compensator.register(tool.name, self._compensations.undo)
 
     async def until_log_is_read(self) -> None:
-        """Wait until `open_calls` includes the calls left by earlier processes."""
+        """Wait until `unfinished` includes the calls left by earlier processes."""
         await self.recovery.caught_up.wait()
 
     @property
     def is_idle(self) -> bool:
         """Whether no call of this process is open or being undone."""
-        return not self._requests.task_by_call and not self.open_calls.executions and not self._rollbacks.tasks
+        return not self._requests.task_by_call and not self.unfinished.executions and not self._rollbacks.tasks
 
     # ---- running and cancelling calls --------------------------------------------------------------------------------
 
@@ -390,8 +387,5 @@ class Calls:
         """
         await conversation_calls.record_reported(self.log, self._services.agent, conversation, told)
 
-    # Released names.
-    unfinished = Alias[OpenCalls]("open_calls")
 
-
-CallRuntime = Calls
+CallRuntime = Calls  # The source uses this name, because the released one cannot change.

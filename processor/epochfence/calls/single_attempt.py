@@ -183,7 +183,7 @@ class SingleAttempt:
                 # Another process has taken over. This makes `prerequisites.complete`, below, raise NoEffect.
                 execution.apply(ExecutionEvent.REFUSED)
             async with lease or nullcontext():
-                result = await self._execute(ExecutionContext.from_attempt(attempt_info, execution), resources_to_lock)
+                result = await self._execute(ExecutionContext.of(attempt_info, execution), resources_to_lock)
             if execution.is_late:  # aborted, or past the deadline
                 with tracing.span("late answer", execution.tool.name, call_id=execution.call_id):
                     return result

@@ -23,7 +23,6 @@ from epochfence.errors import UsageError
 from epochfence.protocol.conventions.failed_undos import EPOCHS_WITHOUT_UNDO
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.events import MAX_TIMEOUT_MS
-from epochfence.system.attribute_alias import Alias
 
 InDoubt = Literal["undo", "finish"]
 """How to resolve a call in doubt: "undo" it, or use forward recovery ("finish")."""
@@ -65,7 +64,6 @@ class Effect:
     idempotency_key: str
     answer: bytes | None
     """The tool's result, or None if it has not returned one."""
-    result = Alias[bytes | None]("answer")
     before: bytes | None
     """The backend's state before the call, if `Request.before` has read it."""
     labels: Mapping[str, str]
@@ -75,10 +73,9 @@ class Effect:
     """The undo's own deadline, attempt number and idempotency key."""
     check_last: PreStartCheck = field(default=_noop_check, repr=False, compare=False)
     """A last-moment check, to await just before contacting the backend. Raises NoAnswer if that is no longer needed."""
-    require_still_needed = Alias[PreStartCheck]("check_last")
 
     def with_pre_start_check(self, check: PreStartCheck) -> "Effect":
-        """Return a copy whose `require_still_needed` is `check`."""
+        """Return a copy whose `check_last` is `check`."""
         return replace(self, check_last=check)
 
 

@@ -115,8 +115,8 @@ class BlockCalls:
         if isinstance(error, ClusterError):
             raise error
         call_result = call.rollback_task.result() if error is None else None
-        # Without an `execution`, an identical request ran the tool, and this one was not meant to undo its success.
-        if call_result is not None and call_result.execution is not None and isinstance(call_result.outcome, Committed):
+        # Without a `run`, an identical request ran the tool, and this one was not meant to undo its success.
+        if call_result is not None and call_result.run is not None and isinstance(call_result.outcome, Committed):
             message = "a transaction stopped waiting for a call that succeeded and cannot be undone. Its effect stands"
             log.error(message, call_id=call_result.outcome.call_id, transaction=self._transaction_name)
 

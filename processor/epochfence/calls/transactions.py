@@ -8,7 +8,7 @@ Aborting a call already undoes the calls nested in it. So a transaction is logge
 just waits for the block to exit. The context manager drives it:
 
 1. `begin` requests that call in a background task, and returns once its tool, `_execute`, has started.
-2. The block runs. Each of its calls awaits `wait_for_rollbacks`, starts, and is registered with `add`.
+2. The block runs. Each of its calls awaits `until_calls_may_start`, starts, and is registered with `add`.
 3. `end` resolves the calls still in flight and lets `_execute` return, which commits. After an error it makes
    `_execute` raise, which rolls everything back.
 """
@@ -35,7 +35,6 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
 from epochfence.system.asyncio_compat import timeout
-from epochfence.system.attribute_alias import Alias
 
 
 class Transaction:
@@ -55,24 +54,24 @@ class Transaction:
         self._tool = replace(tool, timeout_ms=timeout_ms)
 
         # Set by `begin`.
-        self.own_call: ToolExecution | None = None
+        self.outer: ToolExecution | None = None
         """The transaction's own call, which the block's calls name as their parent."""
-        self.is_replay = False
+        self.is_repeated = False
         """Whether this replays a committed transaction. Its calls return stored results, and no new call may start."""
-        self.retry_count = 0
+        self.number = 0
         """The number of earlier transactions with this name that were undone."""
 
         # Set by the context manager on entry.
         self.enclosing: Transaction | None = None
         """The parent transaction, if this one is nested."""
-        self.block_future: object = None
+        self.future_of_block: object = None
         """The task, or the thread's future, that entered the block."""
 
         # Filled while the block runs.
         self._direct_calls = BlockCalls(services, name)
         self._all_calls: list[NestedCall] = []
         """The direct calls plus those of nested transactions."""
-        self.cancellation_checks: set[Callable[[], None]] = set()
+        self.checks_of_callers: set[Callable[[], None]] = set()
         """One callback per call from a worker thread, which calls `abandon` if nobody awaits that thread any more.
 
         They must be polled, because a thread is not told when `wait_for(to_thread(book), 1)` expires.
@@ -84,7 +83,7 @@ class Transaction:
         """Open the transaction. Return None if the block may run, or else the result that prevents it.
 
         The call_id is derived from the name and these arguments, so a retry finds the earlier transaction in the log.
-        If that has committed, the block runs as a replay (`is_replay`).
+        If that has committed, the block runs as a replay (`is_repeated`).
 
         - `outer`: the parent call, if the block is inside a tool or another transaction.
         - `step`: identifies the model message that is being handled.
@@ -109,7 +108,7 @@ class Transaction:
             self._own_call_task.cancel()
             raise
         if self._tool_started.done():
-            self.own_call = self._tool_started.result()
+            self.outer = self._tool_started.result()  # the transaction's own call
             return None
         # The request ended without running `_execute`, for example with the outcome of an earlier transaction.
         call_result = self._own_call_task.result()
@@ -133,36 +132,36 @@ class Transaction:
 
         def select_call_id(retry_count: int) -> str:
             # The runtime calls this with a higher count whenever it finds that the id belongs to an undone transaction.
-            self.retry_count = retry_count
+            self.number = retry_count
             return _build_call_id(*parts, str(retry_count))
 
         return Key(select_call_id(0), run_id=select_call_id, step=step)
 
     def _prepare_replay(self, committed: Committed, parent: ToolExecution | None) -> None:
         """Make the committed transaction the parent of the block's calls, so that they find their stored results."""
-        self.is_replay = True
-        self.own_call = ToolExecution(self._tool, committed.call_id, parent, self._services.record_heartbeat)
-        self.own_call.mark_opened(committed.incarnation, lineage=None)
-        self.own_call.has_transaction_exited = True  # rejects new nested calls
+        self.is_repeated = True
+        self.outer = ToolExecution(self._tool, committed.call_id, parent, self._services.record_heartbeat)
+        self.outer.mark_opened(committed.incarnation, lineage=None)
+        self.outer.has_transaction_exited = True  # rejects new nested calls
 
     async def _execute(self, call: ExecutionContext) -> bytes:
         """Act as the transaction's tool: unblock `begin`, then wait for the block to exit."""
-        self._tool_started.set_result(call.execution)
+        self._tool_started.set_result(call.run)
         error = await self._block_exit
         if error is not None:
-            if call.execution.unlogged_arguments:
+            if call.run.unlogged_arguments:
                 withhold_message(error)  # the message may quote arguments that must stay out of the log
             raise AbortedError(error)
         return b"{}"
 
-    async def wait_for_rollbacks(self) -> None:
+    async def until_calls_may_start(self) -> None:
         """Wait until abandoned calls are durably rolled back, so that their undos cannot remove a new call's effect."""
         self._abandon_cancelled_thread_calls()
         while rollbacks := self._direct_calls.running_rollbacks:
             await asyncio.wait(rollbacks)
 
     def _abandon_cancelled_thread_calls(self) -> None:
-        for check in list(self.cancellation_checks):
+        for check in list(self.checks_of_callers):
             check()
 
     def add(self, call: NestedCall) -> None:
@@ -184,7 +183,7 @@ class Transaction:
 
     @property
     def _is_undecided(self) -> bool:
-        return not self.is_replay and not self._block_exit.done()
+        return not self.is_repeated and not self._block_exit.done()
 
     @property
     def calls_with_effect(self) -> dict[str, str]:
@@ -203,8 +202,8 @@ class Transaction:
         self._end_block(error)
 
     def _end_block(self, error: BaseException | None) -> None:
-        assert self.own_call is not None
-        self.own_call.has_transaction_exited = True  # rejects new nested calls
+        assert self.outer is not None
+        self.outer.has_transaction_exited = True  # rejects new nested calls
         if not self._block_exit.done():
             self._block_exit.set_result(error)
 
@@ -238,16 +237,8 @@ class Transaction:
             if not_undone is not None and not_undone.call_id == state.call_id:
                 outcome_type = Escalated
             final_state = outcome_type(state.call_id, state.incarnation, state.epoch, reason=state.reason)
-            return CallResult(final_state, call_result.execution), not_undone
+            return CallResult(final_state, call_result.run), not_undone
         return call_result, None
-
-    # Released names.
-    future_of_block = Alias[object]("block_future")
-    outer = Alias[ToolExecution | None]("own_call")
-    is_repeated = Alias[bool]("is_replay")
-    number = Alias[int]("retry_count")
-    checks_of_callers = Alias[set[Callable[[], None]]]("cancellation_checks")
-    until_calls_may_start = wait_for_rollbacks
 
 
 def _build_call_id(*parts: str) -> str:

@@ -119,7 +119,7 @@ async def test_a_tool_that_outlives_its_caller_counts_as_running_and_then_leaves
     await asyncio.sleep(39 - now())
     assert (calls.running(), calls.is_idle) == ([("book", "a")], False)
     await asyncio.sleep(20)
-    assert (calls.running(), calls.is_idle, calls.open_calls.is_local("a")) == ([], True, False)
+    assert (calls.running(), calls.is_idle, calls.unfinished.is_local("a")) == ([], True, False)
 
 
 @scenario
@@ -129,5 +129,5 @@ async def test_a_replica_owns_an_adopted_call_until_it_is_undone(fleet):
     owned = []
     for at_s in (11, 13, 16):
         await asyncio.sleep(at_s - now())
-        owned.append(replica.calls.open_calls.is_local("a"))
+        owned.append(replica.calls.unfinished.is_local("a"))
     assert (owned, fleet.seats) == ([False, True, False], [])

@@ -11,7 +11,7 @@ A `call_id` names a call in the log, and a `tool_call_id` names it in the histor
 response to it. `restored_ids` derives four tool_call_ids from a call_id: for an error or a success, in this turn or an
 earlier one. Finding one in the history shows what has been inserted before.
 
-The public fields `note` and `is_closed` of a `MissedCall` are read through the aliases `notice` and `has_other_result`.
+A `MissedCall`'s `note` is its line for the notice.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from epochfence.agents.history import matching, notice_lines, restored_ids
 from epochfence.agents.history.missed_calls import Audience, Missed, MissedCall, PendingUpdate
-from epochfence.agents.history.rules import RequestedCall
+from epochfence.agents.history.rules import AskedCall
 
 
 class _NoticeLine(NamedTuple):
@@ -35,7 +35,7 @@ class AdditionsBuilder:
     history_text: str
     history_ids: Collection[str]
     """All tool_call_ids in the history."""
-    unanswered_calls: list[RequestedCall]
+    unanswered_calls: list[AskedCall]
     has_success: Callable[[MissedCall], bool]
     """Checks whether a call's successful result was restored under its original tool_call_id."""
     restorable_tools: Collection[str] | None
@@ -55,16 +55,16 @@ class AdditionsBuilder:
         self._used_ids.update(self.history_ids)
         for call in missed.calls:
             self._add_missed_call(call)
-        for update in missed.updates:
+        for update in missed.news:
             self._add_state_change(update)
 
     def _add_missed_call(self, call: MissedCall) -> None:
-        if self._is_in_history_text(call.notice):
+        if self._is_in_history_text(call.note):
             return
-        # `has_other_result`: the history shows the call, but with a substitute result such as "Stopped".
-        if call.has_other_result and self.has_success(call):
+        # `is_closed`: the history shows the call, but with a substitute result such as "Stopped".
+        if call.is_closed and self.has_success(call):
             return
-        existing_id = call.tool_call_id if call.has_other_result else None
+        existing_id = call.tool_call_id if call.is_closed else None
         unanswered = next((candidate for candidate in self.unanswered_calls if is_same_call(candidate, call)), None)
         was_inserted_before = not self._used_ids.isdisjoint(restored_ids.list_restored_ids(call.call_id))
         if unanswered is not None and self._can_show_as_tool_call(call):
@@ -79,33 +79,33 @@ class AdditionsBuilder:
         """Insert a call that has succeeded since the model saw it. Other changes, such as an undo, become lines."""
         possible_ids = (*restored_ids.list_restored_ids(update.call_id), update.tool_call_id)
         existing_id = next((candidate for candidate in possible_ids if candidate in self.history_ids), None)
-        if not self._is_relevant(update, has_call=existing_id is not None) or self._is_in_history_text(update.notice):
+        if not self._is_relevant(update, has_call=existing_id is not None) or self._is_in_history_text(update.note):
             return
-        if update.succeeded_call is None:
-            self._lines.append(_NoticeLine(update.notice, existing_id))
+        if update.answered is None:
+            self._lines.append(_NoticeLine(update.note, existing_id))
             return
         success_id = restored_ids.make_success_id(update.call_id)
         shows_success = not self._used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
-        if not shows_success and not self.has_success(update.succeeded_call):
-            self._add_call_or_notice(update.succeeded_call, success_id, existing_id)
+        if not shows_success and not self.has_success(update.answered):
+            self._add_call_or_notice(update.answered, success_id, existing_id)
 
     def _add_call_or_notice(self, call: MissedCall, new_id: str, existing_id: str | None) -> None:
         notice = _format_notice(call)
-        if not self._can_show_as_tool_call(call) or (call.is_from_earlier_turn and not self.can_insert_earlier_calls):
+        if not self._can_show_as_tool_call(call) or (call.is_earlier and not self.can_insert_earlier_calls):
             self._lines.append(_NoticeLine(notice, existing_id))
             return
-        if call.is_from_earlier_turn:
+        if call.is_earlier:
             new_id = restored_ids.to_earlier_turn_id(new_id)
         self._used_ids.add(new_id)
         self.calls.append(replace(call, tool_call_id=new_id, note=notice))
-        if call.has_other_result:  # the history now has this call twice, so a notice links the two
+        if call.is_closed:  # the history now has this call twice, so a notice links the two
             self._lines.append(_NoticeLine(notice, existing_id))
-        elif call.is_from_earlier_turn:  # it goes before the user's message, where trimming may drop it
+        elif call.is_earlier:  # it goes before the user's message, where trimming may drop it
             self._lines.append(_NoticeLine(notice))
 
     def format_lines(self, list_history_calls: Callable[[], Sequence[tuple[str, str]]]) -> list[str]:
         """Return the notice's lines. Each cites its call ("your last call of book"), unless insertions shift it."""
-        shifted_tools = {call.name for call in self.calls if call.is_from_earlier_turn}
+        shifted_tools = {call.name for call in self.calls if call.is_earlier}
         history_calls = list_history_calls() if self._lines else ()
         citable = [(tool_call_id, tool) for tool_call_id, tool in history_calls if tool not in shifted_tools]
         return [notice_lines.prefix_call_reference(line.tool_call_id, line.text, citable) for line in self._lines]
@@ -120,10 +120,10 @@ class AdditionsBuilder:
         copies = []
         lines = []
         for call in calls:
-            if call.call_id in inserted_call_ids or call.notice in notice:
+            if call.call_id in inserted_call_ids or call.note in notice:
                 continue
             existing_id = call.tool_call_id if call.tool_call_id in self.history_ids else None
-            lines.append(notice_lines.format_earlier_attempt_line(existing_id, call.notice))
+            lines.append(notice_lines.format_earlier_attempt_line(existing_id, call.note))
             if self._can_show_as_tool_call(call):
                 ids = (restored_ids.make_restored_id(f"copy {number} of {call.call_id}") for number in count())
                 new_id = next(candidate for candidate in ids if candidate not in self.history_ids)
@@ -136,7 +136,7 @@ class AdditionsBuilder:
 
     def _choose_tool_call_id(self, call: MissedCall) -> str:
         is_original_free = call.tool_call_id and call.tool_call_id not in self._used_ids
-        if self.keeps_ids and is_original_free and not call.is_from_earlier_turn:
+        if self.keeps_ids and is_original_free and not call.is_earlier:
             return call.tool_call_id
         if call.error is None:
             return restored_ids.make_success_id(call.call_id)
@@ -154,8 +154,8 @@ class AdditionsBuilder:
 
 
 def _format_notice(call: MissedCall) -> str:
-    return notice_lines.format_earlier_turn_line(call.notice) if call.is_from_earlier_turn else call.notice
+    return notice_lines.format_earlier_turn_line(call.note) if call.is_earlier else call.note
 
 
-def is_same_call(model_call: RequestedCall, call: MissedCall) -> bool:
-    return matching.is_same_call(model_call, RequestedCall(call.tool_call_id, call.name, call.arguments))
+def is_same_call(model_call: AskedCall, call: MissedCall) -> bool:
+    return matching.is_same_call(model_call, AskedCall(call.tool_call_id, call.name, call.arguments))

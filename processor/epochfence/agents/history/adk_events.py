@@ -11,7 +11,7 @@ from typing import Any
 from epochfence.agents.history import restored_ids
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.provider_messages import parse_arguments
-from epochfence.agents.history.rules import Message, MessageKind, RequestedCall
+from epochfence.agents.history.rules import AskedCall, Message, MessageKind
 from epochfence.errors import extra
 
 with extra("google-adk"):
@@ -55,7 +55,7 @@ def list_results(events: Sequence[Event]) -> list[FunctionResponse]:
     return [result for result in results if result.response != {"error": history_rules.get_placeholder_result()}]
 
 
-def find_unanswered_calls(events: Sequence[Event], context: Context) -> list[RequestedCall]:
+def find_unanswered_calls(events: Sequence[Event], context: Context) -> list[AskedCall]:
     """Return the calls without a result in the agent's last message, if the user has sent a message since.
 
     Otherwise the run is resuming, and ADK retries these calls itself. Long-running calls may still be pending.
@@ -69,7 +69,7 @@ def find_unanswered_calls(events: Sequence[Event], context: Context) -> list[Req
         return []
     excluded_ids = {result.id for result in list_results(later_events)} | set(event.long_running_tool_ids or ())
     calls = [call for call in event.get_function_calls() if call.id not in excluded_ids]
-    return [RequestedCall(call.id or "", call.name or "", call.args or {}) for call in calls]
+    return [AskedCall(call.id or "", call.name or "", call.args or {}) for call in calls]
 
 
 def _find_last_model_message(events: Sequence[Event], context: Context) -> int | None:
@@ -119,7 +119,7 @@ def ends_with_final_reply(events: Sequence[Event]) -> bool:
     last_event = next((event for event in reversed(events) if event.content or event.error_code), None)
     if last_event is None or last_event.error_code:
         return False
-    return classify_event(last_event) in (MessageKind.MODEL, MessageKind.TOOL_RESULT) and last_event.is_final_response()
+    return classify_event(last_event) in (MessageKind.MODEL, MessageKind.ANSWER) and last_event.is_final_response()
 
 
 def to_message(content: Content, notices: Collection[str]) -> Message[Content]:
@@ -133,12 +133,12 @@ def to_message(content: Content, notices: Collection[str]) -> Message[Content]:
         if part is not None and restored_ids.is_restored_id(part.id):
             return Message(restored_ids.classify_restored_id(part.id), content)
     if any(part.function_response for part in parts):
-        return Message(MessageKind.TOOL_RESULT, content)
+        return Message(MessageKind.ANSWER, content)
     text = (parts[0].text or "") if len(parts) == 1 else ""
     if text in notices:
-        return Message(MessageKind.NOTICE, build_text_content("user", text), note=text)
+        return Message(MessageKind.NOTE, build_text_content("user", text), note=text)
     kind = history_rules.classify_text(MessageKind.MODEL if content.role == "model" else MessageKind.USER, text)
-    return Message(kind, content, note=text if kind is MessageKind.NOTICE else "")
+    return Message(kind, content, note=text if kind is MessageKind.NOTE else "")
 
 
 def build_text_content(role: str, text: str) -> Content:

@@ -18,8 +18,7 @@ from epochfence.agents.history.adk_events import (
     list_calls,
     list_results,
 )
-from epochfence.agents.history.history_factory import create_history
-from epochfence.agents.history.rules import ContentReader, Message, MessageKind, RequestedCall
+from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.agents.scope.adk_exclusive_runs import find_exclusive_run
@@ -42,19 +41,19 @@ def build_history(
     visible_events = [event for event in events if FOR_OTHER_AGENTS_KEY not in (event.custom_metadata or {})]
     visible_parts = [part for event in visible_events if event.content for part in event.content.parts or ()]
     restored_ids = [call_id for event in events for call_id in (event.custom_metadata or {}).get(SUCCESSES_KEY, ())]
-    return create_history(
+    return History(
         conversation,
         bookmark=None if bookmark_index is None else events[bookmark_index].actions.state_delta[BOOKMARK],
         turn=find_turn(events, context),
         # What the model already knows, and must not be told twice.
-        seen_results=[(item.id, item.name) for item in accounted_for],
-        visible_texts=[get_text(part) for part in visible_parts],
-        restored_success_ids=restored_ids,
+        answered=[(item.id, item.name) for item in accounted_for],
+        said=[get_text(part) for part in visible_parts],
+        successes=restored_ids,
         tool_call_ids={call.id or "" for event in events for call in event.get_function_calls()},
         list_calls=partial(list_calls, visible_events, context),
         # Results to verify against the log: one may say "denied" although the call was executed.
-        unverified_result_ids=find_denied_calls(events, since_bookmark),
-        get_unverified_results=lambda tool_call_id: [
+        bypassed=find_denied_calls(events, since_bookmark),
+        answers_to=lambda tool_call_id: [
             item.response for item in list_results(since_bookmark) if item.id == tool_call_id
         ],
         # How to restore a lost call.
@@ -62,7 +61,7 @@ def build_history(
         keeps_ids=False,  # give it a new tool_call_id
         inserts_earlier_calls=True,  # if it predates the user's latest message, put it before that message
         # Enables the check for a resent user message. Safe on every request, as only a new agent run adds a message.
-        is_first_request=True,
+        begins_run=True,
     )
 
 
@@ -72,7 +71,7 @@ def build_rewind_history(conversation: str, events: list[Event]) -> History:
     message_events = [event for event in events[max(bookmark_indexes, default=0) :] if event.content]
     messages: list[Message[Any]] = []
     for event in message_events:
-        calls = [RequestedCall(call.id or "", call.name or "", arguments={}) for call in event.get_function_calls()]
+        calls = [AskedCall(call.id or "", call.name or "", arguments={}) for call in event.get_function_calls()]
         messages.append(Message(classify_event(event), event, calls))
     # A rewind cuts just before a user message. Add a dummy one, so that trailing unanswered calls are retained.
     if messages and messages[-1].calls:
@@ -94,7 +93,7 @@ def find_turn(events: Sequence[Event], context: Any) -> Turn | None:
     ids = None
     if context is not None:
         options = context.run_config and context.run_config.custom_metadata
-        ids = TurnIds.from_options(options, context.invocation_id, find_exclusive_run(context))
+        ids = TurnIds.of_run(options, context.invocation_id, find_exclusive_run(context))
     messages = [Message(classify_event(event), event.content.parts or []) for event in events if event.content]
     return find_current_turn(messages, _CONTENT_READER, ids)
 

@@ -28,7 +28,7 @@ from epochfence.agents.history.adk_events import (
     list_tagged_texts,
     to_message,
 )
-from epochfence.agents.history.rules import Message, MessageKind, RequestedCall
+from epochfence.agents.history.rules import AskedCall, Message, MessageKind
 from epochfence.agents.restoring import HistoryAdditions
 from epochfence.errors import extra
 
@@ -49,11 +49,11 @@ async def add_to_session_and_request(additions: HistoryAdditions, context: Conte
     # Some providers require a model message between a tool result and a user message.
     filler = build_text_content("model", history_rules.BRIDGE)
     # History trimming would mistake a stored user message for the start of a turn.
-    notice = build_text_content("model", additions.notice)
-    notice_texts = {additions.notice, *list_tagged_texts(context.session, IS_NOTICE_KEY)} - {""}
+    notice = build_text_content("model", additions.note)
+    notice_texts = {additions.note, *list_tagged_texts(context.session, IS_NOTICE_KEY)} - {""}
     convert = partial(to_message, notices=notice_texts)
     new_contents = [filler] if ordering.needs_bridge(map(convert, request.contents)) else []
-    if additions.notice:
+    if additions.note:
         new_contents.append(notice)
     for call in additions.calls:
         result = await _restore_result(call, additions, context, request.tools_dict)
@@ -61,7 +61,7 @@ async def add_to_session_and_request(additions: HistoryAdditions, context: Conte
 
     for content in new_contents:
         await _append_event(content, context, {IS_NOTICE_KEY: True} if content is notice else None)
-    current_turn_calls = [call for call in additions.calls if not call.is_from_earlier_turn]
+    current_turn_calls = [call for call in additions.calls if not call.is_earlier]
     await _notify_other_agents(current_turn_calls, context)
 
     # ADK has already built this request, so it lacks the events that were just appended.
@@ -71,14 +71,14 @@ async def add_to_session_and_request(additions: HistoryAdditions, context: Conte
 
 
 async def fill_in_results(
-    unanswered: Sequence[RequestedCall], additions: HistoryAdditions, context: Context, tools: Mapping[str, BaseTool]
+    unanswered: Sequence[AskedCall], additions: HistoryAdditions, context: Context, tools: Mapping[str, BaseTool]
 ) -> None:
     """If the log has a result for any of the unanswered calls, store one for each: the real one or a placeholder."""
-    logged_calls = additions.recovered_results
+    logged_calls = additions.in_place
     if not logged_calls:
         return
     parts = []
-    for model_call, logged_call in additions.pair_with_results(unanswered):
+    for model_call, logged_call in additions.for_each(unanswered):
         if logged_call is None:
             result = {"error": history_rules.get_placeholder_result()}
         else:
@@ -107,7 +107,7 @@ async def _append_event(content: Content, context: Context, metadata: dict[str, 
 
 async def _notify_other_agents(calls: Sequence[MissedCall], context: Context) -> None:
     if calls:
-        notice = history_rules.build_notice([call.notice for call in calls])
+        notice = history_rules.build_notice([call.note for call in calls])
         await _append_event(build_text_content("model", notice), context, {FOR_OTHER_AGENTS_KEY: True})
 
 
@@ -137,13 +137,13 @@ def _to_content(message: Message[Content]) -> Content:
     """
     content = message.item
     parts = list(message.item.parts or ())
-    if not message.notice or message.kind is MessageKind.NOTICE:
+    if not message.note or message.kind is MessageKind.NOTE:
         return content
     if message.kind is MessageKind.USER:
-        return Content(role=content.role, parts=[*parts, Part(text=f"\n\n{message.notice}")])
+        return Content(role=content.role, parts=[*parts, Part(text=f"\n\n{message.note}")])
     index = max(index for index, part in enumerate(parts) if part.function_response)
     result: Any = parts[index].function_response
-    with_notice = result.model_copy(update={"response": {**(result.response or {}), _NOTICE_FIELD: message.notice}})
+    with_notice = result.model_copy(update={"response": {**(result.response or {}), _NOTICE_FIELD: message.note}})
     parts[index] = parts[index].model_copy(update={"function_response": with_notice})
     return Content(role=content.role, parts=parts)
 
@@ -157,21 +157,21 @@ async def _restore_result(
         return await _run_output_hooks(call, tools[call.name], context.get_invocation_context())
     except Exception as error:  # noqa: BLE001 - a callback may raise anything
         restoring.warn_hook_failed(call, error)
-        return additions.describe_without_result(call)
+        return additions.left_out(call)
 
 
 async def _run_output_hooks(call: MissedCall, tool: BaseTool, invocation: Any) -> Any:
     """Pass a restored result through `after_tool_callback` as ADK does: plugins first, and the first value wins."""
     hook_kwargs = {"tool": tool, "tool_context": Context(invocation, function_call_id=call.tool_call_id)}
     plugins = invocation.plugin_manager
-    result = await plugins.run_after_tool_callback(tool_args=call.arguments, result=call.result, **hook_kwargs)
+    result = await plugins.run_after_tool_callback(tool_args=call.arguments, result=call.answer, **hook_kwargs)
     for callback in invocation.agent.canonical_after_tool_callbacks:
         if result is not None:
             break
-        result = callback(args=call.arguments, tool_response=call.result, **hook_kwargs)
+        result = callback(args=call.arguments, tool_response=call.answer, **hook_kwargs)
         if isawaitable(result):
             result = await result
-    return call.result if result is None else result
+    return call.answer if result is None else result
 
 
 def _build_call_contents(call: MissedCall, result: Any) -> list[Content]:

@@ -111,7 +111,7 @@ def _decode_result(state: Committed, tool: FencedTool | None) -> Any:
 def _build_error(logged: LoggedCall, tool: FencedTool | None) -> NotDone:
     outcome = _to_aborted_outcome(logged)
     # This leaves out the tool's exception text, which is untrusted and would bypass the framework's output filters.
-    return build_aborted_error(_get_tool_name(logged, tool), outcome, replace(logged.advice_inputs, is_restored=True))
+    return build_aborted_error(_get_tool_name(logged, tool), outcome, replace(logged.facts, is_restored=True))
 
 
 def _to_aborted_outcome(logged: LoggedCall) -> Escalated | Compensated | Compensating:
@@ -141,7 +141,7 @@ def _get_tool_name(logged: LoggedCall, tool: FencedTool | None) -> str:
 def _decode_arguments(logged: LoggedCall, tool: FencedTool | None) -> dict[str, Any]:
     arguments = parse_json_object(logged.call.arguments)
     if tool is not None:
-        return tool.flatten_arguments(arguments)
+        return tool.by_name(arguments)
     return {name: value for name, value in arguments.items() if not name.startswith("@")}  # "@" keys are metadata
 
 

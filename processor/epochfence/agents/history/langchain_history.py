@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 
 from epochfence.agents.history import ordering, rules
-from epochfence.agents.history.history_factory import create_history
 from epochfence.agents.history.langchain_bookmarks import get_state_bookmark, locate_bookmark
 from epochfence.agents.history.langchain_messages import (
     FENCED_RESULT,
@@ -64,22 +63,22 @@ def describe_messages(
     location = locate_bookmark(recent, bookmark)
     since_bookmark = recent[location.message_index :]
     seen_results = _list_seen_results(since_bookmark, config)
-    return create_history(
+    return History(
         conversation=get_thread_id(config),
         bookmark=location.bookmark,
-        seen_results=seen_results,
-        visible_texts=LazyList(partial(_list_visible_texts, messages, recent_start, recent)),
+        answered=seen_results,
+        said=LazyList(partial(_list_visible_texts, messages, recent_start, recent)),
         tool_call_ids=LazyList(partial(_list_tool_call_ids, messages, recent_start, recent)),
         tools=tools,
-        unanswered_calls=ordering.find_unanswered_calls(wrapped),
-        restored_success_ids=_find_restored_success_ids(messages[recent_start:], seen_results),
+        unanswered=ordering.find_unanswered_calls(wrapped),
+        successes=_find_restored_success_ids(messages[recent_start:], seen_results),
         turn=find_turn_in_messages(messages, config),  # identifies the latest user message
         inserts_earlier_calls=True,  # a lost call that predates that message is inserted before it
         # Only rollbacks read this. If there is a bookmark, they require the first message to carry it.
         messages=() if location.is_only_in_state else wrapped[location.message_index :],
-        get_unverified_results=partial(_get_unverified_results, since_bookmark),
-        unverified_result_ids=_find_unverified_result_ids(since_bookmark, wrapped) if may_have_denials else (),
-        is_first_request=is_first_request,
+        answers_to=partial(_get_unverified_results, since_bookmark),
+        bypassed=_find_unverified_result_ids(since_bookmark, wrapped) if may_have_denials else (),
+        begins_run=is_first_request,
         list_calls=partial(_list_calls, messages),
     )
 

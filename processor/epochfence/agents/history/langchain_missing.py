@@ -3,9 +3,9 @@
 A successful result normally returns through the graph's tool node, where other middleware can redact it. This module
 builds the rest, just before the model request. `HistoryAdditions` says what is missing:
 
-- `recovered_results`: the history has the tool call, but not its result.
+- `in_place`: the history has the tool call, but not its result.
 - `calls`: the history has neither.
-- `notice`: a text for the model, for example that a booking has been undone.
+- `note`: a text for the model, for example that a booking has been undone.
 """
 
 from epochfence.agents.history import ordering, rules
@@ -29,7 +29,7 @@ def build_missing_messages(
 
     Providers require a result for every tool call, so a call for which the log has none gets a placeholder.
     """
-    recovered_results = {call.tool_call_id: call for call in missing.recovered_results}
+    recovered_results = {call.tool_call_id: call for call in missing.in_place}
     added: list[BaseMessage] = []
     for tool_call in reversed(ordering.find_unanswered_calls(messages)):
         if (call := recovered_results.pop(tool_call.tool_call_id, None)) is not None:
@@ -40,8 +40,8 @@ def build_missing_messages(
     # Some providers reject a user message right after a tool result, so a filler reply must bridge the two.
     if ordering.needs_bridge([*messages, *wrap_messages(added)]):
         added.append(AIMessage(rules.BRIDGE))
-    if missing.notice:
-        added.append(HumanMessage(missing.notice))
+    if missing.note:
+        added.append(HumanMessage(missing.note))
     for calls in group_by_turn(missing.calls):
         added.append(build_replay_message(calls))  # an AIMessage that requests the calls
         added += [_build_result(call, missing) for call in calls]
@@ -52,7 +52,7 @@ def _build_result(call: MissedCall, missing: HistoryAdditions) -> ToolMessage:
     """Return the call's error, or else its description. The real result is withheld, as no middleware has seen it."""
     if call.error is not None:
         return _build_tool_message(call.name, call.tool_call_id, str(call.error), is_error=True)
-    return _build_tool_message(call.name, call.tool_call_id, missing.describe_without_result(call), is_error=False)
+    return _build_tool_message(call.name, call.tool_call_id, missing.left_out(call), is_error=False)
 
 
 def _build_tool_message(name: str, tool_call_id: str, text: str, *, is_error: bool) -> ToolMessage:

@@ -42,7 +42,7 @@ class HistoryRepair:
         self.snapshot = snapshot
         self.new_bookmark = missing.bookmark  # the log position that the repaired messages reflect
         self._replays = replays
-        self._missing = missing.with_notice_lines(_explain_replayed_calls(snapshot))
+        self._missing = missing.with_lines(_explain_replayed_calls(snapshot))
         self._rejected_by_provider: list[BaseMessage] = []
         self._is_unchanged = _are_identical(self._repair(snapshot.recent), snapshot.recent)
 
@@ -69,7 +69,7 @@ class HistoryRepair:
             return False
         self._rejected_by_provider = replayed
         self._is_unchanged = False
-        self._missing = self._missing.with_calls_as_notice().with_notice_lines(_collect_notices(replayed))
+        self._missing = self._missing.as_note().with_lines(_collect_notices(replayed))
         return True
 
     def commit(self) -> list[Any]:

@@ -68,7 +68,7 @@ class ReplayTracker:
         self._calls_by_agent[self._agent_key] = started | {call.tool_call_id: call for call in calls}
         if exclusive_run is not None:
             _IDS_BY_EXCLUSIVE_RUN.setdefault(exclusive_run, set()).update(call.tool_call_id for call in calls)
-        return build_replay_message(calls, original_call_ids={call.tool_call_id for call in missing.recovered_results})
+        return build_replay_message(calls, original_call_ids={call.tool_call_id for call in missing.in_place})
 
     def clear(self) -> None:
         """Step 3: release the calls once the model has replied."""
@@ -93,10 +93,10 @@ def build_replay_message(calls: Sequence[MissedCall], original_call_ids: Collect
     tool_calls = [{"name": call.name, "args": call.arguments, "id": call.tool_call_id} for call in calls]
     metadata = {
         call.tool_call_id: {
-            NOTICE_TEXT: call.notice,
+            NOTICE_TEXT: call.note,
             HAS_ORIGINAL_CALL: call.tool_call_id in original_call_ids,
             SUCCESSFUL_CALL_ID: call.call_id if call.error is None else None,
-            HAS_OTHER_RESULT: call.has_other_result,
+            HAS_OTHER_RESULT: call.is_closed,
         }
         for call in calls
     }
@@ -105,8 +105,8 @@ def build_replay_message(calls: Sequence[MissedCall], original_call_ids: Collect
 
 def group_by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
     """Split the calls into those made before and after the latest user message. Each group needs its own message."""
-    earlier = [call for call in calls if call.is_from_earlier_turn]
-    current = [call for call in calls if not call.is_from_earlier_turn]
+    earlier = [call for call in calls if call.is_earlier]
+    current = [call for call in calls if not call.is_earlier]
     return [group for group in (earlier, current) if group]
 
 
@@ -114,7 +114,7 @@ def _select_calls(
     missing: HistoryAdditions, replayed_ids: Collection[str], excluded_tools: Collection[str]
 ) -> list[MissedCall]:
     """Select the successful calls for one replay message. The node's next execution replays any other group."""
-    calls = [*missing.recovered_results, *missing.calls]
+    calls = [*missing.in_place, *missing.calls]
     not_replayed = [call for call in calls if call.tool_call_id not in replayed_ids]
     replayable = [call for call in not_replayed if call.error is None and call.name not in excluded_tools]
     return group_by_turn(replayable)[0] if replayable else []

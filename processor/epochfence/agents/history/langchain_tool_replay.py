@@ -30,7 +30,7 @@ def replay_tool_call(
         return _build_placeholder(request)
     try:
         # Middleware may swap the real tool back in, so that must return the recorded result too.
-        with recorded_result.replay_result(call.tool, call.result):
+        with recorded_result.replay_result(call.tool, call.answer):
             return handler(_substitute_stub(request, call))
     except Exception as error:  # noqa: BLE001 - middleware may raise anything
         restoring.warn_hook_failed(call, error)
@@ -44,7 +44,7 @@ async def areplay_tool_call(
     if call is None:
         return _build_placeholder(request)
     try:
-        with recorded_result.replay_result(call.tool, call.result):
+        with recorded_result.replay_result(call.tool, call.answer):
             return await handler(_substitute_stub(request, call))
     except Exception as error:  # noqa: BLE001 - middleware may raise anything
         restoring.warn_hook_failed(call, error)
@@ -84,7 +84,7 @@ def has_artifact(tool: object) -> bool:
 
 def _split_content_and_artifact(call: MissedCall, tool: object) -> tuple[Any, Any]:
     """From a Command, keep only the tool message. Its other updates and its `goto` belong to a finished run."""
-    content = call.result
+    content = call.answer
     artifact = None
     if has_artifact(tool) and isinstance(content, list | tuple) and len(content) == 2:
         content, artifact = content

@@ -34,7 +34,7 @@ _KIND_BY_TYPE = {
 
 def has_turn_ids(config: RunnableConfig) -> bool:
     """Whether the application identifies its turns itself, with the options `turn` and `after`."""
-    return bool(TurnIds.from_options(config.get("configurable"), message_id=None))
+    return bool(TurnIds.of_run(config.get("configurable"), own_id=None))
 
 
 def find_turn(state: Any, config: RunnableConfig) -> Turn | None:
@@ -53,7 +53,7 @@ def find_turn_in_messages(messages: list[BaseMessage], config: RunnableConfig) -
     # "lc_source" marks a middleware's summary. It has the user role, but its id does not identify a turn.
     message_id = None if user_message is None or "lc_source" in user_message.additional_kwargs else user_message.id
     exclusive_run = find_exclusive_run(config)  # set if the application lets a newer run supersede this one
-    ids = TurnIds.from_options(config.get("configurable"), message_id, exclusive_run)
+    ids = TurnIds.of_run(config.get("configurable"), message_id, exclusive_run)
     turn = find_current_turn(newest[::-1], _CONTENT_READER, ids)
     if turn is None:
         return None

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 
 from epochfence.agents.history import restored_ids, rules
 from epochfence.agents.history.langchain_messages import FENCED_RESULT, HAS_ORIGINAL_CALL, REPLAY_KEY
-from epochfence.agents.history.rules import Message, MessageKind, RequestedCall
+from epochfence.agents.history.rules import AskedCall, Message, MessageKind
 from epochfence.errors import extra
 
 with extra("langchain"):
@@ -40,29 +40,27 @@ def wrap_messages(messages: Sequence[BaseMessage]) -> list[WrappedMessage]:
 
 def unwrap_message(message: WrappedMessage) -> Any:
     """Return the LangChain message. If a notice (such as "book was undone") is attached, append it to the content."""
-    if not message.notice or message.kind is MessageKind.NOTICE:
+    if not message.note or message.kind is MessageKind.NOTE:
         return message.item
     content = message.item.content
     if isinstance(content, str):
-        return message.item.model_copy(update={"content": rules.append_notice(content, message.notice)})
-    return message.item.model_copy(update={"content": [*content, {"type": "text", "text": message.notice}]})
+        return message.item.model_copy(update={"content": rules.append_notice(content, message.note)})
+    return message.item.model_copy(update={"content": [*content, {"type": "text", "text": message.note}]})
 
 
 def _wrap_message(message: BaseMessage) -> WrappedMessage:
     """The kind is the message's role, unless `classify_text` recognizes a text that epochfence generated."""
     if isinstance(message, ToolMessage):
-        return Message(MessageKind.TOOL_RESULT, message, answers=message.tool_call_id)
+        return Message(MessageKind.ANSWER, message, answers=message.tool_call_id)
     text = message.content if isinstance(message.content, str) else ""
     if isinstance(message, AIMessage):
-        calls = [RequestedCall(call["id"], call["name"], call["args"]) for call in message.tool_calls if call["id"]]
-        calls += [
-            RequestedCall(call["id"], call["name"] or "", {}) for call in message.invalid_tool_calls if call["id"]
-        ]
+        calls = [AskedCall(call["id"], call["name"], call["args"]) for call in message.tool_calls if call["id"]]
+        calls += [AskedCall(call["id"], call["name"] or "", {}) for call in message.invalid_tool_calls if call["id"]]
         return Message(rules.classify_text(MessageKind.MODEL, text), message, calls)
     if not isinstance(message, HumanMessage):
         return Message(MessageKind.OTHER, message)
     kind = rules.classify_text(MessageKind.USER, text)
-    return Message(kind, message, note=text if kind is MessageKind.NOTICE else "")
+    return Message(kind, message, note=text if kind is MessageKind.NOTE else "")
 
 
 def _wrap_replay_message(replay_message: AIMessage, following: Sequence[BaseMessage]) -> list[WrappedMessage]:

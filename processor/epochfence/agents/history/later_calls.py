@@ -33,7 +33,7 @@ def find_last_retained_call(calls: Sequence[ListedCall], later_calls: Sequence[M
         # The application's own calls have no `name` and appear in no history, so only their order can decide.
         if call.call_id in later_model_call_ids or has_later_parent or (later_ids and not call.name):
             later_ids.add(call.call_id)
-        elif call.may_have_effect and parse_call_kind(call.call_id) != TRANSACTION:
+        elif call.stands and parse_call_kind(call.call_id) != TRANSACTION:
             last_retained_id = call.call_id
     return last_retained_id
 

@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 
 from epochfence.agents.history import ordering, rules
-from epochfence.agents.history.history_factory import create_history
 from epochfence.agents.history.loop_messages import LoopMessageWriter, list_results
 from epochfence.agents.history.provider_messages import CONTENT_READER, MessageFormat, get_text
 from epochfence.agents.history.rules import Message, MessageKind
@@ -61,24 +60,24 @@ class HistoryTracker:
             # A new result counts only if the loop returned it. The application may have written "timed out" itself,
             # and then the model still has to learn the real outcome.
             result_counts &= self._returned_calls
-        return create_history(
+        return History(
             self._conversation,
             bookmark=None if ignore_bookmark else self.bookmark,
             messages=messages,
             turn=find_current_turn(messages, CONTENT_READER, self._turn_ids),
-            is_first_request=self._is_first_request,
+            begins_run=self._is_first_request,
             # What the model already knows, and must not be told twice.
-            seen_results=list(result_counts.elements()),
-            visible_texts=[get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL],
-            has_result=partial(writer.has_result, messages),
+            answered=list(result_counts.elements()),
+            said=[get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL],
+            has_answer=partial(writer.has_result, messages),
             tool_call_ids=tool_by_id,
             list_calls=lambda: [(call.tool_call_id, call.name) for message in messages for call in message.calls],
             # Results that this loop did not return are verified against the log: "denied" may hide an executed call.
-            unverified_result_ids=ordering.find_unread_result_ids(messages) - returned_tool_by_id.keys(),
-            get_unverified_results=partial(list_results, messages) if self._is_first_request else None,
+            bypassed=ordering.find_unread_result_ids(messages) - returned_tool_by_id.keys(),
+            answers_to=partial(list_results, messages) if self._is_first_request else None,
             # How to restore a lost call.
             tools=tools,
-            unanswered_calls=ordering.find_unanswered_calls(messages),  # these need only their result
+            unanswered=ordering.find_unanswered_calls(messages),  # these need only their result
             keeps_ids=False,  # give it a new tool_call_id
             inserts_earlier_calls=True,  # if it predates the user's latest message, put it before that message
         )
@@ -98,7 +97,7 @@ def _index_calls_and_results(
     result_counts: Counter[_IdAndTool] = Counter()
     for message in messages:
         tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
-        result_id = message.tool_call_id
+        result_id = message.answers  # its tool_call_id
         if result_id is not None and not rules.is_placeholder_result(get_text(message.item)):
             name = tool_by_id.get(result_id) or fallback_tool_by_id.get(result_id, "")
             result_counts[result_id, name] += 1

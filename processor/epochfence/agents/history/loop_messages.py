@@ -17,7 +17,7 @@ from epochfence.agents.history.provider_messages import (
     get_content,
     get_text,
 )
-from epochfence.agents.history.rules import Message, RequestedCall
+from epochfence.agents.history.rules import AskedCall, Message
 from epochfence.agents.restoring import History, HistoryAdditions
 
 
@@ -36,7 +36,7 @@ class LoopMessageWriter:
         message_format = self._format
         added = []
         # 1. Results for calls that have none. Newest first: if an id repeats, a result goes to its latest open call.
-        for unanswered, missed in reversed(additions.pair_with_results(history.unanswered)):
+        for unanswered, missed in reversed(additions.for_each(history.unanswered)):
             text = rules.get_placeholder_result() if missed is None else self._render_restored_result(missed, additions)
             added.append(message_format.build_result(unanswered.tool_call_id, text))
         # 2. A filler assistant message, which some providers require between a tool result and a user message.
@@ -44,11 +44,11 @@ class LoopMessageWriter:
         if message_format.needs_bridge and ordering.needs_bridge([*history.messages, *message_format.wrap_all(added)]):
             added.append(bridge)
         # 3. Notices, such as "book(seat=12) was undone".
-        if additions.notice:
-            added.append(build_text_item("user", additions.notice))
+        if additions.note:
+            added.append(build_text_item("user", additions.note))
         # 4. Calls that the messages have lost entirely.
         for missed in additions.calls:
-            added.append(message_format.build_call(RequestedCall(missed.tool_call_id, missed.name, missed.arguments)))
+            added.append(message_format.build_call(AskedCall(missed.tool_call_id, missed.name, missed.arguments)))
             text = self._render_restored_result(missed, additions)
             added.append(message_format.build_result(missed.tool_call_id, text))
         messages = [*history.messages, *message_format.wrap_all(added)]
@@ -76,11 +76,11 @@ class LoopMessageWriter:
         if missed.error is not None:
             return str(missed.error)
         try:
-            return self._render(missed.name, missed.result)
+            return self._render(missed.name, missed.answer)
         except Exception as error:  # noqa: BLE001 - `render` is application code
             restoring.warn_hook_failed(missed, error)
-            return additions.describe_without_result(missed)
+            return additions.left_out(missed)
 
 
 def list_results(messages: list[Message[Any]], tool_call_id: str) -> list[Any]:
-    return [get_content(message.item) for message in messages if message.tool_call_id == tool_call_id]
+    return [get_content(message.item) for message in messages if message.answers == tool_call_id]

@@ -3,8 +3,7 @@
 - A `MissedCall` has a result that is not in the chat history, for example because the process crashed before saving it.
 - A `PendingUpdate` reports that a call's state changed since the model last saw it, such as an undone booking.
 
-A *notice* is text added for the model. The *bookmark* is a cursor into the conversation's log.
-Field names are fixed by the public API. Where an `Alias` follows a field, internal code reads it by that name.
+A *notice* (`note`) is text added for the model. The *bookmark* is a cursor into the conversation's log.
 """
 
 from collections.abc import Callable, Sequence
@@ -14,7 +13,6 @@ from typing import Any, NamedTuple
 
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.protocol.conventions.request_metadata import ModelCallRef
-from epochfence.system.attribute_alias import Alias
 
 IsKnown = Callable[[str, str], bool]
 """Takes a tool_call_id and a tool name, and returns whether the history has a result for that call."""
@@ -41,17 +39,13 @@ class MissedCall:
     tool_call_id: str
     arguments: dict[str, Any]
     answer: Any
-    result = Alias[Any]("answer")
     error: NotDone | None
     is_direct: bool
     note: str
-    notice = Alias[str]("note")
     is_earlier: bool = False
     """Whether it predates the latest user message. If so, do not present it as the response to that message."""
-    is_from_earlier_turn = Alias[bool]("is_earlier")
     is_closed: bool = False
     """Whether the history has the call elsewhere, e.g. with a result such as "Stopped". A notice links the two."""
-    has_other_result = Alias[bool]("is_closed")
 
 
 class Audience(Enum):
@@ -79,11 +73,9 @@ class PendingUpdate:
     tool_call_id: str | None
     mark: str
     note: str
-    notice = Alias[str]("note")
     for_a_tool: str
     audience: Audience
     answered: MissedCall | None = None
-    succeeded_call = Alias[MissedCall | None]("answered")
 
 
 @dataclass(frozen=True)
@@ -97,14 +89,14 @@ class Missed:
     corrections: dict[str, str] = field(default_factory=dict)
     """Derived from `news`: the other texts, by `mark`. Each applies only to a history that contains its mark."""
     news: list[PendingUpdate] = field(default_factory=list)
-    updates = Alias[list[PendingUpdate]]("news")
+    """The changes in calls' states since the model last saw them."""
     of_earlier_tries: list[MissedCall] = field(default_factory=list)
     """For adapters, when a turn is retried: the successful calls of its earlier attempts that are still in effect."""
 
     @property
     def text(self) -> str:
         """The missed calls and `notes` as one string, empty if there is nothing to report."""
-        return "\n".join([*(call.notice for call in self.calls), *self.notes])
+        return "\n".join([*(call.note for call in self.calls), *self.notes])
 
 
 class ListedCall(NamedTuple):
@@ -119,8 +111,3 @@ class ListedCall(NamedTuple):
     """Whether its effect exists or may exist."""
     outer: str | None
     """The call_id of the parent tool call or transaction."""
-
-    @property
-    def may_have_effect(self) -> bool:
-        """The same as `stands`."""
-        return self.stands

@@ -31,7 +31,7 @@ async def report_changes(
     """Format the changes, and record in the log that the model is being told of them."""
     # Load what the wording for an aborted call depends on, such as whether its tool has an undo.
     changes.lost = [await runtime.add_facts(logged) for logged in changes.lost]
-    changes.new_outcomes = [await runtime.add_facts(logged) for logged in changes.new_outcomes]
+    changes.ends = [await runtime.add_facts(logged) for logged in changes.ends]
 
     calls = [to_missed_call(logged, len(parent_path), tools.get(logged.call.tool)) for logged in changes.lost]
     drafts = draft_updates(changes, len(parent_path))
@@ -39,13 +39,13 @@ async def report_changes(
     updates = build_updates(drafts, tools, paths, parent_path)
 
     updated_ids = {update.call_id for update in updates}
-    completed = [logged for logged in changes.new_outcomes if logged.call.call_id in updated_ids]
+    completed = [logged for logged in changes.ends if logged.call.call_id in updated_ids]
     in_effect = [logged for logged in completed if isinstance(logged.state, Committed | Kept)]
     await runtime.record_told(conversation, [*changes.lost, *in_effect])
 
     # A notice is always shown. A correction is shown only if the history has its tag, such as "(call 1a2b3c4d)".
-    notices = [update.notice for update in updates if update.audience is Audience.EVERY]
-    corrections = {update.mark: update.notice for update in updates if update.audience is not Audience.EVERY}
+    notices = [update.note for update in updates if update.audience is Audience.EVERY]
+    corrections = {update.mark: update.note for update in updates if update.audience is not Audience.EVERY}
     return Missed(changes.bookmark, calls, notices, corrections, updates)
 
 

@@ -44,7 +44,7 @@ async def _fetch_nested_effects(
     for logged in nested:
         tool = reader.tools.get(logged.call.tool)
         is_failed_tool = logged.request.is_direct and logged.request.path == path  # direct: called by the model
-        if is_failed_tool or tool is None or not logged.may_have_effect:
+        if is_failed_tool or tool is None or not logged.may_stand:
             continue
         call = f"{format_redacted(logged, tool)} {format_tag(logged)}"
         if isinstance(logged.state, Committed):  # a success stays, unless it has an undo that a rollback will run

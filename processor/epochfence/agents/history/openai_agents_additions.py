@@ -52,11 +52,11 @@ class AdditionLedger:
         try:
             await self._append(HistoryAddition(anchor, [item]))
         except EntryTooLargeError:
-            calls = (*missing.recovered_results, *missing.calls)
+            calls = (*missing.in_place, *missing.calls)
             call = next((call for call in calls if call.tool_call_id == item.get("call_id")), None)
             if "output" not in item or call is None:
                 raise
-            item = {**item, "output": missing.describe_without_result(call)}
+            item = {**item, "output": missing.left_out(call)}
             await self._append(HistoryAddition(anchor, [item]))
         return item
 

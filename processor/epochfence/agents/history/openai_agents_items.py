@@ -9,7 +9,6 @@ from dataclasses import replace
 from typing import Any
 
 from epochfence.agents.history import ordering, rules
-from epochfence.agents.history.history_factory import create_history
 from epochfence.agents.history.openai_agents_missing import FILLER, Item
 from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
 from epochfence.agents.history.rules import MessageKind
@@ -46,22 +45,22 @@ def build_history(
             tool_by_id[item["call_id"]] = item["name"]
         elif item.get("type") == "function_call_output" and not rules.is_placeholder_result(get_text(item)):
             seen_results.append((item["call_id"], tool_by_id.get(item["call_id"], "")))
-    return create_history(
+    return History(
         conversation,
         bookmark,
-        seen_results=seen_results,
+        answered=seen_results,
         # The model is not told again what these texts already say.
-        visible_texts=[get_text(item) for item in (*unchecked_items, *full_input) if item.get("role") != "assistant"],
+        said=[get_text(item) for item in (*unchecked_items, *full_input) if item.get("role") != "assistant"],
         tool_call_ids={item["call_id"] for item in calls},
         tools=tools,
-        unanswered_calls=ordering.find_unanswered_calls(map(_FORMAT.wrap, full_input)),
+        unanswered=ordering.find_unanswered_calls(map(_FORMAT.wrap, full_input)),
         keeps_ids=False,  # calls copied from the log get new tool_call_ids
         list_calls=lambda: [(item["call_id"], item["name"]) for item in calls],
         turn=turn,
-        is_first_request=is_first_request,
+        begins_run=is_first_request,
         inserts_earlier_calls=inserts_earlier_calls,
-        unverified_result_ids=unverified_result_ids,
-        get_unverified_results=get_unverified_results,
+        bypassed=unverified_result_ids,
+        answers_to=get_unverified_results,
     )
 
 
@@ -100,7 +99,7 @@ def find_unread_result_ids(items: Sequence[Item]) -> set[str]:
 
 def is_notice(item: Item) -> bool:
     """Whether the item is a text that epochfence added for the model, such as "book(seat=12) was undone"."""
-    return _FORMAT.wrap(item).kind is MessageKind.NOTICE
+    return _FORMAT.wrap(item).kind is MessageKind.NOTE
 
 
 def arrange_items(items: Sequence[Item]) -> list[Item]:

@@ -2,9 +2,9 @@
 
 `RequestRestorer` stores and inserts them. `HistoryAdditions` says what is missing:
 
-- `recovered_results`: the input has the call, but not its result.
+- `in_place`: the input has the call, but not its result.
 - `calls`: the input has neither.
-- `notice`: a notice for the model, for example that a booking has been undone.
+- `note`: a notice for the model, for example that a booking has been undone.
 """
 
 import json
@@ -14,7 +14,7 @@ from epochfence.agents import restoring
 from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.provider_messages import ResponsesFormat
-from epochfence.agents.history.rules import RequestedCall
+from epochfence.agents.history.rules import AskedCall
 from epochfence.agents.restoring import HistoryAdditions
 from epochfence.errors import extra
 
@@ -35,30 +35,30 @@ FILLER = {"role": "assistant", "content": rules.BRIDGE}
 async def build_missing_items(
     data: CallModelData[Any], missing: HistoryAdditions, full_input: list[Item]
 ) -> list[Item]:
-    calls = [*missing.recovered_results, *missing.calls]
+    calls = [*missing.in_place, *missing.calls]
     result_by_call_id = {call.call_id: await _render_result(data, call, missing) for call in calls}
     messages = [_FORMAT.wrap(item) for item in full_input]
-    recovered_results = {call.tool_call_id: result_by_call_id[call.call_id] for call in missing.recovered_results}
+    recovered_results = {call.tool_call_id: result_by_call_id[call.call_id] for call in missing.in_place}
     added = []
     for tool_call in reversed(ordering.find_unanswered_calls(messages)):
         result = recovered_results.pop(tool_call.tool_call_id, rules.get_placeholder_result())
         added.append(_build_output(tool_call, result))
     if ordering.needs_bridge([*messages, *map(_FORMAT.wrap, added)]):
         added.append(dict(FILLER))
-    if missing.notice:
-        added.append({"role": "user", "content": missing.notice})
+    if missing.note:
+        added.append({"role": "user", "content": missing.note})
     for call in missing.calls:
-        tool_call = RequestedCall(call.tool_call_id, call.name, call.arguments)
+        tool_call = AskedCall(call.tool_call_id, call.name, call.arguments)
         added.append(_build_call(tool_call).model_dump(exclude_unset=True))
         added.append(_build_output(tool_call, result_by_call_id[call.call_id]))
     return added
 
 
-def _build_call(tool_call: RequestedCall) -> Any:
+def _build_call(tool_call: AskedCall) -> Any:
     return ResponseFunctionToolCall(**_FORMAT.build_call(tool_call))
 
 
-def _build_output(tool_call: RequestedCall, result: Any) -> Item:
+def _build_output(tool_call: AskedCall, result: Any) -> Item:
     return ItemHelpers.tool_call_output_item(_build_call(tool_call), result)
 
 
@@ -69,7 +69,7 @@ async def _render_result(data: CallModelData[Any], call: MissedCall, missing: Hi
         return await _apply_guardrails(data, call, missing)
     except Exception as error:  # noqa: BLE001 - a guardrail may raise anything
         restoring.warn_hook_failed(call, error)
-        return missing.describe_without_result(call)
+        return missing.left_out(call)
 
 
 async def _apply_guardrails(data: CallModelData[Any], call: MissedCall, missing: HistoryAdditions) -> Any:
@@ -84,9 +84,9 @@ async def _apply_guardrails(data: CallModelData[Any], call: MissedCall, missing:
         agent=agent,
     )
     for guardrail in getattr(tool, "tool_output_guardrails", None) or ():
-        verdict = await guardrail.run(ToolOutputGuardrailData(context=context, agent=agent, output=call.result))
+        verdict = await guardrail.run(ToolOutputGuardrailData(context=context, agent=agent, output=call.answer))
         if verdict.behavior["type"] == "reject_content":
-            return f"{call.notice}\n{verdict.behavior['message']}"
+            return f"{call.note}\n{verdict.behavior['message']}"
         if verdict.behavior["type"] != "allow":
-            return missing.describe_without_result(call)
-    return call.result
+            return missing.left_out(call)
+    return call.answer

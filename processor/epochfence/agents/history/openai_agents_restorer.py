@@ -96,7 +96,7 @@ class RequestRestorer:
         items = insert_additions(self._input.items, additions, self._input.prefix_digests)
 
         history = await self._describe_history(items, additions, invoked_ids)
-        missing = await restoring.fetch_additions(self._fence, history, mode)
+        missing = await restoring.restored(self._fence, history, mode)
 
         if added_items := await build_missing_items(self._data, missing, items):
             if self._session is None:
@@ -209,7 +209,7 @@ def _refresh_digests(turn: Turn, latest_turn: Turn) -> HistoryDigests | None:
 
     They include the turn's last tool call, but `turn` dates from the first request, when there was none yet.
     """
-    history_digests, latest = turn.get_digests(), latest_turn.get_digests()
+    history_digests, latest = turn.texts(), latest_turn.texts()
     if history_digests is None or latest is None:
         return history_digests
     return replace(history_digests, current=history_digests.current._replace(tool_call=latest.current.tool_call))

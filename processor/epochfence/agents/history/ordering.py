@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from typing import Generic
 
 from epochfence.agents.history.restored_placement import RestoredCalls, TextItemFactory
-from epochfence.agents.history.rules import Item, Message, MessageKind, RequestedCall
+from epochfence.agents.history.rules import AskedCall, Item, Message, MessageKind
 
 
 @dataclass
@@ -34,7 +34,7 @@ class _Segment(Generic[Item]):
     bridge: Message[Item] | None = None
     inputs: list[Message[Item]] = field(default_factory=list)
     notices: list[Message[Item]] = field(default_factory=list)
-    unanswered: list[RequestedCall] = field(default_factory=list)
+    unanswered: list[AskedCall] = field(default_factory=list)
     restored: RestoredCalls[Item] = field(default_factory=RestoredCalls)
     has_moved_result: bool = False
     """A result was stored out of order. No provider accepts that, so the model has not read this segment as stored."""
@@ -57,7 +57,7 @@ class _Segment(Generic[Item]):
                 self.restored.add_delimiter(message)
             case MessageKind.BRIDGE:
                 self.bridge = message
-            case MessageKind.NOTICE:
+            case MessageKind.NOTE:
                 self.notices.append(message)
             case MessageKind.USER:
                 self.inputs.append(message)
@@ -89,7 +89,7 @@ def arrange_messages(
     return request
 
 
-def find_unanswered_calls(messages: Iterable[Message[Item]]) -> list[RequestedCall]:
+def find_unanswered_calls(messages: Iterable[Message[Item]]) -> list[AskedCall]:
     """Return the calls that have no result, oldest first."""
     return [call for segment in _split_into_segments(messages) for call in segment.unanswered]
 
@@ -111,7 +111,7 @@ def find_unread_result_ids(messages: Sequence[Message[Item]]) -> set[str]:
     tail = get_tail(messages)
     if any(message.kind is MessageKind.USER for message in tail):
         return set()
-    return {message.tool_call_id for message in tail if message.tool_call_id is not None}
+    return {message.answers for message in tail if message.answers is not None}  # tool_call_ids
 
 
 def _split_into_segments(messages: Iterable[Message[Item]]) -> list[_Segment[Item]]:
@@ -123,17 +123,17 @@ def _split_into_segments(messages: Iterable[Message[Item]]) -> list[_Segment[Ite
             segments.append(_Segment())
         is_in_reply = message.kind is MessageKind.MODEL and message.is_part  # the reply may span several messages
         segment = segments[-1]
-        answered_call_id = message.tool_call_id
+        answered_call_id = message.answers
         match message.kind:
             case MessageKind.MODEL:
                 segment.reply.append(message)
                 segment.unanswered += message.calls
                 for call in message.calls:
                     segments_by_pending_id[call.tool_call_id].append(segment)
-            case MessageKind.TOOL_RESULT if segments_by_pending_id[answered_call_id]:
+            case MessageKind.ANSWER if segments_by_pending_id[answered_call_id]:
                 # Models reuse ids, so a result belongs to the latest call that is still pending.
                 _attach_result(segments_by_pending_id[answered_call_id].pop(), message, segment)
-            case MessageKind.TOOL_RESULT if not segment.inputs:
+            case MessageKind.ANSWER if not segment.inputs:
                 # No call awaits this tool result, so it keeps its place: among the results, or else among the inputs.
                 segment.results.append(message)
             case _:
@@ -143,7 +143,7 @@ def _split_into_segments(messages: Iterable[Message[Item]]) -> list[_Segment[Ite
 
 def _attach_result(call_segment: _Segment[Item], result: Message[Item], current_segment: _Segment[Item]) -> None:
     call_segment.results.append(result)
-    answered = next(call for call in call_segment.unanswered if call.tool_call_id == result.tool_call_id)
+    answered = next(call for call in call_segment.unanswered if call.tool_call_id == result.answers)
     call_segment.unanswered.remove(answered)
     if current_segment is not call_segment or current_segment.inputs:
         call_segment.has_moved_result = True
@@ -151,11 +151,9 @@ def _attach_result(call_segment: _Segment[Item], result: Message[Item], current_
 
 def _attach_notices(body: list[Message[Item]], notices: list[Message[Item]]) -> list[Message[Item]]:
     """Attach notices to the last user or tool message. If there is none, keep them as separate messages."""
-    candidates = [
-        index for index, message in enumerate(body) if message.kind in (MessageKind.USER, MessageKind.TOOL_RESULT)
-    ]
+    candidates = [index for index, message in enumerate(body) if message.kind in (MessageKind.USER, MessageKind.ANSWER)]
     if not notices or not candidates:
         return [*body, *notices]
     index = candidates[-1]
-    target = replace(body[index], note="\n".join(notice.notice for notice in notices))
+    target = replace(body[index], note="\n".join(notice.note for notice in notices))
     return [*body[:index], target, *body[index + 1 :]]

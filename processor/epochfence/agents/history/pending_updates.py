@@ -41,7 +41,7 @@ class _UpdateDraft(NamedTuple):
 
 def draft_updates(unseen: ConversationUpdates, depth: int) -> list[_UpdateDraft]:
     drafts = []
-    for completed in unseen.new_outcomes:
+    for completed in unseen.ends:
         has_succeeded = isinstance(completed.state, Committed)
         # The failure of a nested call concerns only the tool that made it.
         if has_succeeded or not _is_nested_in_fenced_tool(completed, depth):
@@ -97,7 +97,7 @@ def _is_nested_in_fenced_tool(logged: LoggedCall, agent_depth: int) -> bool:
 def _make_completion_formatter(logged: LoggedCall, unseen: ConversationUpdates) -> Callable[[str], str]:
     if logged.call.call_id in unseen.made_again:
         return describe_retried_call
-    return lambda call: describe_completion(call, logged.state, logged.advice_inputs)
+    return lambda call: describe_completion(call, logged.state, logged.facts)
 
 
 def _draft_rollback(logged: LoggedCall, audience: Audience) -> _UpdateDraft:

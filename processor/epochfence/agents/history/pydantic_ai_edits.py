@@ -153,7 +153,7 @@ def add_notice(index: int, notice: str, messages: list[ModelMessage], outgoing: 
     old = messages[index]
     assert isinstance(old, ModelRequest)
     parts = [Message[Any](_classify_part(part), part) for part in old.parts]
-    parts.append(Message(MessageKind.NOTICE, UserPromptPart(notice), note=notice))
+    parts.append(Message(MessageKind.NOTE, UserPromptPart(notice), note=notice))
     unused_bridge = parts[-1]  # a required filler message, which is never inserted within a single request
     new = replace(old, parts=[_unwrap_with_notice(part) for part in ordering.arrange_messages(parts, unused_bridge)])
     replace_message(index, new, messages, outgoing)
@@ -164,15 +164,15 @@ def _classify_part(part: Any) -> MessageKind:
         return MessageKind.USER
     # ToolReturnPart subclasses and validation retries have strictly typed content, so they cannot carry a notice.
     if type(part) is ToolReturnPart or (isinstance(part, RetryPromptPart) and isinstance(part.content, str)):
-        return MessageKind.TOOL_RESULT
+        return MessageKind.ANSWER
     return MessageKind.OTHER
 
 
 def _unwrap_with_notice(message: Message[Any]) -> Any:
     """Return the framework's part, with the message's notice appended to its content."""
     part = message.item
-    notice = message.notice
-    if not notice or message.kind is MessageKind.NOTICE:
+    notice = message.note
+    if not notice or message.kind is MessageKind.NOTE:
         return part
     if isinstance(part.content, str):
         return replace(part, content=history_rules.append_notice(part.content, notice))

@@ -9,8 +9,7 @@ from functools import partial
 from typing import Any, TypeGuard
 
 from epochfence.agents.history import rules as history_rules
-from epochfence.agents.history.history_factory import create_history
-from epochfence.agents.history.rules import ContentReader, Message, MessageKind, RequestedCall
+from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
@@ -48,24 +47,22 @@ def build_history(
     denials = [part for part in after_bookmark if isinstance(part, ToolReturnPart) and part.outcome == "denied"]
     calls = [part for message in messages for part in message.parts if isinstance(part, ToolCallPart)]
     ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
-    return create_history(
+    return History(
         conversation,
         bookmark,
-        seen_results=[(part.tool_call_id, part.tool_name or "") for part in after_bookmark if is_result(part)],
+        answered=[(part.tool_call_id, part.tool_name or "") for part in after_bookmark if is_result(part)],
         # Searched for notices, so that none is repeated.
-        visible_texts=[text for message in messages for part in message.parts for text in list_texts(part)],
+        said=[text for message in messages for part in message.parts for text in list_texts(part)],
         tool_call_ids={call.tool_call_id for call in calls},
         tools=tools,
-        unanswered_calls=find_unanswered_calls(messages),
-        restored_success_ids=[
-            call_id for message in messages for call_id in (message.metadata or {}).get(SUCCESSES_KEY, ())
-        ],
+        unanswered=find_unanswered_calls(messages),
+        successes=[call_id for message in messages for call_id in (message.metadata or {}).get(SUCCESSES_KEY, ())],
         turn=find_turn(messages, ids),
         inserts_earlier_calls=ends_with_prompt,  # calls of earlier turns are restored before that prompt
-        is_first_request=is_first_request,
+        begins_run=is_first_request,
         # Results from before this agent run may not come from the tool, so they are verified against the log.
-        get_unverified_results=partial(list_results, messages) if is_first_request else None,
-        unverified_result_ids={denial.tool_call_id for denial in denials},
+        answers_to=partial(list_results, messages) if is_first_request else None,
+        bypassed={denial.tool_call_id for denial in denials},
         list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
     )
 
@@ -92,14 +89,14 @@ def wrap_message(message: ModelMessage) -> list[Message[Any]]:
     """Convert a response, or each part of a request, to the framework-independent `Message`."""
     if isinstance(message, ModelResponse):
         kind = MessageKind.RESTORED if is_restored(message) else MessageKind.MODEL
-        calls = [RequestedCall(call.tool_call_id, call.tool_name, {}) for call in message.tool_calls]
+        calls = [AskedCall(call.tool_call_id, call.tool_name, {}) for call in message.tool_calls]
         return [Message(kind, message, calls)]
     parts: list[Message[Any]] = []
     for part in message.parts:
         if isinstance(part, UserPromptPart):
             parts.append(Message(history_rules.classify_text(MessageKind.USER, get_prompt_text(part)), part))
         elif isinstance(part, ToolReturnPart | RetryPromptPart):
-            parts.append(Message(MessageKind.TOOL_RESULT, part, answers=part.tool_call_id))
+            parts.append(Message(MessageKind.ANSWER, part, answers=part.tool_call_id))
         else:
             parts.append(Message(MessageKind.OTHER, part))
     return parts
@@ -120,13 +117,13 @@ def find_last_response_index(messages: Sequence[ModelMessage]) -> int:
     return max((index for index, message in enumerate(messages) if isinstance(message, ModelResponse)), default=0)
 
 
-def find_unanswered_calls(messages: Sequence[ModelMessage]) -> list[RequestedCall]:
+def find_unanswered_calls(messages: Sequence[ModelMessage]) -> list[AskedCall]:
     """Return the last response's calls that have no result. The model has already seen placeholders for older ones."""
     calls = []
     for message in messages[find_last_response_index(messages) :]:
         for part in message.parts:
             if isinstance(part, ToolCallPart):
-                calls.append(RequestedCall(part.tool_call_id, part.tool_name, part.args_as_dict()))
+                calls.append(AskedCall(part.tool_call_id, part.tool_name, part.args_as_dict()))
             elif is_result(part):
                 answered = next((call for call in calls if call.tool_call_id == part.tool_call_id), None)
                 calls = [call for call in calls if call is not answered]

@@ -26,7 +26,7 @@ from epochfence.agents.history.pydantic_ai_edits import (
     replace_message,
 )
 from epochfence.agents.history.pydantic_ai_history import find_last_response_index, to_list
-from epochfence.agents.history.rules import RequestedCall
+from epochfence.agents.history.rules import AskedCall
 from epochfence.agents.pydantic_ai_toolset import find_tool_function
 from epochfence.agents.restoring import HistoryAdditions
 from epochfence.errors import extra
@@ -57,12 +57,12 @@ class HistoryRestorer:
     ctx: RunContext[Any]
     outgoing: ModelRequestContext
 
-    async def fill_in_results(self, unanswered: Sequence[RequestedCall]) -> str | None:
+    async def fill_in_results(self, unanswered: Sequence[AskedCall]) -> str | None:
         """If a lost result was recovered, complete the last response's unanswered calls. Return the results' JSON."""
-        if not self.additions.recovered_results:
+        if not self.additions.in_place:
             return None
         results = []
-        for model_call, logged_call in self.additions.pair_with_results(unanswered):
+        for model_call, logged_call in self.additions.for_each(unanswered):
             if logged_call is None:
                 text = history_rules.get_placeholder_result()
                 results.append(ToolReturnPart(model_call.name, text, model_call.tool_call_id, outcome="interrupted"))
@@ -71,7 +71,7 @@ class HistoryRestorer:
         index = find_last_response_index(self.ctx.messages)
         insert_results(index, results, self.ctx.messages, self.outgoing)
         response = replace(self.ctx.messages[index])  # a copy
-        mark_successes_restored(self.additions.recovered_results, response)
+        mark_successes_restored(self.additions.in_place, response)
         replace_message(index, response, self.ctx.messages, self.outgoing)
         without_metadata = [replace(result, metadata=None) for result in results]
         return ModelMessagesTypeAdapter.dump_json([ModelRequest(without_metadata)]).decode()
@@ -81,13 +81,13 @@ class HistoryRestorer:
         before_prompt: list[ModelMessage] = []
         after_prompt: list[ModelMessage] = []
         for call in self.additions.calls:
-            messages = before_prompt if call.is_from_earlier_turn else after_prompt
+            messages = before_prompt if call.is_earlier else after_prompt
             result = await self._restore_result(call)
             messages += build_call_messages(call, result, self.ctx, instructions)
         if before_prompt:
             insert_before_prompt(before_prompt, self.ctx, self.outgoing)
-        if self.additions.notice:  # a text for the model, such as "book(seat=12) was undone"
-            add_notice(len(self.ctx.messages) - 1, self.additions.notice, self.ctx.messages, self.outgoing)
+        if self.additions.note:  # a text for the model, such as "book(seat=12) was undone"
+            add_notice(len(self.ctx.messages) - 1, self.additions.note, self.ctx.messages, self.outgoing)
         self.outgoing.messages = [*self.outgoing.messages, *after_prompt]
         self.ctx.messages.extend(after_prompt)
 
@@ -100,12 +100,12 @@ class HistoryRestorer:
         # `call.name` is the model's name for the tool, and `call.tool` the log's. If they now refer to different
         # functions, replaying would actually execute one.
         if tool is None or tool.name != call.tool:
-            return make_part(self.additions.describe_without_result(call))
+            return make_part(self.additions.left_out(call))
         try:
             result = await _replay_through_hooks(call, self.ctx)
         except Exception as error:  # noqa: BLE001 - a hook may raise anything
             restoring.warn_hook_failed(call, error)
-            return make_part(self.additions.describe_without_result(call))
+            return make_part(self.additions.left_out(call))
         if not isinstance(result, ToolReturn):
             return make_part(result)
         if not result.content:
@@ -131,6 +131,6 @@ async def _replay_through_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
     validated = ValidatedToolCall(
         call_part, manager.tools[call.name], context, args_valid=True, validated_args=dict(call.arguments)
     )
-    result = rebuild_result(call.result) if isinstance(call.result, dict | list) else call.result
+    result = rebuild_result(call.answer) if isinstance(call.answer, dict | list) else call.answer
     with recorded_result.replay_result(call.tool, result):
         return await manager.execute_tool_call(validated, wrap_validation_errors=False)

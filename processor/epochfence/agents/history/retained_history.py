@@ -15,7 +15,7 @@ from epochfence.agents.history.restored_ids import list_restored_ids
 from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests
 
-_DIALOGUE_KINDS = (MessageKind.USER, MessageKind.MODEL, MessageKind.TOOL_RESULT, MessageKind.RESTORED)
+_DIALOGUE_KINDS = (MessageKind.USER, MessageKind.MODEL, MessageKind.ANSWER, MessageKind.RESTORED)
 """RESTORED is a call or result that the history had lost, and that epochfence added back from the log."""
 
 
@@ -49,7 +49,7 @@ class RetainedHistory:
     def ends_mid_turn(self) -> bool:
         """Whether the last message is a tool call or result. The turn's remaining calls are then undone."""
         if dialogue := self.dialogue:
-            return bool(dialogue[-1].calls) or dialogue[-1].kind is MessageKind.TOOL_RESULT
+            return bool(dialogue[-1].calls) or dialogue[-1].kind is MessageKind.ANSWER
         if not self.result_counts or self.digests is None:
             return False
         # The model has responded, but without text, so its last message was a tool call.
@@ -92,6 +92,6 @@ def count_completed_calls(dialogue: Sequence[Message[Any]]) -> Counter[ToolCallK
             pending.update(count_requested_calls([message]))
             continue
         for tool_call_id, tool in list(pending):
-            if message.tool_call_id in (None, tool_call_id):  # None: the message is not a tool result
+            if message.answers in (None, tool_call_id):  # None: the message is not a tool result
                 completed[tool_call_id, tool] += pending.pop((tool_call_id, tool))
     return completed

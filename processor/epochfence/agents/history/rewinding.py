@@ -47,7 +47,7 @@ async def fetch_end_bookmark(
         calls=_collect_model_calls(entries, reader.agent),
         receipts=[(count_seen_entries(receipt.end_bookmark, head), receipt) for receipt in receipts],
         # Calls whose effect may exist, and which a model requested.
-        effect_positions=[call.position for call in calls if call.may_have_effect and call.request.path],
+        effect_positions=[call.number for call in calls if call.may_stand and call.request.path],
         has_declared_turns=any(isinstance(record.entry, TurnMark) and record.entry.is_declared for record in entries),
     )
     if bookmark is not None:

@@ -5,7 +5,7 @@ After a crash, a history may lack tool calls that really happened. Each framewor
 
     USER         "Book seat 12 and a meal"
     MODEL        book(seat=12)
-    TOOL_RESULT  "booked"            providers require a result directly after its call
+    ANSWER       "booked"            providers require a result directly after its call
     BRIDGE       assistant filler    some reject a user message directly after a result
     OPENING      fixed text
     EARLIER      order_meal(), "ok"  lost in an earlier turn; further down it would look like the reply to "Add a bag"
@@ -26,7 +26,6 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from epochfence.system.attribute_alias import Alias
 from epochfence.system.usage_hints import explain_arguments
 
 Item = TypeVar("Item")
@@ -59,10 +58,6 @@ class MessageKind(Enum):
     BRIDGE = auto()
     NOTE = auto()
 
-    # Aliases.
-    TOOL_RESULT = ANSWER
-    NOTICE = NOTE
-
 
 class AskedCall(NamedTuple):
     """A tool call that the model requested."""
@@ -72,25 +67,20 @@ class AskedCall(NamedTuple):
     arguments: Mapping[str, Any]
 
 
-RequestedCall = AskedCall
-
-
 @dataclass(slots=True)
 class Message(Generic[Item]):
     """A framework's message (`item`) with the metadata needed to order it."""
 
     kind: MessageKind
     item: Item
-    calls: Sequence[RequestedCall] = ()
+    calls: Sequence[AskedCall] = ()
     """For MODEL: the tool calls that require a result."""
     answers: str | None = None
-    """For TOOL_RESULT: the tool_call_id that the result belongs to."""
-    tool_call_id = Alias[str | None]("answers")
+    """For ANSWER: the tool_call_id that the result belongs to."""
     is_part: bool = False
     """Whether a following MODEL message continues this reply. Some frameworks use one item per call."""
     note: str = ""
-    """For NOTICE: its text. After `arrange_messages`, also the notice to append to a user message or tool result."""
-    notice = Alias[str]("note")
+    """For NOTE: its text. After `arrange_messages`, also the notice to append to a user message or tool result."""
 
 
 @dataclass(frozen=True)
@@ -109,7 +99,7 @@ def classify_text(kind: MessageKind, text: str) -> MessageKind:
     if text == CLOSING and kind is MessageKind.MODEL:
         return MessageKind.CLOSING
     if kind is MessageKind.USER and text.startswith(NOTICE_HEADER):
-        return MessageKind.NOTICE
+        return MessageKind.NOTE
     if text == BRIDGE and kind is MessageKind.MODEL:
         return MessageKind.BRIDGE
     return kind

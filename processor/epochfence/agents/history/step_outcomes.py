@@ -44,7 +44,7 @@ class StepOutcomes:
     async def wait(self, runtime: CallRuntime, started: Started) -> CallResult:
         """Wait for a call's result, and record whether its caller got it."""
         request = started.call.request
-        if request.conversation is None or not RequestView(request.metadata).is_step_call:
+        if request.conversation is None or not RequestView(request.note).is_step_call:
             return await self._wait_for_model_call(runtime, started)
         step = request.identity.step
         self._waiters_by_step[step] += 1
@@ -58,12 +58,12 @@ class StepOutcomes:
             if not self._waiters_by_step[step]:
                 del self._waiters_by_step[step]
         if isinstance(call_result.outcome, Committed):
-            self._returned[request.conversation, call_result.outcome.call_id] = request.metadata
+            self._returned[request.conversation, call_result.outcome.call_id] = request.note
         return call_result
 
     async def _wait_for_model_call(self, runtime: CallRuntime, started: Started) -> CallResult:
         """Wait for a call made through a framework, and record a cancellation under the model's tool call."""
-        enclosing_calls = RequestView(started.call.request.metadata).path
+        enclosing_calls = RequestView(started.call.request.note).path
         if not enclosing_calls:
             return await runtime.wait(started)
         outermost_id = enclosing_calls[0].site_id

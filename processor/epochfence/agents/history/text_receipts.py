@@ -109,7 +109,7 @@ class TextReceipts:
         return self._salted_digests is None or text_turns.is_from_earlier_turn(
             call.request,
             self._salted_digests,
-            has_turn_ended=call.position <= finished_count,
+            has_turn_ended=call.number <= finished_count,
             has_older_bookmark=has_older_bookmark,
         )
 

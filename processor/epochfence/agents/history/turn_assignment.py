@@ -7,7 +7,7 @@ If the application supplies turn ids, those decide. Otherwise the message texts 
 finished turn leaves one in the log, with digests of its messages and a *bookmark*, its position in the list of calls.
 
 The history lacks the calls in `lost` and `lost_and_undone`, and shows those
-in `new_outcomes` as still pending. The model will be told of the undos in `taken_back`.
+in `ends` as still pending. The model will be told of the undos in `taken_back`.
 """
 
 from collections.abc import Callable, Container
@@ -30,7 +30,7 @@ async def assign_turns(
 
     `has_bookmark` says that the history itself carried that bookmark. `current_turn_call_ids` skip the text comparison.
     """
-    to_report = [*changes.lost, *changes.new_outcomes]
+    to_report = [*changes.lost, *changes.ends]
     with_turn_id = filter(turn_log.can_compare_ids, to_report)
     earlier = [logged for logged in with_turn_id if not turn_log.is_in_current_turn(logged)]
     if all(map(turn_log.can_compare_ids, [*to_report, *changes.lost_and_undone])):
@@ -41,7 +41,7 @@ async def assign_turns(
     await receipts.rewind_lost_receipt(read_from)
     last_turn_end = await receipts.count_finished_entries(head)
     if not has_bookmark:  # a summary or an edited reply may still mention calls from finished turns
-        add_undos_to_report(changes, lambda logged: logged.position <= last_turn_end)
+        add_undos_to_report(changes, lambda logged: logged.number <= last_turn_end)
 
     def is_earlier_by_text(logged: LoggedCall) -> bool:
         if turn_log.can_compare_ids(logged) or logged.call.call_id in current_turn_call_ids:

@@ -176,8 +176,8 @@ def _find_response(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | N
     for message in messages:
         if message.kind is MessageKind.MODEL:
             reply = message
-        elif message.kind is MessageKind.TOOL_RESULT:
-            tool_call_id = message.tool_call_id
+        elif message.kind is MessageKind.ANSWER:
+            tool_call_id = message.answers
     return reply, tool_call_id
 
 

@@ -44,10 +44,10 @@ class TurnLog:
         self._turn = turn
         self._history_bookmark = bookmark  # set if the framework stores a bookmark with its messages
         self._ledger = call_log.ledger(ledgers.conversation(conversation))
-        self._start_mark = None if turn.ids is None else turn.ids.to_start_mark(conversation, agent)
+        self._start_mark = None if turn.ids is None else turn.ids.mark(conversation, agent)
         """The ledger entry for this turn's start. None if it has neither a declared id nor a framework's message id."""
         self._rollbacks_since_turn: dict[str, set[str]] = {}  # call_ids by turn id
-        self.receipts = TextReceipts(call_log, agent, conversation, turn.get_digests)
+        self.receipts = TextReceipts(call_log, agent, conversation, turn.texts)
 
     async def start_and_find_bookmark(self, *, has_unanswered_calls: bool) -> tuple[LedgerHead | None, str | None]:
         """Call `record_start`, and return (head, bookmark to read from). No bookmark means the entire ledger.
@@ -73,7 +73,7 @@ class TurnLog:
 
     async def record_start(self) -> LedgerHead | None:
         """Write the start mark if this may be the turn's first model request. Return the ledger's head either way."""
-        if exclusive_run := self._turn.exclusive_run:  # set if only the conversation's newest agent run may proceed
+        if exclusive_run := self._turn.run:  # set if only the conversation's newest agent run may proceed
             head_if_newly_claimed = await self.claim_conversation()
             return head_if_newly_claimed or await exclusive_run.check()  # fetches the head, or raises SupersededError
         awaits_first_reply = self._turn.is_unanswered
@@ -88,9 +88,9 @@ class TurnLog:
 
         The run thereby takes over the conversation: older exclusive runs get a SupersededError at their next access.
         """
-        assert self._turn.exclusive_run is not None
+        assert self._turn.run is not None
         assert self._start_mark is not None
-        return await self._turn.exclusive_run.begin(self._call_log, self._conversation, self._start_mark)
+        return await self._turn.run.begin(self._call_log, self._conversation, self._start_mark)
 
     async def fetch_earlier_attempt_ids(self, head: LedgerHead) -> set[str]:
         """Return the call_ids that the model requested in earlier attempts at this turn, since the last stored turn."""
@@ -141,7 +141,7 @@ class TurnLog:
             await self.receipts.record_end(head, self._history_bookmark, reply)
 
     async def _append_mark(self, mark: TurnMark) -> LedgerHead | None:
-        exclusive_run = self._turn.exclusive_run
+        exclusive_run = self._turn.run
         if exclusive_run is not None and exclusive_run.has_begun_in(self._call_log):
             return await exclusive_run.append_if_current(mark)
         return await self._ledger.append(mark)

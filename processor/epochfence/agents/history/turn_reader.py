@@ -85,9 +85,7 @@ class TurnReader:
         head, bookmark = await turn_log.start_and_find_bookmark(has_unanswered_calls=self.results.has_unanswered_calls)
         if head is None:  # the log does not support ledgers yet, as during an upgrade from an old release
             return Missed(bookmark)
-        records = await read_pending_records(
-            self._call_log, reader.agent, conversation, head, bookmark, turn.exclusive_run
-        )
+        records = await read_pending_records(self._call_log, reader.agent, conversation, head, bookmark, turn.run)
 
         # 2. Find the calls whose real result the application overrode. They count as lost too.
         stopped_ids = await self._fetch_stopped_ids(records, head)
@@ -98,7 +96,7 @@ class TurnReader:
         matcher = HistoryMatcher(self.results.consume, parent_path=[], overridden_ids=overridden_ids)
         if bookmark != self.history_bookmark:
             await self._consume_older_results(matcher, records, bookmark, head)
-        changes = await reader.fetch_changes(conversation, bookmark, matcher.check_missing, head, turn.exclusive_run)
+        changes = await reader.fetch_changes(conversation, bookmark, matcher.check_missing, head, turn.run)
 
         # A call that was both lost and undone needs no mention, unless the history shows it or a reply may describe it.
         def may_be_in_history(logged: LoggedCall) -> bool:

@@ -25,7 +25,6 @@ from epochfence.errors import UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.ledgers import TurnMark
 from epochfence.protocol.conventions.request_metadata import build_turn_metadata
-from epochfence.system.attribute_alias import Alias
 
 log = Logger()
 
@@ -70,7 +69,7 @@ class TurnIds:
     """The id of the last turn that the application has stored. Meaningful only if `is_declared`."""
     is_declared: bool = False
     run: ExclusiveRun | None = None
-    exclusive_run = Alias[ExclusiveRun | None]("run")
+    """The current agent run, if only the newest run in a conversation may start calls."""
 
     @classmethod
     def declared(cls, turn: object, after: object, run: ExclusiveRun | None = None) -> Self | None:
@@ -86,32 +85,23 @@ class TurnIds:
         return cls(turn_id, after_id, is_declared=True, run=run)
 
     @classmethod
-    def from_options(
-        cls, options: Mapping[str, Any] | None, message_id: str | None, exclusive_run: ExclusiveRun | None = None
+    def of_run(
+        cls, options: Mapping[str, Any] | None, own_id: str | None, run: ExclusiveRun | None = None
     ) -> Self | None:
-        """Read `turn` and `after` from an agent run's options, falling back to the framework's `message_id`.
+        """Read `turn` and `after` from an agent run's options, falling back to the framework's message id, `own_id`.
 
         Both keys are required, because an application may use either name for an unrelated option.
         """
         if options and options.get("turn") is not None:
             if "after" in options:
-                return cls.declared(options["turn"], options["after"], exclusive_run)
+                return cls.declared(options["turn"], options["after"], run)
             _warn_missing_after()
-        return cls(message_id) if message_id else None
+        return cls(own_id) if own_id else None
 
-    def to_start_mark(self, conversation: str, agent: str) -> TurnMark:
+    def mark(self, conversation: str, agent: str) -> TurnMark:
         """Build the log entry that marks the start of this turn."""
         previous_turn = self.after and hash_turn_id(conversation, self.after)
         return TurnMark(hash_turn_id(conversation, self.turn), agent, previous_turn, self.is_declared)
-
-    # Released names.
-    mark = to_start_mark
-
-    @classmethod
-    def of_run(
-        cls, options: Mapping[str, Any] | None, own_id: str | None, run: ExclusiveRun | None = None
-    ) -> Self | None:
-        return cls.from_options(options, own_id, run)
 
 
 @dataclass(frozen=True)
@@ -123,7 +113,6 @@ class Turn:
     """Whether the model has yet to reply to the user message."""
     texts: Callable[[], HistoryDigests | None] = lambda: None
     """Computes the text digests. Lazy, because it reads the entire history."""
-    get_digests = Alias[Callable[[], HistoryDigests | None]]("texts")
     has_restored_calls: bool = False
     """Whether lost calls have already been put back into the history after the user message."""
 
@@ -132,20 +121,16 @@ class Turn:
         return self.ids is not None and self.ids.is_declared
 
     @property
-    def exclusive_run(self) -> ExclusiveRun | None:
-        return None if self.ids is None else self.ids.exclusive_run
+    def run(self) -> ExclusiveRun | None:
+        return None if self.ids is None else self.ids.run
 
-    def to_call_metadata(self, conversation: str) -> dict[str, Any]:
+    def to_fields(self, conversation: str) -> dict[str, Any]:
         """Return what to log with each call: the turn's id and, unless declared, digests of the user message."""
         turn_id = None if self.ids is None else hash_turn_id(conversation, self.ids.turn)
         metadata = build_turn_metadata(turn_id, is_declared=self.is_declared)
-        if not self.is_declared and (digests := self.get_digests()):
+        if not self.is_declared and (digests := self.texts()):
             metadata |= digests.without_older_turns().with_salt(conversation).to_call_metadata()
         return metadata
-
-    # Released names.
-    run = exclusive_run
-    to_fields = to_call_metadata
 
 
 def turn_of(

@@ -117,7 +117,7 @@ def _is_explained_by_validation(arguments: CallArguments, logged_json: Any, name
     if not isinstance(logged_json, dict | list):  # scalar arguments are never validated
         return False
     value = arguments.tool.with_defaults(arguments.passed)[name]
-    converted = arguments.tool.codecs[name].normalize(logged_json)
+    converted = arguments.tool.forms[name].normalize(logged_json)
     if converted == logged_json:
         return False
     return Difference.VALUE_CHANGED not in iter_differences(converted, arguments.stored.json_values[name], value)

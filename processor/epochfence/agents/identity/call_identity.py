@@ -51,7 +51,7 @@ def resolve_identity(
             "backend. Move its work into a function without @fenced, and call that from both"
         )
     # `lacks_tool` recognizes logged calls of tools that no longer exist, which may be this tool before a rename.
-    matcher = CallMatcher(arguments, [fence.in_log(name) for name in tool.former_names], fence.lacks_tool)
+    matcher = CallMatcher(arguments, [fence.in_log(name) for name in tool.was], fence.lacks_tool)
     try:
         if site is None:
             raise UsageError(
@@ -104,7 +104,7 @@ def _identify_by_key(
     site: CallSite | None,
     model_call: ModelToolCall | None,
 ) -> Key:
-    former_names = [fence.in_log(name) for name in arguments.tool.former_names]
+    former_names = [fence.in_log(name) for name in arguments.tool.was]
     keys = _compute_keys(arguments, key_function, model_call)
     ids = derive_key_ids(keys, arguments, key_function, former_names, model_call)
     step_name = ""  # logged with the call, but not part of its id

@@ -132,7 +132,7 @@ def _differ_only_by_validation(arguments: CallArguments, name: str, current: Any
     """Return whether two JSON values differ only because one was not validated, like "7" and 7."""
     if {type(current), type(logged)} == {int, str} and str(current) == str(logged):
         return True
-    codec = arguments.tool.codecs.get(name)
+    codec = arguments.tool.forms.get(name)
     # If the JSON is equal, the difference that the caller found is in the classes.
     if codec is None or current == logged:
         return False

@@ -47,7 +47,7 @@ class ReplyCache:
     def _has_only_new_results(self, snapshot: list[Any]) -> bool:
         added = self._format.wrap_all(self._messages[len(snapshot) :])
         is_unchanged = self._messages[: len(snapshot)] == snapshot
-        return is_unchanged and all(message.kind is MessageKind.TOOL_RESULT for message in added)
+        return is_unchanged and all(message.kind is MessageKind.ANSWER for message in added)
 
     def _format_position(self, messages: list[Message[Any]], turn: Turn | None) -> str:
         kinds = [message.kind for message in messages]
@@ -58,6 +58,6 @@ class ReplyCache:
         return f"{turn_hash} {kinds[last_user_index:].count(MessageKind.MODEL)}"
 
     def _hash_turn_text(self, turn: Turn | None) -> str | None:
-        if turn is None or (digests := turn.get_digests()) is None:
+        if turn is None or (digests := turn.texts()) is None:
             return None
         return digests.without_older_turns().with_salt(self._conversation).current.turn_digest

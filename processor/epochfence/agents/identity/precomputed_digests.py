@@ -53,7 +53,7 @@ async def precompute_digests(tool: FencedTool, name_in_log: str, arguments: dict
 def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
     if tool.unlogged:  # the names of arguments that are declared secret
         return True
-    values = (value for name, value in arguments.items() if name != "self" and name not in tool.context_parameters)
+    values = (value for name, value in arguments.items() if name != "self" and name not in tool.contexts)
     objects = (value for value in values if not isinstance(value, str | int) and not is_context(value))
     return any(list(iter_secrets(value)) for value in objects)
 
@@ -62,7 +62,7 @@ def _must_start_immediately(site: CallSite | None) -> bool:
     """Return True in a task spawned from a transaction block, which could exit while the call awaits its digests."""
     if site is None or site.transaction is None:
         return False
-    return get_running_future() is not site.transaction.block_future
+    return get_running_future() is not site.transaction.future_of_block
 
 
 def _get_order_lock() -> asyncio.Lock:

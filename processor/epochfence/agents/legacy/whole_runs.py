@@ -202,7 +202,7 @@ class FrameworkExecution:
         if isinstance(response, ErrorAnswer):  # the framework reports a failure, although the function has run
             self.error = AnsweredWithError(str(response.answer))
             raise self.error
-        codec = self.tool.codecs["return"]
+        codec = self.tool.forms["return"]
         stored, _ = serialize_result(codec, self.returned)
         payload = stored | ({} if response is self.returned else {"answer": response})
         means_no_effect = self.tool.refused
@@ -246,7 +246,7 @@ class FrameworkExecution:
             return payload["answer"]
         if "returned" in payload:
             return decode_bytes(payload["returned"], payload.get("shape"))
-        is_duplicate = call_result.execution is None
+        is_duplicate = call_result.run is None
         cause = deserialize_error(payload, self.tool.no_effect) if is_duplicate else self.error
         if "asks" in payload and cause is not None:
             raise cause
@@ -312,7 +312,7 @@ class LegacyRunMixin(ABC):
 
     def cancellation_of(self, call_id: str) -> "futures.Future[None] | None":
         """Return a future that resolves once the call's cancellation is logged, or None if none is pending."""
-        run = self._bridge.runtime.open_calls.executions.get(call_id)
+        run = self._bridge.runtime.unfinished.executions.get(call_id)
         if run is None or (cancelling := run.cancel_task) is None or cancelling.done():
             return None
 

@@ -2,8 +2,6 @@
 
 For each tool call in a model's response, the adapter builds a `ModelCall` and passes it to `Fence.around`. If the tool
 is `@fenced`, the call is logged under an id derived from its `CallIdentity`, so that a retry gets the stored result.
-
-Class and field names are fixed by the public API. Internal code imports `ModelCall` as `ModelToolCall`.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -69,41 +67,7 @@ class ModelCall:
     """The current agent run, if only a conversation's newest run may start calls."""
 
 
-ModelToolCall = ModelCall
-
-
-def create_model_tool_call(
-    identity: Callable[[], CallIdentity],
-    name: str,
-    tool_call_id: str = "",
-    arguments: Mapping[str, Any] | None = None,
-    *,
-    tool: FencedTool | None = None,
-    interrupt_types: tuple[type, ...] = (),
-    undo_if_cancelled: bool = False,
-    rejects_changed_arguments: bool = False,
-    rebuild_result: Callable[[Any], Any] | None = None,
-    legacy_identities: Callable[[], Iterable[CallIdentity]] | None = None,
-    conversation: Callable[[], str | None] | None = None,
-    turn: Callable[[], Turn | None] | None = None,
-    exclusive_run: ExclusiveRun | None = None,
-) -> ModelToolCall:
-    """Build a `ModelCall` from keywords that explain themselves in an adapter's code."""
-    return ModelToolCall(
-        identity,
-        name,
-        tool_call_id,
-        arguments,
-        tool=tool,
-        asks=interrupt_types,
-        undo_if_cancelled=undo_if_cancelled,
-        refuse_changes=rejects_changed_arguments,
-        rebuild=rebuild_result,
-        earlier=legacy_identities,
-        conversation=conversation,
-        turn=turn,
-        exclusive_run=exclusive_run,
-    )
+ModelToolCall = ModelCall  # The source uses this name, because the released one cannot change.
 
 
 @dataclass(frozen=True)

@@ -101,7 +101,7 @@ def _may_be_tool_thread(bridge: RuntimeBridge, tool: FencedTool) -> bool:
         return False
     runs = [
         run
-        for run in list(bridge.runtime.open_calls.executions.values())
+        for run in list(bridge.runtime.unfinished.executions.values())
         if parse_call_kind(run.call_id) != TRANSACTION
     ]
     return any(run.is_running and run.tool.name.rpartition("/")[2] != tool.name for run in runs)  # logged as agent/tool

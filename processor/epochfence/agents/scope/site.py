@@ -72,7 +72,7 @@ class CallSite(NamedTuple):
             metadata = build_model_call_metadata(self.path, self.tool_depth, is_direct=is_direct)
             find_turn = self.model_calls[0].call.turn  # identifies the user message being answered
             turn = None if find_turn is None else find_turn()
-            return metadata if turn is None else metadata | turn.to_call_metadata(self.conversation() or "")
+            return metadata if turn is None else metadata | turn.to_fields(self.conversation() or "")
         if self.tool_call_id is not None and self.running_tool is None:
             return build_step_metadata(self.tool_call_id, tool)
         return {}

@@ -84,15 +84,15 @@ def create_tool_site(
 ) -> CallSite:
     """Create the site for a fenced tool's body. `is_rerun`: an earlier execution made the same nested calls."""
     conversation = None if parent_site is None else parent_site.conversation()
-    site = _create_site_under_call(fence, call.execution, name, conversation, parent_site, is_rerun=is_rerun)
+    site = _create_site_under_call(fence, call.run, name, conversation, parent_site, is_rerun=is_rerun)
     return site._replace(running_tool=call, tool_depth=len(site.model_calls), transaction=None, blocks=())
 
 
 def create_transaction_site(fence: FenceInterface, transaction: Transaction, parent_site: CallSite | None) -> CallSite:
-    execution = transaction.own_call  # a transaction is logged as a call too
+    execution = transaction.outer  # a transaction is logged as a call too
     assert execution is not None
     conversation = (None if parent_site is None else parent_site.conversation()) or transaction.name
-    is_rerun = transaction.retry_count > 0  # an earlier transaction with this name was undone
+    is_rerun = transaction.number > 0  # an earlier transaction with this name was undone
     site = _create_site_under_call(fence, execution, "transaction", conversation, parent_site, is_rerun=is_rerun)
     return site._replace(transaction=transaction)
 

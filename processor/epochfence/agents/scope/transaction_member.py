@@ -46,14 +46,14 @@ class TransactionMember:
         self._call = NestedCall(tool_name, started.task, partial(_roll_back, runtime, started))
         self.transaction.add(self._call)
         if self._thread_future is not None:
-            self.transaction.cancellation_checks.add(self._poll_calling_thread)
+            self.transaction.checks_of_callers.add(self._poll_calling_thread)
 
     def on_wait_ended(self, *, was_interrupted: bool) -> None:
         if was_interrupted:
             self._request_rollback()
         if self._call is not None and self.tracker is not None and self.tracker.has_lost_waiter():
             self._call.is_left_running = True  # the `asyncio.wait` case
-        self.transaction.cancellation_checks.discard(self._poll_calling_thread)
+        self.transaction.checks_of_callers.discard(self._poll_calling_thread)
         self._poll_calling_thread()
 
     def on_caller_cancelled(self) -> None:
@@ -75,9 +75,9 @@ class TransactionMember:
 def _create_tracker(transaction: Transaction) -> WaiterTracker | None:
     """Track whether a transaction block is still waiting for a call that it made in another task or thread."""
     caller_future = get_running_future()
-    if caller_future is None or caller_future is transaction.block_future:
+    if caller_future is None or caller_future is transaction.future_of_block:
         return None
-    tracker = WaiterTracker(caller_future, transaction.block_future)
+    tracker = WaiterTracker(caller_future, transaction.future_of_block)
     tracker.snapshot()
     return tracker
 

@@ -94,10 +94,10 @@ class TransactionBlock:
             self._raise_unless_committed(failed_start)
 
     def _enter_scope(self, parent_site: CallSite | None, frame: FrameType) -> "TransactionBlock":
-        own_call = self._transaction.own_call
+        own_call = self._transaction.outer
         assert own_call is not None
         self.call_id = own_call.call_id
-        self._transaction.block_future = get_running_future()  # the task or thread that executes the block
+        self._transaction.future_of_block = get_running_future()  # the task or thread that executes the block
         site = create_transaction_site(self._fence, self._transaction, parent_site)
         # The extent decides which code is inside the `with` statement, which is not obvious in a generator.
         covers_consumer = self._covers_reader is True
@@ -109,7 +109,7 @@ class TransactionBlock:
 
     async def __aexit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:
         self._exit_scope(error)
-        if self._transaction.is_replay:
+        if self._transaction.is_repeated:
             self._exit_replay(error)
             return
         try:
@@ -124,7 +124,7 @@ class TransactionBlock:
 
     def __exit__(self, kind: object, error: BaseException | None, at: TracebackType | None) -> None:
         self._exit_scope(error)
-        if self._transaction.is_replay:
+        if self._transaction.is_repeated:
             self._exit_replay(error)
             return
         if error is not None and find_running_loop() is self._bridge.owner.loop:
@@ -146,7 +146,7 @@ class TransactionBlock:
         self._scope.close()
         self._checks.on_exit(self._scope.extent, self._transaction, error)
         # Break the reference cycle through the task's exception.
-        self._transaction.block_future = None
+        self._transaction.future_of_block = None
         del self._bridge.unscoped_calls[self]
 
     def _exit_replay(self, error: BaseException | None) -> None:

@@ -75,7 +75,7 @@ class ArgumentSerializer:
         self._store(parameter, logged)
 
     def _is_context(self, name: str, value: Any) -> bool:
-        return name in self.tool.context_parameters or (type(value) not in JSON_SCALARS and is_context(value))
+        return name in self.tool.contexts or (type(value) not in JSON_SCALARS and is_context(value))
 
     def _is_unlogged(self, name: str, value: Any) -> bool:
         return name in self.tool.unlogged or (type(value) not in JSON_SCALARS and is_secret(value))

@@ -35,7 +35,7 @@ async def load_request_inputs(
     if has_deduplication_key:
         return replace(inputs, deduplicates_repeats=True, reruns_if_no_effect=request.tool.lookup is not None)
     # Without a key, a duplicate must have the same conversation and parent call, and a retry may get a new parent.
-    has_parent = request.parent is not None
+    has_parent = request.outer is not None
     is_deduplicated = request.tool.finishes and request.conversation is not None and not has_parent
     return replace(
         inputs, deduplicates_repeats=is_deduplicated, is_standalone=execution is not None and is_standalone(execution)

@@ -65,9 +65,9 @@ class RecoveryAttempt:
         self._services = services
         self._caller = caller
         self._call = call
-        self._context = context  # the tool's argument. Its `execution` is the call's state in this process
+        self._context = context  # the tool's argument. Its `run` is the call's state in this process
         self._is_earlier_attempt_in_doubt = is_earlier_attempt_in_doubt
-        self._lease = AttemptLease(call.call_log, call.ledger, context.execution)
+        self._lease = AttemptLease(call.call_log, call.ledger, context.run)
         self._before_state = before_state  # the backend's state before the call, for `lookup`
 
         # Unlike `_is_earlier_attempt_in_doubt`, this also covers repeats within this attempt.
@@ -86,9 +86,9 @@ class RecoveryAttempt:
             except asyncio.CancelledError:  # the agent is shutting down
                 await self._report_error(_SHUTDOWN_REASON)
                 raise
-            if self._context.execution.cancel_task is not None:
+            if self._context.run.cancel_task is not None:
                 # Whichever reaches the log first wins, so let a pending cancellation go before the result.
-                await asyncio.shield(self._context.execution.cancel_task)
+                await asyncio.shield(self._context.run.cancel_task)
             if error is None:
                 await self._report_result(result or b"")
             elif isinstance(error, NoEffect) and action is not FailureAction.GIVE_UP:
@@ -136,7 +136,7 @@ class RecoveryAttempt:
                 build_lookup_effect(self._context, self._before_state, self._caller.request.labels),
                 deadline_s=asyncio.get_running_loop().time() + (tool.timeout_ms + tool.settle_ms) / 1000,
                 may_appear_later=may_be_false_refusal and may_appear_later(error, earlier_in_doubt=False),
-                should_continue=lambda: may_be_false_refusal and not self._context.execution.rejects_nested_calls,
+                should_continue=lambda: may_be_false_refusal and not self._context.run.rejects_nested_calls,
             )
         return None
 
@@ -152,8 +152,7 @@ class RecoveryAttempt:
             is_last=not self._call.tool.has_attempt_after(self._invocation_count),
             can_wait_out_rate_limit=self.schedule.can_wait_out_rate_limit,
             can_wait_out_lag=self.schedule.can_repeat_during_read_lag and may_be_lagging_read(error),
-            is_permanent=isinstance(error, NoBodyError)
-            or is_caused_by(error, self._context.execution.failed_nested_ids),
+            is_permanent=isinstance(error, NoBodyError) or is_caused_by(error, self._context.run.failed_nested_ids),
         )
 
     async def _wait_to_repeat(self) -> bool:
@@ -173,7 +172,7 @@ class RecoveryAttempt:
         return function_runner.append_error_detail(reason, error, include_messages=include_messages)
 
     async def _report_result(self, result: bytes) -> None:
-        execution = self._context.execution
+        execution = self._context.run
         execution.apply(ExecutionEvent.RETURNED)
         if self._is_found_by_lookup:
             await self._call.send_success(result, FinishedBy.LOOKUP)
@@ -199,7 +198,7 @@ class RecoveryAttempt:
         """Record the error and how long the request may still take effect. With `give_up`, forbid retries."""
         self.error_reason = reason
         await self._lease.stop_renewing()
-        until_deadline_s = max(self._context.execution.deadline_s - asyncio.get_running_loop().time(), 0)
+        until_deadline_s = max(self._context.run.deadline_s - asyncio.get_running_loop().time(), 0)
         deadline_ms = self._call.call_log.now_ms() + round(until_deadline_s * 1000)
         attempts = await self._record_attempt_end(deadline_ms + self._call.tool.settle_ms, give_up=give_up)
         has_ended_without_result = attempts.outcome not in (None, AttemptOutcome.KEPT)  # KEPT: a result was accepted

@@ -26,9 +26,9 @@ async def fail_without_effect(
     if has_late_result or has_newer_attempt:
         return
     try:
-        await retry(partial(roll_back_nested_calls, services, context.execution, no_effect))
+        await retry(partial(roll_back_nested_calls, services, context.run, no_effect))
     except InnerCallsStandError as error:  # a nested call's effect remains
         await call.send_unknown(warn_unknown_outcome("a tool", context.tool, context.call_id, error))
         return
-    context.execution.apply(ExecutionEvent.REFUSED)
+    context.run.apply(ExecutionEvent.REFUSED)
     await call.send_no_effect(no_effect.payload)

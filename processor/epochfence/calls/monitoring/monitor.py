@@ -51,7 +51,7 @@ class Monitor:
     """Monitors one fence. `agent` is the prefix of its tool names in the log."""
 
     def __init__(self, runtime: CallRuntime, agent: str) -> None:
-        self.backlog = Backlog(runtime.open_calls)  # the calls that are in doubt, being undone or escalated
+        self.backlog = Backlog(runtime.unfinished)  # the calls that are in doubt, being undone or escalated
         self._runtime = runtime
         self._agent = agent
         self._recovery = runtime.recovery
@@ -106,13 +106,13 @@ class Monitor:
         if change is None:
             return
         # Do not log the historical decisions that are replayed at startup, except for this process's own calls.
-        should_log = self._recovery.caught_up.is_set() or decision.call_id in self._runtime.open_calls.executions
+        should_log = self._recovery.caught_up.is_set() or decision.call_id in self._runtime.unfinished.executions
         if should_log:
             self._log_change(change, decision)
 
     def _log_change(self, change: BacklogChange, decision: Decision) -> None:
         """Log a change. Every replica sees it, so only the one responsible for the call logs it as a warning."""
-        is_warning = change.is_problem and self._runtime.open_calls.is_local(decision.call_id)
+        is_warning = change.is_problem and self._runtime.unfinished.is_local(decision.call_id)
         emit = log.warning if is_warning else log.info
         details = {} if change.reason is None else {"why": change.reason}
         emit(change.message, tool=decision.tool, call_id=_to_display_id(decision.call_id), **details)
@@ -131,7 +131,7 @@ class Monitor:
 
     async def _read_full_backlog(self) -> Backlog:
         connection = self._runtime.log.connection
-        backlog = Backlog(self._runtime.open_calls)
+        backlog = Backlog(self._runtime.unfinished)
         start_offsets = await as_log_reader(connection).archived_to()
         open_work = await as_log_reader(connection).open_work(start_offsets, self._agent)
         for committed in open_work.decisions:
@@ -150,7 +150,7 @@ class Monitor:
             return
         message = "the fence closes, and waits for its open work"
         running_ids = {call_id for _, call_id in self._runtime.running()}
-        aborted_ids = {run.call_id for run in self._runtime.open_calls.executions.values() if run.is_aborted}
+        aborted_ids = {run.call_id for run in self._runtime.unfinished.executions.values() if run.is_aborted}
         if running_ids - aborted_ids or (running_ids and is_overdue):
             log.warning(message, **work)
         elif not is_overdue:

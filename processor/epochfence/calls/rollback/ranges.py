@@ -19,7 +19,6 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, to_label
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
-from epochfence.system.attribute_alias import Alias
 
 
 @dataclass(frozen=True)
@@ -34,7 +33,6 @@ class RollbackRange:
     until_entry: int  # inclusive
     asking: tuple[str, ...] = ()
     """The ids of the running calls whose tools requested the rollback and are waiting for it."""
-    requester_ids = Alias[tuple[str, ...]]("asking")
     earlier_entries: tuple[int, ...] = ()
     """Entries before the range that are also rolled back, because chat turns overlapped."""
 
@@ -82,7 +80,7 @@ async def load_scope(
         ScopeKind.CONVERSATION,
         plan_id=rollback_id,
         selected=to_undo,
-        requester_ids=entry_range.requester_ids,
+        requester_ids=entry_range.asking,
         earlier_rollbacks=other_rollbacks,
         expired_with_reused_id=expired_with_reused_id,
     )
@@ -99,7 +97,7 @@ def _split_selected_and_kept(
         is_rerun_of_kept_call = requested.rerun_of in kept_ids
         if is_nested_in_kept_call or is_rerun_of_kept_call:
             kept_ids.add(requested.call_id)
-        elif entry_range.covers(opening.number) and requested.call_id not in entry_range.requester_ids:
+        elif entry_range.covers(opening.number) and requested.call_id not in entry_range.asking:
             selected.append(to_listed_call(opening, entry_range.conversation))
     return selected, kept_ids
 

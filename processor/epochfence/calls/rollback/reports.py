@@ -76,7 +76,7 @@ class TakenBack:
         return "\n".join(lines)
 
 
-RollbackReport = TakenBack
+RollbackReport = TakenBack  # The source uses this name, because the released one cannot change.
 
 
 def format_complete_since(complete_since: datetime) -> str:

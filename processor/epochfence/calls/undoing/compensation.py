@@ -131,7 +131,7 @@ class CompensationAttempt:
         start = await start_ledger.read_newest_record(await start_ledger.close(keep_ms=UNDO_KEEP_MS))
         if start is not None:
             return start.entry
-        if self._effect.result is not None or self._may_ledgers_have_expired():  # an expired ledger is empty too
+        if self._effect.answer is not None or self._may_ledgers_have_expired():  # an expired ledger is empty too
             raise PersonNeeded("the log has forgotten the state before the call")
         return None
 

@@ -39,7 +39,7 @@ class EffectLookup:
 
     async def fill_in_result(self, effect: Effect, tool_attempts: Attempts | None) -> Effect:
         """Return `effect` with the result that `lookup` finds. Raises NoEffect if the call definitely failed."""
-        if effect.result is not None or self._tool.lookup is None:
+        if effect.answer is not None or self._tool.lookup is None:
             return effect
         try:
             result = await self._tool.lookup(effect)

@@ -101,7 +101,7 @@ class StageRunner:
             except NoEffect:  # the lookup proved that the call failed
                 return
             if tool.undo is None:
-                if effect.result is not None:
+                if effect.answer is not None:
                     raise PersonNeeded(ReasonCode.NO_UNDO.value)
                 return
             await confirm_lease()  # the lookup may have outlasted this replica's exclusive right to run the stage

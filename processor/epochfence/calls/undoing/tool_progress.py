@@ -65,7 +65,7 @@ class ToolProgress:
             # A tool that is still running gets `linger_ms` to return before the first undo.
             linger_until_ms=min(deadline_ms, aborted_ms) + tool.linger_ms if tool.linger_ms else 0,
             tool_ended_ms=call.last_result_at_ms,
-            has_result=self._target.effect.result is not None,
+            has_result=self._target.effect.answer is not None,
             # Some backends apply a request after responding (HTTP 202). Only an aborted call waits for that.
             settles_after_result=tool.settles_after_answer and not self._target.has_succeeded,
             had_no_effect=call.had_no_effect or self.local_phase is ExecutionPhase.NO_EFFECT,

@@ -94,7 +94,7 @@ class CallOpener:
         except KeyConflictError as error:  # an earlier call has the same key, but other arguments
             await self._keyed_calls.link_duplicate(call, identity, error.earlier)
             raise
-        is_duplicate = call_result.execution is None  # the tool did not run for this request
+        is_duplicate = call_result.run is None  # the tool did not run for this request
         if is_duplicate and isinstance(call_result.outcome, Committed):  # the earlier call succeeded
             await self._keyed_calls.link_duplicate(call, identity, call_result.outcome)
         return call_result

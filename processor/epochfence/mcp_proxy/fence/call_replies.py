@@ -26,7 +26,7 @@ def build_reply(call: ProxiedCall, call_result: CallResult, read_body: ReadBody)
         return call.encode_response({"result": read_body(outcome.payload)})
     if call.had_no_effect:
         return call.encode_server_response()
-    is_duplicate = call_result.execution is None  # the outcome is that of an earlier call with the same key
+    is_duplicate = call_result.run is None  # the outcome is that of an earlier call with the same key
     may_have_run = call.is_sent or is_duplicate
     if isinstance(outcome, Failed | Cancelled) or not may_have_run:
         return model_messages.format_not_started(call.name, "it was given up before it began")

@@ -135,10 +135,10 @@ class ProxiedCall(ABC):
         """
         if not self.is_client_waiting:  # the client has cancelled the call, or was told that nothing was done
             raise NoEffect
-        self.execution = context.execution
+        self.execution = context.run
         self.request_state.is_sent = self.request_state.is_awaited = True
         try:
-            self.response = await self._call_server(context.execution)
+            self.response = await self._call_server(context.run)
         finally:
             self.has_tool_finished = True
             self.stop_waiting_for_server()

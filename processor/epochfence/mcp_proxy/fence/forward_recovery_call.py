@@ -101,8 +101,8 @@ class ForwardRecoveryCall(ProxiedCall):
 
     async def execute(self, body_store: BodyStore, context: ExecutionContext) -> bytes:
         """Run the tool once the client's earlier calls have been sent."""
-        if _legacy_undoes_on_timeout(context.execution):
-            context.execution.deadline.extend(FORWARD_RECOVERY_TIMEOUT_S)  # a day, to hold off the undo
+        if _legacy_undoes_on_timeout(context.run):
+            context.run.deadline.extend(FORWARD_RECOVERY_TIMEOUT_S)  # a day, to hold off the undo
         try:
             if self.before_sending is not None:
                 await self.before_sending(context.call_id)

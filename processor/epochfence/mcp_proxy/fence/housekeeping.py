@@ -34,7 +34,7 @@ class Housekeeper:
         self._waiting_undos = waiting_undos
 
     def _is_call_or_undo_open(self, call_id: str) -> bool:
-        return any(related_id in self._runtime.open_calls.calls for related_id in (call_id, to_undo_id(call_id)))
+        return any(related_id in self._runtime.unfinished.calls for related_id in (call_id, to_undo_id(call_id)))
 
     async def run_body_cleanup(self, body_store: BodyStore) -> None:
         """Periodically delete the oversized arguments and results of calls that have expired from the log."""
@@ -74,7 +74,7 @@ class Housekeeper:
             wait_reason_by_id[call_id] = wait_reason_by_id[to_undo_id(call_id)] = waiting.reason
         cutoff_ms = self._runtime.log.now_ms() - _STATUS_INTERVAL_S * 1000
         rows = []
-        for call in self._runtime.open_calls.calls.values():
+        for call in self._runtime.unfinished.calls.values():
             if call.aborted_at_ms is not None or (call.opened_at_ms or 0) < cutoff_ms:
                 since_ms = call.opened_at_ms or call.aborted_at_ms or 0
                 wait_reason = wait_reason_by_id.get(call.call_id)

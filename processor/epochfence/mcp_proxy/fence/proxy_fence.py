@@ -176,7 +176,7 @@ class ProxyFence(SessionFence):
         if not self._state.ready.is_set():
             return True
         runtime = self._state.runtime
-        return runtime.is_idle and not any(map(self._housekeeper.has_active_undo, runtime.open_calls))
+        return runtime.is_idle and not any(map(self._housekeeper.has_active_undo, runtime.unfinished))
 
     async def drain_session(self, session: Session, timeout_s: float) -> None:
         """Wait up to `timeout_s` for a disconnected client's running tools, or longer while a repeat awaits one."""

@@ -58,7 +58,7 @@ async def explain_blocker(runtime: CallRuntime, candidate_ids: Iterable[str]) ->
     for call_id in candidate_ids:
         state = await runtime.log.fetch_state(call_id)
         if is_settled(state):  # finished in the log, but its request may still be running in this process
-            if not runtime.open_calls.is_tool_running(call_id):
+            if not runtime.unfinished.is_tool_running(call_id):
                 continue
             status = "hangs, and blocks the object until its server answers or ends"
         elif isinstance(state, Escalated):

@@ -80,5 +80,5 @@ class StartTimeouts:
         # A target is a hash of the undo request or, failing that, of the call itself.
         for target in [*call.undo_digests, tool.target(call.logged_arguments)]:
             if target is not None:
-                call_ids += self._state.runtime.open_calls.targets.find_calls(hash_target(tool, target))
+                call_ids += self._state.runtime.unfinished.targets.find_calls(hash_target(tool, target))
         return call_ids

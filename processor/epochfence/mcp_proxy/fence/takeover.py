@@ -20,9 +20,9 @@ async def abort_lost_calls(
     Calls with `in_doubt = "finish"` are also added to `deliveries`, so that their clients are notified.
     """
     # A restarted daemon keeps its name, so its predecessor's calls appear as its own.
-    own_calls = (call for call in runtime.open_calls if call.runner == runtime.log.source)
+    own_calls = (call for call in runtime.unfinished if call.runner == runtime.log.source)
     lost_by_id = {call.call_id: call for call in own_calls if not call.aborted_at_ms}
-    for call_id in {*lost_by_id, *legacy_journal.unfinished} - runtime.open_calls.executions.keys():
+    for call_id in {*lost_by_id, *legacy_journal.unfinished} - runtime.unfinished.executions.keys():
         state = await retry(partial(runtime.log.fetch_state, call_id))
         if not isinstance(state, Running):
             continue

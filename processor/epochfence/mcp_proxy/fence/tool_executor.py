@@ -39,11 +39,11 @@ class ToolExecutor:
         return await self._handle_cancellation(context, tool_task)
 
     async def _handle_cancellation(self, context: ExecutionContext, tool_task: asyncio.Task[bytes]) -> bytes:
-        is_switched_to_undo = not context.execution.tool.finishes  # the log is too old for forward recovery
+        is_switched_to_undo = not context.run.tool.finishes  # the log is too old for forward recovery
         if is_switched_to_undo:
             self._runtime.give_up(context.call_id)
             return await tool_task
-        self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, context.execution, tool_task))
+        self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, context.run, tool_task))
         raise ToolError  # tells the runtime that the outcome is unknown
 
     async def _run_tool(self, call: ProxiedCall, context: ExecutionContext) -> bytes:

@@ -32,7 +32,7 @@ async def poll_undo_readiness(
     second call, and this is that call's id.
     """
     values = undoer.load_values(effect)
-    call = runtime.open_calls.calls[open_call_id]
+    call = runtime.unfinished.calls[open_call_id]
     now_ms = runtime.log.now_ms()
     is_from_other_daemon = values.get("by") != undoer.daemon_name
     if is_from_other_daemon and not _may_take_over(call, now_ms):

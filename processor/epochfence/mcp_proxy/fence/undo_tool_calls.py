@@ -140,7 +140,7 @@ class McpUndoer:
         client's credentials (`environment`).
         """
         values = self.body_store.decode(effect.arguments) | self.body_store.decode(effect.before)
-        return values if effect.result is None else values | {"result": self.body_store.decode(effect.result)}
+        return values if effect.answer is None else values | {"result": self.body_store.decode(effect.answer)}
 
     def find_request_state(self, values: CallValues) -> LocalRequestState | None:
         return self.request_states.get(values.get("request", ""))
@@ -194,7 +194,7 @@ class McpUndoer:
             session = await self.get_session(effect, values)
             if is_write:
                 # Starting the server can take a minute, so confirm that the undo is still allowed.
-                await effect.require_still_needed()
+                await effect.check_last()
             async with timeout(RESPONSE_TIMEOUT_S):
                 response = await call_tool_and_wait(session, *request)
         except (NoClientError, SignInNeededError) as error:

@@ -143,12 +143,12 @@ class ProbedCall:
                 is_lazy = inspect.isgenerator(self.return_value) or isinstance(self.return_value, map)
                 # A generator has done no work yet, so run it while its calls are still intercepted. With a return
                 # annotation, a list might not match the declared type, so the value is left as it is.
-                if is_lazy and not self.tool.codecs["return"].is_annotated:
+                if is_lazy and not self.tool.forms["return"].is_annotated:
                     self.return_value = list(self.return_value)
             require_has_run(self.tool.function, self.return_value)  # rejects, say, a coroutine that was not awaited
             self.is_refused = self.tool.refused is not None and bool(self.tool.refused(self.return_value))
             if not self.is_refused:
-                _, self.stored_result = serialize_result(self.tool.codecs["return"], self.return_value)
+                _, self.stored_result = serialize_result(self.tool.forms["return"], self.return_value)
         except Exception as error:  # noqa: BLE001 - the scenario inspects it
             self.error = error
             self.is_refused = self.tool.declared_errors.covers(error)
