@@ -49,7 +49,7 @@ from epochfence.agents.result_conversion import is_in_database_transaction
 from epochfence.agents.runtime_tools import build_runtime_tools, to_runtime_tool
 from epochfence.agents.scope import host_warnings
 from epochfence.agents.scope.accessors import list_enclosing_call_ids
-from epochfence.agents.scope.call_sites import CallIdentity, ModelToolCall
+from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
 from epochfence.agents.scope.current_site import enter_fallback_site, enter_site, get_current_site
 from epochfence.agents.scope.model_calls import find_undelivered_calls, get_result_or_raise
 from epochfence.agents.scope.site import CallSite
@@ -425,7 +425,7 @@ class Fence(LegacyRunMixin):
         """Return a tool's name as stored in the log, such as "shop/book" for the agent "shop"."""
         return self._agent_prefix + tool
 
-    async def around(self, call: ModelToolCall, handler: Callable[[], Awaitable[Any]]) -> Any:
+    async def around(self, call: ModelCall, handler: Callable[[], Awaitable[Any]]) -> Any:
         """Run a framework's `handler` for a model's tool call, and return its result.
 
         1. Run `handler`. Fenced functions called inside derive their ids from `call`. If the framework reports a
@@ -458,7 +458,7 @@ class Fence(LegacyRunMixin):
             describe_effects = partial(describe_nested_effects, self._create_missed_reader(), site, not_done)
             raise await self._bridge.run(describe_effects, call.name) from not_done.__cause__
 
-    def around_blocking(self, call: ModelToolCall, handler: Callable[[], Any]) -> Any:
+    def around_blocking(self, call: ModelCall, handler: Callable[[], Any]) -> Any:
         """Blocking version of `around`."""
         site = create_model_call_site(self, call)
         if site.exclusive_run is not None:

@@ -29,7 +29,7 @@ from epochfence.agents.identity.call_identity import resolve_identity
 from epochfence.agents.identity.key_text import format_key
 from epochfence.agents.request_building import link_to_site, to_resource_names
 from epochfence.agents.result_conversion import ResultConverter
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.scope.current_site import get_current_site
 from epochfence.agents.scope.host_warnings import warn_if_scope_ambiguous
 from epochfence.agents.tool_invocation import ToolInvocation
@@ -60,7 +60,7 @@ ToolBody = Callable[[ExecutionContext], Any]
 _NOT_STARTED_ERRORS = (BusyError, KeyConflictError, OuterCallEndedError, BeforeFailedError)
 
 
-def _is_called_directly(tool: FencedTool, model_call: ModelToolCall | None) -> bool:
+def _is_called_directly(tool: FencedTool, model_call: ModelCall | None) -> bool:
     """Whether the model asked for this very tool, say `book`, and not for a `plan_trip` that calls `book`."""
     return model_call is not None and model_call.tool is not None and model_call.tool.name == tool.name
 

@@ -39,7 +39,7 @@ from epochfence.agents.history.turns import is_exclusive
 from epochfence.agents.identity.adk_identity import build_identity
 from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.agents.scope.adk_exclusive_runs import find_exclusive_run, start_exclusive_run
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.toolset_support import AdkInterrupt
 from epochfence.errors import extra
 from epochfence.system.usage_hints import explain_arguments
@@ -166,7 +166,7 @@ async def _run_fenced(tool: BaseTool, run_tool: Any, *, args: dict[str, Any], to
     if fence is None:
         return await handler()
     name = tool.name
-    call = ModelToolCall(
+    call = ModelCall(
         identity=lambda: build_identity(conversation_of(tool_context.session), tool_context, (name, args)),
         name=name,
         tool_call_id=tool_context.function_call_id or "",

@@ -13,7 +13,7 @@ from epochfence.agents.fence import Fence
 from epochfence.agents.history import langchain_turns, langgraph_runs
 from epochfence.agents.history.langchain_messages import get_messages
 from epochfence.agents.history.langchain_tool_replay import has_artifact
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.errors import UsageError, extra
 
 with extra("langchain"):
@@ -24,13 +24,13 @@ with extra("langchain"):
     from langgraph.prebuilt.tool_node import ToolCallRequest
 
 
-def to_model_tool_call(fence: Fence, request: ToolCallRequest, method: str) -> ModelToolCall:
+def to_model_tool_call(fence: Fence, request: ToolCallRequest, method: str) -> ModelCall:
     """Describe the request. `method` is "_run" or "_arun": a subclass of BaseTool may have `@fenced` on each."""
     tool = fence.tool_of(getattr(request.tool, method, None)) or fence.tool_of(request.tool)
     tool_call = request.tool_call
     # Parallel agents on the same thread must not mistake this call for one that their own history has lost.
     langgraph_runs.record_call(request.runtime.config, tool_call["id"] or "", tool_call["name"])
-    return ModelToolCall(
+    return ModelCall(
         partial(_build_identity, request),
         tool_call["name"],
         tool_call["id"] or "",

@@ -35,7 +35,7 @@ from epochfence.agents.history.turns import TurnIds, create_exclusive_run
 from epochfence.agents.identity.loop_replies import ReplyCache
 from epochfence.agents.loop_tools import bind_tool, index_by_name, render_as_text, run_tool
 from epochfence.agents.restoring import History, HistoryAdditions, Restore
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_collection import list_tools
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.turn_order import TurnId
@@ -182,12 +182,12 @@ class ToolLoop:
 
     def _prepare_call(
         self, name: str, arguments: str | Mapping[str, Any], response_id: str, tool_call_id: str
-    ) -> tuple[ModelToolCall, Callable[[], Any]]:
+    ) -> tuple[ModelCall, Callable[[], Any]]:
         if not response_id:
             raise UsageError("response_id is empty. If the provider sends none, make a uuid4 for each response")
         bound = bind_tool(self._tools, name, arguments, validate=self._validate)
         reply = self._replies.get(response_id)
-        call = ModelToolCall(
+        call = ModelCall(
             identity=partial(CallIdentity, self._conversation, reply.key, tool_call_id or "none"),
             name=name,
             tool_call_id=tool_call_id or "",

@@ -56,7 +56,7 @@ from epochfence.agents.mcp_versions import (
     get_subject,
     is_error,
 )
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.advice.rules import Advice
 from epochfence.calls.advice.texts import ADVICE
@@ -152,9 +152,9 @@ class McpToolRequest:
         """Return a generated request id that stays the same across server-side retries."""
         return self._id_by_request.setdefault(request_handle, call_ids.mint())
 
-    def to_model_call(self, arguments: dict[str, Any] | None) -> ModelToolCall:
+    def to_model_call(self, arguments: dict[str, Any] | None) -> ModelCall:
         request_id = self.identity.step
-        return ModelToolCall(
+        return ModelCall(
             lambda: self.identity,
             self._name,
             request_id,
@@ -167,7 +167,7 @@ class McpToolRequest:
             conversation=lambda: self.conversation,
         )
 
-    async def run_fenced(self, call: ModelToolCall, handler: Callable[[], Awaitable[Any]]) -> Any:
+    async def run_fenced(self, call: ModelCall, handler: Callable[[], Awaitable[Any]]) -> Any:
         """Run the server's own `handler` for this request, and return its result.
 
         The `@fenced` tool logs its call itself. `Fence.around` gives it this request's identity, and rolls it back if

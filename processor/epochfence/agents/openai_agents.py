@@ -55,7 +55,7 @@ from epochfence.agents.history.openai_agents_restorer import RequestRestorer
 from epochfence.agents.history.provider_messages import parse_arguments
 from epochfence.agents.history.turns import Turn, TurnIds, create_exclusive_run
 from epochfence.agents.restoring import History, Restore
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_copies import find_invoker
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.calls import exclusive_runs
@@ -178,7 +178,7 @@ def _wrap_tool(
         # Cached, because the identity includes the run's request count, which a sub-agent would increase.
         identity = cache(partial(_build_identity, context, scope))
         turn = _find_turn(context)
-        call = ModelToolCall(
+        call = ModelCall(
             identity,
             context.tool_name,
             context.tool_call_id,

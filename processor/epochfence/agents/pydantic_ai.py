@@ -61,7 +61,7 @@ from epochfence.agents.identity.pydantic_ai_identity import build_identity, lega
 from epochfence.agents.pydantic_ai_toolset import FencedToolset as FencedToolset
 from epochfence.agents.pydantic_ai_toolset import find_tool_function
 from epochfence.agents.restoring import BOOKMARK, History, Restore
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.clients.misuse import require_attribute
@@ -149,7 +149,7 @@ class FenceCapability(AbstractCapability[Any]):
             return await handler(args)
         tool = self._fence.tool_of(find_tool_function(ctx, call.tool_name) or call.tool_name)
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
-        model_call = ModelToolCall(
+        model_call = ModelCall(
             identity=partial(build_identity, ctx, call, is_renamed=is_renamed),  # the same for every retry
             name=call.tool_name,
             tool_call_id=call.tool_call_id,

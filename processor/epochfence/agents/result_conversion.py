@@ -30,7 +30,7 @@ from epochfence.agents.history.model_messages import (
 )
 from epochfence.agents.identity.changed_tools import ToolChangedError
 from epochfence.agents.identity.repeat_checks import get_call_fingerprint, warn_key_conflict
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_errors.model_messages import format_error_for_model, format_refusal
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
 from epochfence.agents.tool_invocation import ToolInvocation
@@ -75,7 +75,7 @@ class ResultConverter:
         bridge: RuntimeBridge,
         invocation: ToolInvocation,
         waiter: CallWaiter,
-        model_call: ModelToolCall | None,
+        model_call: ModelCall | None,
         *,
         is_direct: bool,
     ) -> None:

@@ -20,7 +20,7 @@ from epochfence.agents.identity.key_ids import derive_key_ids
 from epochfence.agents.identity.repeat_checks import check_repeat_in_step, get_call_fingerprint
 from epochfence.agents.legacy.identities import is_older_than_0_4_0
 from epochfence.agents.scope.call_numbering import CallNumbering
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.scope.current_site import IS_IN_UNDO
 from epochfence.agents.scope.site import CallSite
 from epochfence.agents.tool_options import ArgumentsCallback, FenceInterface
@@ -36,7 +36,7 @@ class NoKeyError(UsageError):
 
 
 def resolve_identity(
-    fence: FenceInterface, arguments: CallArguments, site: CallSite | None, model_call: ModelToolCall | None
+    fence: FenceInterface, arguments: CallArguments, site: CallSite | None, model_call: ModelCall | None
 ) -> Identity:
     """Return the call's identity, or raise UsageError if it has none.
 
@@ -69,7 +69,7 @@ def resolve_identity(
 
 
 def _identify_by_model_call(
-    arguments: CallArguments, site: CallSite, model_call: ModelToolCall, matcher: CallMatcher
+    arguments: CallArguments, site: CallSite, model_call: ModelCall, matcher: CallMatcher
 ) -> Identity:
     # If an enclosing tool was undone and runs again, its calls must run again too. A salt then gives them new ids.
     call_id = site.apply_salt(model_call.identity()).call_id
@@ -102,7 +102,7 @@ def _identify_by_key(
     arguments: CallArguments,
     key_function: ArgumentsCallback,
     site: CallSite | None,
-    model_call: ModelToolCall | None,
+    model_call: ModelCall | None,
 ) -> Key:
     former_names = [fence.in_log(name) for name in arguments.tool.was]
     keys = _compute_keys(arguments, key_function, model_call)
@@ -125,7 +125,7 @@ def _identify_by_key(
 
 
 def list_key_call_ids(
-    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], model_call: ModelToolCall | None
+    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], model_call: ModelCall | None
 ) -> list[str]:
     """Return a keyed call's call_id, followed by the ids it may have had before a deploy. Raises NoKeyError."""
     keys = _compute_keys(arguments, key_function, model_call)
@@ -133,9 +133,7 @@ def list_key_call_ids(
     return [ids.current, *ids.earlier, *ids.legacy]
 
 
-def _compute_keys(
-    arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelToolCall | None
-) -> list[Any]:
+def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelCall | None) -> list[Any]:
     """Return the current key, then those for the arguments as older releases passed them. Raises NoKeyError."""
     keys = []
     cause = None
@@ -156,7 +154,7 @@ def _compute_keys(
     return keys
 
 
-def _list_legacy_arguments(arguments: CallArguments, model_call: ModelToolCall | None) -> list[dict[str, Any]]:
+def _list_legacy_arguments(arguments: CallArguments, model_call: ModelCall | None) -> list[dict[str, Any]]:
     """Return the arguments as older releases passed them to `key=`."""
     layouts: list[dict[str, Any]] = []
     if arguments.tool.parameters.kwargs_name is not None:

@@ -12,7 +12,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 
 from epochfence.agents.adapter import CallIdentity
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 
 
 @dataclass(frozen=True)
@@ -21,11 +21,11 @@ class ActiveCall:
 
     request_handle: object  # unique to the client's request
     server: object
-    call: ModelToolCall
+    call: ModelCall
     is_nested: bool = False
     child_count_by_digest: Counter[str] = field(default_factory=Counter)
 
-    def add_child(self, call: ModelToolCall, server: object, *, has_idempotency_key: bool) -> "ActiveCall":
+    def add_child(self, call: ModelCall, server: object, *, has_idempotency_key: bool) -> "ActiveCall":
         """Count a call made during this one, and return it with the identity under which it must run."""
         digest = _hash_call(call)
         occurrence = self.child_count_by_digest[digest]
@@ -39,11 +39,11 @@ class ActiveCall:
         nested_call = replace(call, identity=lambda: identity, earlier=lambda: legacy_identities)
         return ActiveCall(self.request_handle, server, nested_call, is_nested=True)
 
-    def remove_child(self, call: ModelToolCall) -> None:
+    def remove_child(self, call: ModelCall) -> None:
         """Stop counting a call that had no effect, so that its retry gets the same identity."""
         self.child_count_by_digest[_hash_call(call)] -= 1
 
-    def _is_forwarded_as(self, call: ModelToolCall, server: object) -> bool:
+    def _is_forwarded_as(self, call: ModelCall, server: object) -> bool:
         """Whether `call` is still the client's own call, as when `trips_book` reaches a mounted server as `book`."""
         if server is self.server or call.arguments != self.call.arguments:
             return False
@@ -58,5 +58,5 @@ def find_parent_call(request_handle: object) -> ActiveCall | None:
     return active if active is not None and active.request_handle is request_handle else None
 
 
-def _hash_call(call: ModelToolCall) -> str:
+def _hash_call(call: ModelCall) -> str:
     return hashlib.sha256(json.dumps([call.name, call.arguments], sort_keys=True, default=repr).encode()).hexdigest()

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from epochfence.agents.identity.key_text import format_key, list_former_key_texts
 from epochfence.agents.legacy.identities import list_legacy_key_texts
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_options import ArgumentsCallback
 from epochfence.agents.values.arguments import CallArguments, CallbackArguments
 from epochfence.clients import call_ids
@@ -29,7 +29,7 @@ def derive_key_ids(
     arguments: CallArguments,
     key_function: ArgumentsCallback,
     former_names: list[str],
-    model_call: ModelToolCall | None,
+    model_call: ModelCall | None,
 ) -> KeyIds:
     """`keys[0]` is the key. The rest are what `key_function` returns for the arguments as old releases passed them."""
     secrets = arguments.unlogged_texts  # must not appear in an id
@@ -57,7 +57,7 @@ def _list_defaulted_parameters(arguments: CallArguments, key: Any) -> list[str]:
 
 
 def _list_raw_argument_key_texts(
-    arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelToolCall | None, name: str
+    arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelCall | None, name: str
 ) -> list[str]:
     """Return the key's text for the model's raw JSON arguments, if the adapter formerly passed them unconverted."""
     if model_call is not None and model_call.was_unconverted:

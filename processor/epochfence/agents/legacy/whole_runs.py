@@ -29,7 +29,7 @@ from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.identity.call_identity import NoKeyError
-from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelToolCall
+from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelCall
 from epochfence.agents.scope.current_site import enter_site
 from epochfence.agents.scope.model_calls import unwrap_result
 from epochfence.agents.scope.site_builders import create_model_call_site
@@ -268,7 +268,7 @@ class LegacyRunMixin(ABC):
 
     def unfenced_tool(self, identity: Callable[[], CallIdentity]) -> AbstractContextManager[None]:
         """Return a context manager for running an unfenced tool. Each fenced function inside is a separate call."""
-        return self._enter_model_call(ModelToolCall(identity, name=""))
+        return self._enter_model_call(ModelCall(identity, name=""))
 
     async def run(
         self,
@@ -281,7 +281,7 @@ class LegacyRunMixin(ABC):
         undo_if_cancelled: bool = False,
     ) -> Any:
         """Run `execute` at most once for the call, and return its result as JSON. See `around` for the options."""
-        call = ModelToolCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
+        call = ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
         with self._enter_model_call(call):
             return await self._run_execution(tool, arguments, execute, asks)
 
@@ -296,7 +296,7 @@ class LegacyRunMixin(ABC):
         undo_if_cancelled: bool = False,
     ) -> Any:
         """Blocking version of `run`."""
-        call = ModelToolCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
+        call = ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
         with self._enter_model_call(call):
             return self._run_execution_blocking(tool, arguments, execute, asks)
 
@@ -321,7 +321,7 @@ class LegacyRunMixin(ABC):
 
         return asyncio.run_coroutine_threadsafe(wait_until_written(), self._bridge.owner.loop)
 
-    def _enter_model_call(self, call: ModelToolCall) -> AbstractContextManager[None]:
+    def _enter_model_call(self, call: ModelCall) -> AbstractContextManager[None]:
         return enter_site(create_model_call_site(cast(FenceInterface, self), call))
 
     async def _run_execution(

@@ -10,7 +10,7 @@ from functools import wraps
 from typing import Any, TypeVar, cast
 
 from epochfence.agents.history.model_messages import FenceAwayError
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.scope.current_site import (
     enter_site,
     get_current_site,
@@ -47,7 +47,7 @@ def current_conversation() -> str | None:
     return None if site is None else site.conversation()
 
 
-def current_model_call() -> ModelToolCall | None:
+def current_model_call() -> ModelCall | None:
     """Return the innermost enclosing model tool call, or None."""
     site = get_current_site()
     if site is not None and site.model_calls:

@@ -67,9 +67,6 @@ class ModelCall:
     """The current agent run, if only a conversation's newest run may start calls."""
 
 
-ModelToolCall = ModelCall  # The source uses this name, because the released one cannot change.
-
-
 @dataclass(frozen=True)
 class ErrorAnswer:
     """Wraps the response of a framework that reports a tool's failure by returning rather than raising."""

@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 from epochfence.agents.adapter import CallIdentity
 from epochfence.agents.fence import Fence
-from epochfence.agents.scope.call_sites import ModelToolCall
+from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.scope.site import CallSite
 from epochfence.agents.scope.site_builders import create_model_call_site
 from epochfence.agents.tool_options import FenceInterface
@@ -70,5 +70,5 @@ def find_task_call_site(fence: FenceInterface) -> CallSite | None:
     delivery = sys.modules["docket.dependencies"].current_execution.get()
     # The task id is stable across redeliveries and requests for input. The other two values are fixed labels.
     identity = CallIdentity(scope="mcp task", step=task.task_id, tool_call_id="task")
-    call = ModelToolCall(lambda: identity, name="", asks=(InputRequiredResult,), conversation=lambda: None)
+    call = ModelCall(lambda: identity, name="", asks=(InputRequiredResult,), conversation=lambda: None)
     return _SITE_BY_DELIVERY.setdefault(delivery, create_model_call_site(fence, call))

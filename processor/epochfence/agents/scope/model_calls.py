@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
-from epochfence.agents.scope.call_sites import ErrorAnswer, ModelToolCall
+from epochfence.agents.scope.call_sites import ErrorAnswer, ModelCall
 from epochfence.calls.exclusive_runs import SupersededError
 
 
@@ -37,7 +37,7 @@ class EnclosedCall(Protocol):
 class RunningModelCall:
     """A model's tool call while its framework runs it."""
 
-    call: ModelToolCall
+    call: ModelCall
     fenced_calls: list[EnclosedCall] = field(default_factory=list)
     fatal_error: FenceAwayError | SupersededError | None = None
     """An error that must stop the agent, even if a tool or a sub-agent has caught it."""

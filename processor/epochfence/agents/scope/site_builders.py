@@ -14,7 +14,7 @@ from typing import Any
 
 from epochfence.agents.scope.block_coverage import BlockExtent, find_block_frame
 from epochfence.agents.scope.call_numbering import CallNumbering, short_hash
-from epochfence.agents.scope.call_sites import CallIdentity, ModelToolCall
+from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
 from epochfence.agents.scope.current_site import (
     OpenBlock,
     get_parent_site,
@@ -53,7 +53,7 @@ def enter_step(
         open_block.close()
 
 
-def create_model_call_site(fence: FenceInterface, call: ModelToolCall) -> CallSite:
+def create_model_call_site(fence: FenceInterface, call: ModelCall) -> CallSite:
     """Create the site for a model's tool call. Sub-agents inherit the outermost call's conversation."""
     parent_site = get_parent_site()
     parent_calls = () if parent_site is None else parent_site.model_calls
