@@ -10,8 +10,7 @@ import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from enum import Enum, auto
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar, Literal, TypeVar
 
 
 class PortableError(Exception):
@@ -32,27 +31,28 @@ def _put_together(cls: type[Exception], args: tuple[object, ...], attributes: di
     return error
 
 
-class Missing(Enum):
-    """What an operation could not find. The CLI uses it to name the settings that chose where to look."""
-
-    LOG_FILE = auto()
-    LOG_CONTENT = auto()  # the file exists, but is empty
-    KAFKA_LOG = auto()  # the settings name a file instead
-    TOPIC = auto()
-    CLUSTER_RESPONSE = auto()
-    CALL = auto()
+Missing = Literal["log_file", "log_content", "kafka_log", "topic", "cluster_response", "call"]
+"""What was not found. "log_content": the file exists, but is empty. "kafka_log": the settings name a file instead."""
 
 
 class EpochfenceError(PortableError):
     """Base class for errors with a one-line, user-facing message."""
 
     exit_code: ClassVar[int] = 1
-    missing: Missing | None = None
+    __not_found__: Missing | None = None  # a tool's error is logged with all attributes that do not start with `__`
 
-    def with_missing(self, missing: Missing | None) -> Self:
-        """Record what was not found, and return this error."""
-        self.missing = missing
-        return self
+
+_ErrorT = TypeVar("_ErrorT", bound=EpochfenceError)
+
+
+def mark_missing(missing: Missing | None, error: _ErrorT) -> _ErrorT:
+    """Record what was not found, so that the CLI can name the settings that chose where to look."""
+    error.__not_found__ = missing
+    return error
+
+
+def get_missing(error: EpochfenceError) -> Missing | None:
+    return error.__not_found__
 
 
 class UsageError(EpochfenceError):

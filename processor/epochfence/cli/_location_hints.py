@@ -5,13 +5,13 @@ from typing import Any
 
 from epochfence.errors import Missing, UsageError
 
-_SETTINGS_BY_MISSING = {
-    Missing.LOG_FILE: ("log",),
-    Missing.LOG_CONTENT: ("log",),
-    Missing.KAFKA_LOG: ("log",),
-    Missing.TOPIC: ("topic_prefix", "bootstrap_servers"),
-    Missing.CLUSTER_RESPONSE: ("bootstrap_servers",),
-    Missing.CALL: ("log", "bootstrap_servers"),
+_SETTINGS_BY_MISSING: dict[Missing, tuple[str, ...]] = {
+    "log_file": ("log",),
+    "log_content": ("log",),
+    "kafka_log": ("log",),
+    "topic": ("topic_prefix", "bootstrap_servers"),
+    "cluster_response": ("bootstrap_servers",),
+    "call": ("log", "bootstrap_servers"),
 }
 _OPTION_BY_SETTING = {"log": "--log", "bootstrap_servers": "--bootstrap-servers", "topic_prefix": "--prefix"}
 _ADDRESS_HINTS = {
@@ -51,8 +51,8 @@ def explain_location(missing: Missing | None, arguments: dict[str, Any]) -> str:
 
 
 def _diagnose(value: str, missing: Missing) -> str:
-    if missing is Missing.CLUSTER_RESPONSE:
+    if missing == "cluster_response":
         return next((hint for pattern, hint in _ADDRESS_HINTS.items() if re.search(pattern, value.lower())), "")
-    if missing is Missing.LOG_FILE and not value.startswith(("file:/", "file:~")):
+    if missing == "log_file" and not value.startswith(("file:/", "file:~")):
         return "A relative path starts at the working directory"
     return ""

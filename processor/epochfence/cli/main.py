@@ -26,7 +26,7 @@ from epochfence.cli._options import COMPLETION_VARIABLE, ConfigFile, LogFile
 from epochfence.cli._parser_errors import report_parser_errors
 from epochfence.cli._shared_options import HELP_OPTIONS, move_shared_options
 from epochfence.cli._streams import ReaderLeftError, flush_output, install_streams
-from epochfence.errors import EpochfenceError, SettingsError, UsageError
+from epochfence.errors import EpochfenceError, SettingsError, UsageError, get_missing
 from epochfence.text.input import CONFIG_VARIABLE, expand_home
 from epochfence.text.printable import printable
 
@@ -135,7 +135,7 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
             except SettingsError as error:
                 raise _blame_options(error, {**kwargs, "log": log}) from None
             except EpochfenceError as error:
-                if hint := explain_location(error.missing, {**kwargs, "log": log}):
+                if hint := explain_location(get_missing(error), {**kwargs, "log": log}):
                     error.args = (f"{error}{hint}",)
                 raise
 

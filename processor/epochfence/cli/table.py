@@ -17,7 +17,7 @@ from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix
 from epochfence.cli._print_table import STATUSES, encode_call_json, print_call, print_piped_table, print_terminal_table
 from epochfence.cli._streams import notify, print_json_line
 from epochfence.cli._unknown_call import suggest_search
-from epochfence.errors import EpochfenceError, Missing, UsageError
+from epochfence.errors import EpochfenceError, UsageError, mark_missing
 from epochfence.logger import configure_logs
 from epochfence.operations.table_listing import TableFilter, TableListing
 from epochfence.protocol.records import CallRecord
@@ -77,10 +77,11 @@ def table(
         return
     call, undo_states = listing.read_call_with_undo(call_id)
     if call is None:
-        raise EpochfenceError(
+        message = (
             f"there is no call {call_id!r} in {settings.topic_prefix}epoch-table, which omits expired calls. "
             + suggest_search(call_id, format_current_options(bootstrap_servers, prefix))
-        ).with_missing(Missing.CALL)
+        )
+        raise mark_missing("call", EpochfenceError(message))
     if as_json:
         print_json_line(encode_call_json(call, undo_states))
     else:

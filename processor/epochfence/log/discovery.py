@@ -2,7 +2,7 @@
 
 from functools import cache
 
-from epochfence.errors import ClusterError, Missing, UsageError
+from epochfence.errors import ClusterError, UsageError, mark_missing
 from epochfence.log.file.paths import default_log_path, is_file_address, resolve_log_path, to_file_address
 from epochfence.log.local_broker import BrokerDirectory, RunningBroker
 from epochfence.logger import Logger
@@ -25,10 +25,11 @@ def find_cluster(settings: Settings) -> str:
     the local broker requires.
     """
     if settings.log is not None:
-        raise UsageError(
+        message = (
             f"the log is {settings.log}, but this needs a Kafka cluster. Remove --log, EPOCHFENCE_LOG or the log "
             f"setting, and {SET_CLUSTER_HINT}"
-        ).with_missing(Missing.KAFKA_LOG)
+        )
+        raise mark_missing("kafka_log", UsageError(message))
     if settings.bootstrap_servers:
         return settings.bootstrap_servers
     broker = BrokerDirectory().status()

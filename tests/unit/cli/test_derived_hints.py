@@ -7,7 +7,6 @@ from typer.testing import CliRunner
 
 from epochfence.cli._location_hints import explain_location
 from epochfence.cli.main import app
-from epochfence.errors import Missing
 from epochfence.mcp_proxy.authoring import drafts, suspect_values
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
@@ -37,9 +36,9 @@ def test_dotenv_is_named_until_it_is_exported(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("EPOCHFENCE_LOG", raising=False)
     Path(".env").write_text("EPOCHFENCE_LOG=file:a\n")
-    assert ".env" in explain_location(Missing.LOG_FILE, {"bootstrap_servers": None})
+    assert ".env" in explain_location("log_file", {"bootstrap_servers": None})
     monkeypatch.setenv("EPOCHFENCE_LOG", "file:a")
-    assert ".env" not in explain_location(Missing.LOG_FILE, {"bootstrap_servers": None})
+    assert ".env" not in explain_location("log_file", {"bootstrap_servers": None})
 
 
 @pytest.mark.parametrize(("path", "count"), [("$.before", 1), ("$.result", 1), ("$.before.text", 0)])

@@ -1,19 +1,22 @@
 """Errors say which setting was in effect, where it came from, and what to type instead."""
 
 import os
+import pickle
 import subprocess
 import sys
 from pathlib import Path
+from typing import get_args
 from unittest.mock import MagicMock
 
 import pytest
 from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
+from epochfence.agents.tool_errors.stored_fields import serialize_simple_fields
 from epochfence.cli._line_printer import fix_plurals
 from epochfence.cli._location_hints import explain_location
 from epochfence.cli.main import app
-from epochfence.errors import Missing, UsageError
+from epochfence.errors import Missing, UsageError, get_missing, mark_missing
 from epochfence.log.discovery import _warn_about_default_log
 from epochfence.log.kafka.admin_requests import no_response_error
 from epochfence.log.kafka.config_hints import add_config_hint
@@ -57,7 +60,7 @@ def test_a_mistake_gets_its_fix(line: str, hint: str) -> None:
     [("http://me:secret@a:1", "without a scheme"), ("a:1,b", "no port"), ("a:1;b:1", "commas"), ("file:a", "--log")],
 )
 def test_a_malformed_address_is_pointed_out(address: str, hint: str) -> None:
-    text = explain_location(no_response_error("connect", "timeout").missing, {"bootstrap_servers": address})
+    text = explain_location(get_missing(no_response_error("connect", "timeout")), {"bootstrap_servers": address})
     assert hint in text
     assert "secret" not in text
 
@@ -65,14 +68,20 @@ def test_a_malformed_address_is_pointed_out(address: str, hint: str) -> None:
 def test_a_variable_that_overrides_the_file_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     Path("epochfence.toml").write_text('topic_prefix = "new."')
     monkeypatch.setenv("EPOCHFENCE_TOPIC_PREFIX", "old.")
-    text = explain_location(Missing.TOPIC, {"bootstrap_servers": None})
+    text = explain_location("topic", {"bootstrap_servers": None})
     assert "EPOCHFENCE_TOPIC_PREFIX, which overrides epochfence.toml" in text
 
 
-@pytest.mark.parametrize("missing", Missing)
+@pytest.mark.parametrize("missing", get_args(Missing))
 def test_whatever_is_missing_names_a_setting(missing: Missing) -> None:
     places = ({"bootstrap_servers": "a:1"}, {"bootstrap_servers": None, "log": "file:a"})
     assert any("(from --" in explain_location(missing, arguments) for arguments in places)
+
+
+def test_what_is_missing_is_pickled_but_not_logged() -> None:
+    error = mark_missing("topic", UsageError("no topic"))
+    assert get_missing(pickle.loads(pickle.dumps(error))) == "topic"
+    assert serialize_simple_fields(error, None) == serialize_simple_fields(UsageError("no topic"), None)
 
 
 def test_the_text_of_an_error_does_not_choose_a_hint() -> None:

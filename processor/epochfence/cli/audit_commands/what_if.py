@@ -11,7 +11,7 @@ from epochfence.cli._log_options import FromDir
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._print_what_if import print_what_if
 from epochfence.cli._streams import notify
-from epochfence.errors import EpochfenceError, Missing, UsageError
+from epochfence.errors import EpochfenceError, UsageError, mark_missing
 from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.text.time_units import suspect_round_seconds
 from epochfence.wire.routing import key_of
@@ -84,9 +84,8 @@ def what_if_command(
         change = Change(new_policy, new_orphans, max_epochs, retention_ms, omitted_positions, parsed_move, call)
         result = what_if(log, change)
     if call is not None and not result.decisions:
-        raise EpochfenceError(
-            f"there is no decision about call {call!r} that can be replayed: check --call"
-        ).with_missing(Missing.CALL)
+        message = f"there is no decision about call {call!r} that can be replayed: check --call"
+        raise mark_missing("call", EpochfenceError(message))
     print_what_if(result, as_json)
 
 

@@ -28,7 +28,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from epochfence.errors import ClusterError, EpochfenceError, LogError, Missing, UsageError
+from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError, mark_missing
 from epochfence.log.file.legacy_format import migrate_format_1
 from epochfence.log.file.packs import BackReference
 from epochfence.log.file.packs import Row as Row
@@ -99,10 +99,11 @@ class LogFile:
                 _create_private_file(path)
                 _wait_for_deleted_wal(path)
             elif not path.exists():
-                raise UsageError(
+                message = (
                     f"there is no log at {path}: check the path. A client or `epochfence run` creates the log on "
                     "first use"
-                ).with_missing(Missing.LOG_FILE)
+                )
+                raise mark_missing("log_file", UsageError(message))
             self._db = _connect(path, writable)
             self._records = RecordStore(self._db)
             self._side_files: SideFiles | None = None
@@ -212,9 +213,8 @@ class LogFile:
 
     def _load_topic_metadata(self) -> None:
         if self._query_value("PRAGMA application_id") == 0:
-            raise UsageError(f"{self.path} holds no log yet: a client or `epochfence run` creates it").with_missing(
-                Missing.LOG_CONTENT
-            )
+            message = f"{self.path} holds no log yet: a client or `epochfence run` creates it"
+            raise mark_missing("log_content", UsageError(message))
         self.prefix: str = self._query_value("SELECT value FROM about WHERE name = 'topic prefix'")
         ids = dict(self._db.execute("SELECT name, id FROM topics"))
         self.topic_metadata = TopicFacts(

@@ -14,7 +14,7 @@ from typing import Any
 from confluent_kafka import KafkaError, TopicCollection
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType, TopicDescription
 
-from epochfence.errors import EpochfenceError, LogError, Missing, UsageError
+from epochfence.errors import EpochfenceError, LogError, UsageError, mark_missing
 from epochfence.log.interface import TopicFacts
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, format_describe_acl, wait_for_response
 from epochfence.log.kafka.first_connection import open_admin
@@ -49,10 +49,11 @@ def describe_topics(
         if not missing:
             return futures
         if time.monotonic() > deadline:
-            raise UsageError(
+            message = (
                 f"topics are missing: {', '.join(missing)}. {suggest_prefix_dot(missing[0])}"
                 "`epochfence topics apply` creates them. If the log exists, check the setting topic_prefix (--prefix)"
-            ).with_missing(Missing.TOPIC)
+            )
+            raise mark_missing("topic", UsageError(message))
         if should_stop():
             raise Stopped
         time.sleep(_RETRY_DELAY_S)

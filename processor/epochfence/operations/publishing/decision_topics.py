@@ -11,7 +11,7 @@ from typing import NamedTuple
 from confluent_kafka import Message
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
-from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
+from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError, get_missing, mark_missing
 from epochfence.log.interface import Bounds
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, wait_for_response
 from epochfence.log.kafka.errors import NO_RESPONSE_CODES
@@ -167,8 +167,7 @@ class DecisionTopics:
             descriptions = fetch_topic_descriptions(self._admin, [self.source, self.target])
         except UsageError as error:
             # Make the publisher retry: it will recreate the target topic or report the missing log.
-            raise ClusterError(f"{self.source} or {self.target} cannot be described: {error}").with_missing(
-                error.missing
-            ) from None
+            message = f"{self.source} or {self.target} cannot be described: {error}"
+            raise mark_missing(get_missing(error), ClusterError(message)) from None
         if [str(topic.topic_id) for topic in descriptions] != state.described_ids:
             raise ClusterError(f"{self.source} or {self.target} was deleted and recreated")
