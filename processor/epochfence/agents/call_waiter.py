@@ -8,7 +8,7 @@ does so while another caller, who passed the same deduplication key, waits for t
 from collections import Counter
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.scope.site import CallSite
+from epochfence.agents.scope.call_sites import CallSite
 from epochfence.agents.scope.transaction_member import TransactionMember
 from epochfence.calls import OuterCallEndedError, Request
 from epochfence.calls.advice.rules import AdviceInputs

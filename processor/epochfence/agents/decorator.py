@@ -17,8 +17,7 @@ from epochfence.agents.history.recorded_result import RECORDED_RESULT, RecordedR
 from epochfence.agents.identity.key_option import KeyOption, suggest_parameters, to_key_function, validate_key_option
 from epochfence.agents.legacy.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.agents.scope.accessors import this_call
-from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer
-from epochfence.agents.scope.current_site import get_current_site
+from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, get_current_site
 from epochfence.agents.tool_options import (
     FENCE_OVERRIDES,
     OPEN_FENCES,

@@ -33,7 +33,7 @@ from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.identity.fastmcp_nesting import ACTIVE_CALL, ActiveCall, find_parent_call
-from epochfence.agents.scope.current_site import SITE_FINDERS
+from epochfence.agents.scope.call_sites import SITE_FINDERS
 from epochfence.errors import extra
 from epochfence.system.usage_hints import explain_arguments
 

@@ -49,11 +49,17 @@ from epochfence.agents.result_conversion import is_in_database_transaction
 from epochfence.agents.runtime_tools import build_runtime_tools, to_runtime_tool
 from epochfence.agents.scope import host_warnings
 from epochfence.agents.scope.accessors import list_enclosing_call_ids
-from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
-from epochfence.agents.scope.current_site import enter_fallback_site, enter_site, get_current_site
+from epochfence.agents.scope.call_sites import (
+    CallIdentity,
+    CallSite,
+    ModelCall,
+    create_model_call_site,
+    enter_fallback_site,
+    enter_site,
+    enter_step,
+    get_current_site,
+)
 from epochfence.agents.scope.model_calls import find_undelivered_calls, get_result_or_raise
-from epochfence.agents.scope.site import CallSite
-from epochfence.agents.scope.site_builders import create_model_call_site, enter_step
 from epochfence.agents.scope.transactions import TransactionBlock
 from epochfence.agents.sync_wrappers import call_wrapper
 from epochfence.agents.tool_collection import collect_tools

@@ -29,8 +29,7 @@ from epochfence.agents.identity.call_identity import resolve_identity
 from epochfence.agents.identity.key_text import format_key
 from epochfence.agents.request_building import link_to_site, to_resource_names
 from epochfence.agents.result_conversion import ResultConverter
-from epochfence.agents.scope.call_sites import ModelCall
-from epochfence.agents.scope.current_site import get_current_site
+from epochfence.agents.scope.call_sites import ModelCall, get_current_site
 from epochfence.agents.scope.host_warnings import warn_if_scope_ambiguous
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface

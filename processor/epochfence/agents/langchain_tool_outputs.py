@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 from epochfence.agents.adapter import ErrorAnswer
 from epochfence.agents.history.langchain_messages import FENCED_RESULT, NO_FENCED_CALL
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.scope.current_site import get_current_site
+from epochfence.agents.scope.call_sites import get_current_site
 from epochfence.errors import extra
 
 with extra("langchain"):

@@ -3,7 +3,7 @@
 from typing import Any
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.scope.site import CallSite
+from epochfence.agents.scope.call_sites import CallSite
 from epochfence.agents.tool_options import FencedTool, FenceInterface
 from epochfence.calls import Request
 from epochfence.errors import UsageError

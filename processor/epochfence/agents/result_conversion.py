@@ -28,11 +28,11 @@ from epochfence.agents.history.model_messages import (
     build_no_effect_error,
     build_result_lost_error,
 )
+from epochfence.agents.identity.call_identity import get_call_fingerprint, warn_key_conflict
 from epochfence.agents.identity.changed_tools import ToolChangedError
-from epochfence.agents.identity.repeat_checks import get_call_fingerprint, warn_key_conflict
 from epochfence.agents.scope.call_sites import ModelCall
-from epochfence.agents.tool_errors.model_messages import format_error_for_model, format_refusal
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
+from epochfence.agents.tool_errors.stored_errors import format_error_for_model, format_refusal
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.answers import AWAITED, CONVERTED, NOT_STORED, TOO_LARGE_PAYLOAD, AnswerNotStoredError

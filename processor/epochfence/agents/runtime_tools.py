@@ -10,10 +10,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from epochfence.agents.scope.current_site import IS_IN_UNDO
+from epochfence.agents.scope.call_sites import IS_IN_UNDO
 from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.values.answers import TOO_LARGE_PAYLOAD, serialize_lookup_result
-from epochfence.agents.values.fingerprints import fingerprint_target
+from epochfence.agents.values.arguments import fingerprint_target
 from epochfence.agents.values.stored_arguments import UNLOGGED_KEY, StoredArguments
 from epochfence.agents.values.undo_arguments import UndoArguments
 from epochfence.calls import Effect, Tool

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from types import FunctionType
 
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
-from epochfence.agents.values.annotation_validator import resolve_annotation
 from epochfence.agents.values.answers import is_convertible
+from epochfence.agents.values.codec import resolve_annotation
 from epochfence.clients.bodies import require_serializable_return
 from epochfence.errors import UsageError
 

@@ -25,9 +25,7 @@ from typing import Any
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.scope.awaiters import WaiterTracker
-from epochfence.agents.scope.current_site import enter_site
-from epochfence.agents.scope.site import CallSite
-from epochfence.agents.scope.site_builders import create_tool_site
+from epochfence.agents.scope.call_sites import CallSite, create_tool_site, enter_site
 from epochfence.agents.tool_errors.masking import Mask, collect_secret_fragments, is_client
 from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface

@@ -11,10 +11,7 @@ from collections.abc import Awaitable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
-from epochfence.agents.scope.call_numbering import CallNumbering
-from epochfence.agents.scope.call_sites import CallIdentity
-from epochfence.agents.scope.current_site import enter_site
-from epochfence.agents.scope.site import CallSite
+from epochfence.agents.scope.call_sites import CallIdentity, CallNumbering, CallSite, enter_site
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.clients.lazy_results import await_fully

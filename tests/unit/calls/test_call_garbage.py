@@ -7,8 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from epochfence.agents.fenced_call import FencedCall
-from epochfence.agents.scope.call_numbering import CallNumbering
-from epochfence.agents.scope.call_sites import CallIdentity, ModelCall
+from epochfence.agents.scope.call_sites import CallIdentity, CallNumbering, ModelCall
 from epochfence.calls.lifecycle import Call
 from tests.support.logs.shop import scene
 

@@ -12,9 +12,8 @@ import httpx
 import pytest
 from starlette.exceptions import HTTPException
 
-from epochfence.agents.tool_errors.model_messages import format_error_for_model
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
-from epochfence.agents.tool_errors.stored_errors import serialize_error
+from epochfence.agents.tool_errors.stored_errors import format_error_for_model, serialize_error
 from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.tool_errors.classification import is_refusal

@@ -14,7 +14,7 @@ from epochfence.agents.history.missed_calls import IsKnown, Missed, assume_known
 from epochfence.agents.history.missed_report import report_changes
 from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.history.turn_assignment import add_undos_to_report
-from epochfence.agents.scope.site import CallSite
+from epochfence.agents.scope.call_sites import CallSite
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.conversations import ConversationUpdates
 from epochfence.calls.exclusive_runs import ExclusiveRun

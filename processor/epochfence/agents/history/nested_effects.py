@@ -8,7 +8,7 @@ from epochfence.agents.history.call_descriptions import format_redacted, format_
 from epochfence.agents.history.missed_calls import CallPath
 from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.model_messages import NotDone, append_nested_effects
-from epochfence.agents.scope.site import CallSite
+from epochfence.agents.scope.call_sites import CallSite
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.conversation_calls import attach_parent_undo, fetch_calls
 from epochfence.calls.conversations import LoggedCall

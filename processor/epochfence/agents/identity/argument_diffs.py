@@ -16,10 +16,9 @@ from decimal import Decimal
 from typing import Any, TypeGuard
 from uuid import UUID
 
-from epochfence.agents.values.arguments import CallArguments
+from epochfence.agents.values.arguments import CallArguments, to_json_value
 from epochfence.agents.values.classes import find_class, get_short_name
 from epochfence.agents.values.differences import Difference, iter_differences
-from epochfence.agents.values.fingerprints import to_json_value
 from epochfence.agents.values.shapes import BYTES, get_classes_by_path
 from epochfence.agents.values.stored_arguments import UNLOGGED_KEY, StoredArguments
 from epochfence.agents.values.type_tags import has_enum

@@ -11,21 +11,23 @@ A deploy between the crash and the retry may rename the tool, change its paramet
 So an identity also lists the ids that the call may have had before, and a `CallMatcher` recognizes its old arguments.
 """
 
+import sys
+import warnings
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from epochfence.agents.adapter_hints import suggest_adapter
+from epochfence.agents.history.model_messages import KeyConflictWarning, RepeatedCallWarning
 from epochfence.agents.identity.changed_tools import CallMatcher
-from epochfence.agents.identity.key_ids import derive_key_ids
-from epochfence.agents.identity.repeat_checks import check_repeat_in_step, get_call_fingerprint
-from epochfence.agents.legacy.identities import is_older_than_0_4_0
-from epochfence.agents.scope.call_numbering import CallNumbering
-from epochfence.agents.scope.call_sites import ModelCall
-from epochfence.agents.scope.current_site import IS_IN_UNDO
-from epochfence.agents.scope.site import CallSite
-from epochfence.agents.tool_options import ArgumentsCallback, FenceInterface
+from epochfence.agents.identity.instance_tags import get_identifying_attributes, is_digest_tag
+from epochfence.agents.identity.key_text import format_key, list_former_key_texts
+from epochfence.agents.legacy.identities import is_older_than_0_4_0, list_legacy_key_texts
+from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallNumbering, CallSite, ModelCall
+from epochfence.agents.tool_options import UNSET, ArgumentsCallback, FenceInterface
 from epochfence.agents.values.arguments import CallArguments, CallbackArguments
+from epochfence.agents.values.stored_arguments import INSTANCE_KEY
 from epochfence.calls import Identity, Key
+from epochfence.calls.key_conflicts import KeyConflict
 from epochfence.calls.step_identity import StepIdentity
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError
@@ -93,7 +95,7 @@ def _identify_by_step(
 ) -> Identity:
     slots = numbering.get_slots(fence)  # the step's sequence of call_ids
     fingerprint = get_call_fingerprint(arguments)
-    check_repeat_in_step(arguments, fingerprint, numbering)
+    _check_repeat_in_step(arguments, fingerprint, numbering)
     return StepIdentity(slots, fingerprint, matcher.is_same, matcher.get_ambiguity_error)
 
 
@@ -105,8 +107,7 @@ def _identify_by_key(
     model_call: ModelCall | None,
 ) -> Key:
     former_names = [fence.in_log(name) for name in arguments.tool.was]
-    keys = _compute_keys(arguments, key_function, model_call)
-    ids = derive_key_ids(keys, arguments, key_function, former_names, model_call)
+    ids = _derive_key_ids(arguments, key_function, former_names, model_call)
     step_name = ""  # logged with the call, but not part of its id
     if site is not None and model_call is None:
         with suppress(UsageError):  # a keyed call does not need its step to have an identity
@@ -128,9 +129,37 @@ def list_key_call_ids(
     arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], model_call: ModelCall | None
 ) -> list[str]:
     """Return a keyed call's call_id, followed by the ids it may have had before a deploy. Raises NoKeyError."""
-    keys = _compute_keys(arguments, key_function, model_call)
-    ids = derive_key_ids(keys, arguments, key_function, former_names, model_call)
+    ids = _derive_key_ids(arguments, key_function, former_names, model_call)
     return [ids.current, *ids.earlier, *ids.legacy]
+
+
+class _KeyIds(NamedTuple):
+    current: str
+    earlier: list[str]
+    """Ids under the tool's former names or the key's former spellings."""
+    legacy: list[str]
+    """Ids in the formats used before 0.4.0. Today another key may have such an id, so only old calls may match."""
+
+
+def _derive_key_ids(
+    arguments: CallArguments, key_function: ArgumentsCallback, former_names: list[str], model_call: ModelCall | None
+) -> _KeyIds:
+    """Combine every name of the tool with every past spelling of the key, since a deploy can change either."""
+    keys = _compute_keys(arguments, key_function, model_call)
+    secrets = arguments.unlogged_texts  # must not appear in an id
+    key = keys[0]
+    ids = []
+    legacy_ids = []
+    for name in (arguments.name_in_log, *former_names):
+        text = format_key(key, name, secrets)
+        # A field that has its default value may be new, so also try the key without it.
+        texts = [text, *list_former_key_texts(key, name, secrets, _list_defaulted_parameters(arguments, key))]
+        texts += _list_raw_argument_key_texts(arguments, key_function, model_call, name)
+        ids += [call_ids.for_business_key(name, variant) for variant in texts]
+        legacy_texts = list_legacy_key_texts(arguments, keys, name, text)
+        legacy_ids += [call_ids.for_business_key(name, variant) for variant in legacy_texts if variant not in texts]
+    current, *earlier = dict.fromkeys(ids)
+    return _KeyIds(current, earlier, legacy=list(dict.fromkeys(legacy_ids)))
 
 
 def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelCall | None) -> list[Any]:
@@ -162,3 +191,67 @@ def _list_legacy_arguments(arguments: CallArguments, model_call: ModelCall | Non
     if model_call is not None and model_call.arguments is not None:
         layouts.append(dict(model_call.arguments))
     return layouts
+
+
+def _list_defaulted_parameters(arguments: CallArguments, key: Any) -> list[str]:
+    """Return the parameters that have their default value, if the key is the whole dict of arguments."""
+    is_keyed_by_all_arguments = key is arguments.values
+    if not is_keyed_by_all_arguments:
+        return []
+    return [name for name, default in arguments.tool.defaults.items() if (arguments.values[name] == default) is True]
+
+
+def _list_raw_argument_key_texts(
+    arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelCall | None, name: str
+) -> list[str]:
+    """Return the key's text for the model's raw JSON arguments, if the adapter formerly passed them unconverted."""
+    if model_call is not None and model_call.was_unconverted:
+        with suppress(Exception):  # the key function may need the converted values
+            raw_values = CallbackArguments({**arguments.values, **(model_call.arguments or {})}, arguments.instance)
+            return [format_key(key_function(raw_values), name, arguments.unlogged_texts)]
+    return []
+
+
+def get_call_fingerprint(arguments: CallArguments) -> str:
+    return f"{arguments.tool.name} {arguments.fingerprint}"
+
+
+def _check_repeat_in_step(arguments: CallArguments, fingerprint: str, numbering: CallNumbering) -> None:
+    """Tell the developer if a call is deduplicated although it may have been meant to execute."""
+    if numbering.deduplicate and arguments.instance is not UNSET:  # a method call; `instance` is its `self`
+        first_instance = numbering.instance_by_fingerprint.setdefault(fingerprint, arguments.instance)
+        _require_same_instance(arguments, first_instance)
+    if fingerprint in numbering.returned_fingerprints:
+        warnings.warn(
+            f"{arguments.tool.name} was called a second time with equal arguments in one step. It gets the first "
+            'result, and does not run. Write fence.step(…, repeats="new") if each call is meant to run',
+            RepeatedCallWarning,
+            stacklevel=_find_user_stacklevel(),
+        )
+
+
+def _require_same_instance(arguments: CallArguments, first: object) -> None:
+    """Raise UsageError if `bob.charge(5)` may be mistaken for a repeat of `alice.charge(5)`, and so never run."""
+    if first is arguments.instance:
+        return
+    # The log identifies `self` by its id. An object without one is logged as a digest, which two objects may share.
+    has_no_id = is_digest_tag(arguments.stored.digests.get(INSTANCE_KEY))
+    may_differ = has_no_id or get_identifying_attributes(first) != get_identifying_attributes(arguments.instance)
+    if may_differ and (first == arguments.instance) is not True:
+        raise UsageError("another object made an identical call in this step. Give each object a unique attribute `id`")
+
+
+def warn_key_conflict(tool: str, conflict: KeyConflict) -> None:
+    """Warn that the caller gets the outcome of an earlier call with the same key but different arguments."""
+    conflict.log_warning(tool)
+    text = f"{tool}: {conflict} The earlier call is {conflict.call_id}"
+    warnings.warn(text, KeyConflictWarning, stacklevel=_find_user_stacklevel())
+
+
+def _find_user_stacklevel() -> int:
+    frame = sys._getframe(1)
+    level = 1
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("epochfence."):
+        frame = frame.f_back
+        level += 1
+    return level

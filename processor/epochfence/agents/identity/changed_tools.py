@@ -24,9 +24,8 @@ from typing import Any
 from epochfence.agents.identity.argument_diffs import diff_arguments, diff_parameter, has_same_signature, secrets_differ
 from epochfence.agents.identity.instance_tags import is_digest_tag, parse_instance_id
 from epochfence.agents.legacy.identities import is_equal_in_0_2_0
-from epochfence.agents.values.arguments import CallArguments
+from epochfence.agents.values.arguments import CallArguments, fingerprint_arguments
 from epochfence.agents.values.differences import Difference
-from epochfence.agents.values.fingerprints import fingerprint_arguments
 from epochfence.agents.values.stored_arguments import INSTANCE_KEY, NORMALIZED_INPUT_KEY, StoredArguments
 from epochfence.calls.key_conflicts import find_differing_keys
 from epochfence.errors import UsageError

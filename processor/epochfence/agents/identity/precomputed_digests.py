@@ -16,8 +16,7 @@ from weakref import WeakValueDictionary
 from epochfence.agents.identity.call_identity import list_key_call_ids
 from epochfence.agents.identity.key_text import PRECOMPUTED_DIGESTS, Digests, slow_digest
 from epochfence.agents.scope.awaiters import get_running_future
-from epochfence.agents.scope.current_site import get_current_site
-from epochfence.agents.scope.site import CallSite
+from epochfence.agents.scope.call_sites import CallSite, get_current_site
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.context_parameters import is_context

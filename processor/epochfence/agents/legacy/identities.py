@@ -6,8 +6,7 @@ A keyed call's id is derived from the text of its key, which those releases form
 from typing import Any
 
 from epochfence.agents.identity.key_text import SECRET_PREFIX, format_key
-from epochfence.agents.values.arguments import CallArguments
-from epochfence.agents.values.fingerprints import to_json_value
+from epochfence.agents.values.arguments import CallArguments, to_json_value
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall

@@ -29,12 +29,10 @@ from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.identity.call_identity import NoKeyError
-from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelCall
-from epochfence.agents.scope.current_site import enter_site
+from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelCall, create_model_call_site, enter_site
 from epochfence.agents.scope.model_calls import unwrap_result
-from epochfence.agents.scope.site_builders import create_model_call_site
-from epochfence.agents.tool_errors.model_messages import format_error_for_model
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
+from epochfence.agents.tool_errors.stored_errors import format_error_for_model
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
 from epochfence.agents.values.answers import serialize_result
 from epochfence.agents.values.shapes import decode_bytes

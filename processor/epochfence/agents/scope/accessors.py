@@ -1,8 +1,4 @@
-"""Give the running code access to the tool call and conversation that enclose it.
-
-Each function reads the current `CallSite`, a context variable that describes the enclosing `fence.step` block,
-`fence.transaction` block, `@fenced` tool or model's tool call.
-"""
+"""Give the running code access to the tool call and conversation that enclose it."""
 
 import inspect
 from collections.abc import Callable
@@ -10,11 +6,7 @@ from functools import wraps
 from typing import Any, TypeVar, cast
 
 from epochfence.agents.history.model_messages import FenceAwayError
-from epochfence.agents.scope.call_sites import ModelCall
-from epochfence.agents.scope.current_site import (
-    enter_site,
-    get_current_site,
-)
+from epochfence.agents.scope.call_sites import ModelCall, enter_site, get_current_site
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.exclusive_runs import SupersededError

@@ -10,9 +10,7 @@ from weakref import WeakKeyDictionary
 
 from epochfence.agents.adapter import CallIdentity
 from epochfence.agents.fence import Fence
-from epochfence.agents.scope.call_sites import ModelCall
-from epochfence.agents.scope.site import CallSite
-from epochfence.agents.scope.site_builders import create_model_call_site
+from epochfence.agents.scope.call_sites import CallSite, ModelCall, create_model_call_site
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.errors import extra
 

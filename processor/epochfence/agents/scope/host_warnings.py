@@ -17,8 +17,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.scope.current_site import IS_IN_UNDO
-from epochfence.agents.scope.site import CallSite
+from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallSite
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.protocol.conventions.relations import TRANSACTION
@@ -59,7 +58,7 @@ def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, site: CallS
         return
     # The opposite case: the call has joined a paused generator's block, but may be the consumer's. That happens in a
     # step, and in a transaction if the call comes from a task that cannot be traced to the consumer.
-    extent, _ = site.blocks[-1] if site.blocks else (None, None)
+    extent = site.blocks[-1].extent if site.blocks else None
     if extent is not None and not extent.is_opt_in and extent.is_suspended_at_yield():
         tool.warn_once(
             "this tool is called while a generator waits within a step or a transaction. The call joins that block",

@@ -10,8 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from epochfence.agents.scope.call_numbering import CallNumbering
-from epochfence.agents.scope.current_site import get_current_site
+from epochfence.agents.scope.call_sites import CallNumbering, get_current_site
 from epochfence.errors import extra
 
 with extra("langchain"):

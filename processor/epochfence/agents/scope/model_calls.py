@@ -4,49 +4,10 @@ A framework can time out or fail after a fenced function has started, or swallow
 without a result). A fenced call is *direct* if it is the tool that the model requested, not one called by that tool.
 """
 
-from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any
 
-from epochfence.agents.history.model_messages import FenceAwayError, NotDone
-from epochfence.agents.scope.call_sites import ErrorAnswer, ModelCall
-from epochfence.calls.exclusive_runs import SupersededError
-
-
-class EnclosedCall(Protocol):
-    """A call of a fenced function that the framework made while handling the model's tool call."""
-
-    is_direct: bool  # the model requested this very tool
-    has_ended: bool
-
-    @property
-    def is_abandoned(self) -> bool:
-        """Whether the caller has stopped waiting for the result."""
-
-    @property
-    def error_for_model(self) -> NotDone | None:
-        """The error with which the call ended, if any."""
-
-    async def roll_back(self) -> NotDone | None:
-        """Roll back a call whose result will not reach the model. Return the error to show instead."""
-
-    def roll_back_blocking(self) -> NotDone | None:
-        """Blocking version of `roll_back`."""
-
-
-@dataclass(eq=False)
-class RunningModelCall:
-    """A model's tool call while its framework runs it."""
-
-    call: ModelCall
-    fenced_calls: list[EnclosedCall] = field(default_factory=list)
-    fatal_error: FenceAwayError | SupersededError | None = None
-    """An error that must stop the agent, even if a tool or a sub-agent has caught it."""
-    has_failed: bool = False
-    """The framework has failed the call, so its tool must no longer start."""
-    sub_agent_sites: set[str] = field(default_factory=set)
-    """Hashed ids of the tool calls that its sub-agents made in this attempt. Crash recovery skips them."""
-    request_count: int = 0
-    """The number of fenced calls that were requested within it, at any depth."""
+from epochfence.agents.history.model_messages import NotDone
+from epochfence.agents.scope.call_sites import EnclosedCall, ErrorAnswer, RunningModelCall
 
 
 def unwrap_result(result: Any) -> Any:

@@ -19,9 +19,7 @@ from epochfence.agents.fence_hints import has_timed_out
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone, build_aborted_error, build_no_effect_error
 from epochfence.agents.scope.awaiters import get_running_future
 from epochfence.agents.scope.block_coverage import BlockExtent, find_block_frame
-from epochfence.agents.scope.current_site import OpenBlock, get_parent_site
-from epochfence.agents.scope.site import CallSite
-from epochfence.agents.scope.site_builders import create_transaction_site
+from epochfence.agents.scope.call_sites import CallSite, OpenBlock, create_transaction_site, get_parent_site
 from epochfence.agents.scope.transaction_diagnostics import CoverageChecks, describe_rollback
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls import BusyError, NotUndone, OuterCallEndedError

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from epochfence.agents.tool_errors.stored_fields import OS_ERROR_FIELDS
+from epochfence.agents.tool_errors.stored_errors import OS_ERROR_FIELDS
 from epochfence.agents.tool_errors.stored_responses import StoredMapping, restore_response
 from epochfence.agents.values.classes import resolve_moved_module
 from epochfence.agents.values.serialization import unpack_value

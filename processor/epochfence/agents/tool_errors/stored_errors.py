@@ -1,42 +1,57 @@
-"""Decide how much of a tool's exception is safe to log, and serialize that part.
+"""Store a tool's exception in the log as JSON, so that a repeat of the call can raise it again.
 
-A tool declares `no_effect=CardError`, meaning that this exception proves it did nothing. The exception is logged, so
-that a repeat of the call can raise it again without running the tool.
+A tool declares `no_effect=CardError`, meaning that this exception proves it did nothing. When it raises one,
+`serialize_error` stores it. From the class, attributes and HTTP response, restored_errors.py can rebuild it later.
 
 Some arguments, such as a card number or an API client, are kept out of the log (*unlogged*). An exception may quote
-them, so the more sensitive they are, the less of it is stored.
+them, so they limit what is stored:
+
+| unlogged arguments | exception from the tool's author | exception from a backend library |
+|---|---|---|
+| none | everything | everything but credentials |
+| a client object | everything but credentials and the client's strings | numbers and error codes |
+| a data value | the class | the class and the status |
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 from typing import Any
 
-from epochfence.agents.tool_errors.masking import Mask, TextPolicy, collect_secret_fragments
-from epochfence.agents.tool_errors.model_messages import format_error_for_model, is_backend_error
-from epochfence.agents.tool_errors.stored_fields import (
-    serialize_class,
-    serialize_object_fields,
-    serialize_simple_fields,
-    serialize_status_only,
-)
+from epochfence.agents.tool_errors.masking import Mask, TextPolicy, collect_secret_fragments, get_attributes
 from epochfence.agents.tool_errors.stored_responses import serialize_response, serialize_status
+from epochfence.agents.values.serialization import pack_value
+from epochfence.agents.values.shapes import Shape, needs_annotation
+from epochfence.clients.bodies import NoBodyError, as_bytes
+from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.declaration import ErrorMatcher
 from epochfence.clients.tool_errors.messages import (
+    format_refusal_reason,
     is_withheld,
     may_leak_unlogged_value,
+    safe_str,
 )
 from epochfence.clients.tool_errors.responses import extract_http_response
-from epochfence.clients.tool_errors.table import get_top_package
+from epochfence.clients.tool_errors.table import ErrorKind, get_mro_names, get_top_package
 from epochfence.clients.tool_errors.user_code import is_raised_by_user, is_user_class
+from epochfence.text.secret_masking import mask_credentials
+
+_MAX_MESSAGE_LENGTH = 16_384
+OS_ERROR_FIELDS = ("errno", "strerror", "filename")
+_MAX_FIELD_BYTES = 16_384
+"""If the log rejected the whole error as oversized, the tool call's outcome would be unknown."""
+
+_Packed = tuple[Any, Shape]
+"""A value's JSON, and its *shape*: the types that JSON loses, such as tuple or bytes, or None if it loses none."""
 
 
 class _Unlogged(Enum):
     """The unlogged arguments that an exception might quote."""
 
-    NONE = auto()  # store everything, but mask credentials in a backend library's exception
-    CLIENTS = auto()  # only objects such as API clients: drop the message, and mask their secrets in the attributes
-    DATA = auto()  # values such as a card number: store only the class and the response status
+    NONE = auto()
+    CLIENTS = auto()  # only objects such as API clients
+    DATA = auto()  # values such as a card number
 
     @classmethod
     def from_error(cls, error: BaseException) -> "_Unlogged":
@@ -61,11 +76,11 @@ def serialize_error(
     If there are `unlogged_values`, the caller must first flag `error` with `withhold_message`.
     """
     declared_class = next((cls for cls in no_effect if isinstance(cls, type) and isinstance(error, cls)), type(error))
-    stored = {"error": declared_class.__name__, **serialize_class(error), "message": "", "args": []}
-    is_from_backend = is_backend_error(error)
+    stored = {"error": declared_class.__name__, **_serialize_class(error), "message": "", "args": []}
+    is_from_backend = _is_backend_error(error)
     unlogged = _Unlogged.from_error(error)
     if unlogged is _Unlogged.DATA or (is_from_backend and not logs_messages):
-        return stored | serialize_status_only(error)
+        return stored | _serialize_status_only(error)
 
     response = extract_http_response(error)
     mask = Mask(headers=None if response is None else response.headers)
@@ -74,16 +89,16 @@ def serialize_error(
         mask = replace(
             mask, fragments=collect_secret_fragments(unlogged_values), text_policy=_choose_text_policy(error)
         )
-        stored |= serialize_simple_fields(error, mask)
+        stored |= _serialize_simple_fields(error, mask)
         nested_error_text = "codes"
     else:
         stored["message"] = format_error_for_model(error)
-        stored |= serialize_simple_fields(error, mask if is_from_backend else None)
+        stored |= _serialize_simple_fields(error, mask if is_from_backend else None)
         nested_error_text = "all"
 
     # These parts have their own keys, which older releases ignore.
     optional_parts = {
-        "objects": serialize_object_fields(
+        "objects": _serialize_object_fields(
             error, mask, include_nested_errors=logs_messages, nested_error_text=nested_error_text
         ),
         "response": serialize_response(error, mask) if logs_messages else serialize_status(error),
@@ -103,3 +118,118 @@ def _choose_text_policy(error: BaseException) -> TextPolicy:
     if not is_raised_by_user(error) or extract_http_response(error) is not None:
         return "codes"
     return "words" if get_top_package(type(error)) == "builtins" else "all"
+
+
+def format_error_for_model(error: BaseException) -> str:
+    """Return the tool author's own message, or the reason extracted from a library's exception."""
+    message = safe_str(error)[:_MAX_MESSAGE_LENGTH]
+    if not _is_backend_error(error):
+        return message
+    if error.__cause__ is None or not is_raised_by_user(error):
+        return format_refusal_reason(error)
+    # The author wrote `raise LibraryError("…") from cause`, so the message is their own.
+    if classify(error).is_last_request_refused:
+        return f"{mask_credentials(message)} ({format_refusal_reason(error.__cause__)})"
+    return mask_credentials(message)
+
+
+def format_refusal(error: BaseException | None) -> str:
+    """Return the backend's reason for refusing a request, or "" if the error is not a refusal."""
+    return format_error_for_model(error) if error is not None and classify(error).is_last_request_refused else ""
+
+
+def _is_backend_error(error: BaseException) -> bool:
+    """Return whether this is a library's exception class that describes a failed request."""
+    kind, response = classify(error)
+    is_request_error = response is not None or kind is not ErrorKind.UNKNOWN
+    return is_request_error and not is_user_class(type(error))
+
+
+def _serialize_class(error: BaseException) -> dict[str, Any]:
+    """Record the class and its bases. botocore creates classes lazily, so another process may have only the bases."""
+    cls = type(error)
+    names: dict[str, Any] = {"class": cls.__qualname__, "module": cls.__module__}
+    package = get_top_package(cls)
+    bases = [[base.__module__, base.__qualname__] for base in cls.__mro__[1:] if get_top_package(base) == package]
+    if bases and _is_backend_error(error):
+        names["bases"] = bases
+    return names
+
+
+def _serialize_status_only(error: BaseException) -> dict[str, Any]:
+    """Serialize the response's status, and the attributes that repeat it, such as `error.status_code`."""
+    response = serialize_status(error)
+    if response is None:
+        return {}
+    status = response["status"]
+    names = [name for name, value in _get_fields(error).items() if isinstance(value, int) and value == status]
+    packed_status: _Packed = (status, None)
+    return {"response": response, "fields": dict.fromkeys(names, packed_status)}
+
+
+def _serialize_simple_fields(error: BaseException, mask: Mask | None) -> dict[str, Any]:
+    """Serialize `args`, and the attributes that contain no custom classes."""
+    packed_args = _try_pack(list(error.args), mask)
+    if packed_args is None:  # store the message in their place
+        packed_args = _try_pack([format_error_for_model(error)], mask)
+    args, shape = packed_args or ([], None)
+    parts = {name: _try_pack(value, mask, name) for name, value in _get_fields(error).items()}
+    fields = {name: part for name, part in parts.items() if part is not None and not _has_unnamed_class(part)}
+    return {"args": args, "shape": shape, "fields": fields}
+
+
+def _serialize_object_fields(
+    error: BaseException, mask: Mask, *, include_nested_errors: bool, nested_error_text: TextPolicy
+) -> dict[str, Any]:
+    """Serialize the attributes that hold another exception, a Stripe object, or a custom class such as an enum."""
+    objects: dict[str, Any] = {}
+    for name, value in _get_fields(error).items():
+        if isinstance(value, BaseException):
+            if include_nested_errors:
+                objects[name] = {"error": _serialize_nested_error(value, replace(mask, text_policy=nested_error_text))}
+        elif "stripe.StripeObject" in get_mro_names(value):
+            if packed := _try_pack(value.to_dict(), mask):
+                json_value, _ = packed
+                objects[name] = {"record": json_value}
+        elif _contains_custom_class(value):
+            packed = _try_pack(value, mask, name, with_classes=True)
+            if packed is not None and not _has_unnamed_class(packed):
+                objects[name] = {"value": packed}
+    return objects
+
+
+def _serialize_nested_error(error: BaseException, mask: Mask) -> dict[str, Any]:
+    return (
+        _serialize_class(error) | _serialize_simple_fields(error, mask) | {"response": serialize_response(error, mask)}
+    )
+
+
+def _get_fields(error: BaseException) -> dict[str, Any]:
+    os_fields = {name: getattr(error, name) for name in OS_ERROR_FIELDS if isinstance(error, OSError)}
+    return {name: value for name, value in (get_attributes(error) | os_fields).items() if not name.startswith("__")}
+
+
+def _try_pack(value: Any, mask: Mask | None, name: str = "", *, with_classes: bool = False) -> _Packed | None:
+    """Mask and pack a value, or return None if it cannot be stored. `with_classes` adds class names to the shape."""
+    # Do not consume a stream that the caller may still read, such as the body of a urllib error.
+    if isinstance(value, Iterator):
+        return None
+    with suppress(NoBodyError, RecursionError):
+        json_value, shape = pack_value(value if mask is None else mask.apply(value, name), with_classes=with_classes)
+        if mask is not None and (with_classes or needs_annotation(shape)):
+            # Strings inside custom objects can be masked only after packing.
+            json_value = mask.apply(json_value, name)
+        if len(as_bytes([json_value, shape])) <= _MAX_FIELD_BYTES:
+            return json_value, shape
+    return None
+
+
+def _contains_custom_class(value: Any) -> bool:
+    packed = _try_pack(value, mask=None)
+    return packed is not None and _has_unnamed_class(packed)
+
+
+def _has_unnamed_class(packed: _Packed) -> bool:
+    """Whether restoring the value needs a custom class that its shape does not name."""
+    _, shape = packed
+    return needs_annotation(shape)

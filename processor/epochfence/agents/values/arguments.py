@@ -1,10 +1,11 @@
-"""Hold the arguments of one tool call, serialized so that an undo can use them and a retry can be recognized.
+"""Serialize the arguments of one tool call, so that an undo can use them and a retry can be recognized.
 
-`CallArguments.body` is the JSON that is written to the log. `fingerprint` is a normalized text, which is equal for two
-calls with the same arguments.
+For `book(ctx, day=date(2030, 1, 2), card=SecretStr(...))`, `CallArguments` takes three steps:
 
-*Unlogged* arguments are Pydantic secrets and the parameters named in `@fenced(unlogged=...)`. Only a salted hash of
-them reaches the log. That suffices to tell `pay(card=A)` from `pay(card=B)`.
+1. `_ArgumentSerializer` drops the framework's `ctx`, stores `day` as JSON, and keeps `card` out of the log. Such
+   *unlogged* arguments are Pydantic secrets and the parameters named in `@fenced(unlogged=...)`.
+2. `_store_digests` adds a salted hash of those, which suffices to tell two cards apart, and hashes what the LLM sent.
+3. The result is encoded twice: as `body` for the log, and as `fingerprint` for comparison with logged calls.
 """
 
 import json
@@ -17,20 +18,26 @@ from typing import Any
 from epochfence.agents.identity.instance_tags import make_instance_tag
 from epochfence.agents.identity.key_text import slow_digest
 from epochfence.agents.tool_options import UNSET, FencedTool
-from epochfence.agents.values.argument_serializer import ArgumentSerializer
+from epochfence.agents.values.classes import is_secret
 from epochfence.agents.values.codec import StoredValue
-from epochfence.agents.values.fingerprints import fingerprint_arguments
-from epochfence.agents.values.model_input import ModelInput
+from epochfence.agents.values.context_parameters import is_context
 from epochfence.agents.values.redaction import MIN_SECRET_LENGTH, iter_secrets, redact_secrets
 from epochfence.agents.values.serialization import pack_value
+from epochfence.agents.values.shapes import get_snapshot
 from epochfence.agents.values.stored_arguments import (
     INSTANCE_KEY,
     NORMALIZED_INPUT_KEY,
+    TYPES_KEY,
     UNLOGGED_KEY,
+    StoredArguments,
 )
 from epochfence.agents.values.undo_arguments import FlattenedArguments
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.wire.jsonl import canonical_json
+
+_PYDANTIC_MASK = "**********"
+_JSON_SCALARS = (str, int, float, bool, type(None))
+_SORTED_ENCODER = json.JSONEncoder(sort_keys=True)
 
 
 class CallbackArguments(FlattenedArguments):
@@ -67,10 +74,10 @@ class CallArguments:
         self._is_only_instance = is_only_instance
 
         self.values = self._build_callback_arguments()  # `passed` plus the defaults
-        self._serializer = ArgumentSerializer(tool, arguments, model_arguments)
+        self._serializer = _ArgumentSerializer(tool, arguments, model_arguments)
         self.stored = self._serializer.stored
         self.model_input = (
-            None if model_arguments is None else ModelInput(model_arguments, self._serializer, salt=name_in_log)
+            None if model_arguments is None else _ModelInput(model_arguments, self._serializer, salt=name_in_log)
         )
         self._store_digests()
         self.body = as_bytes(canonical_json(self.stored.to_json()))
@@ -161,3 +168,172 @@ class CallArguments:
         """Mask unlogged values in a message for the LLM. It misses escaped copies, so do not rely on it for the log."""
         values = {**self.values, **self.values.lookup_only}
         return redact_secrets(text, [values.get(name) for name in self.tool.unlogged], self.values.values())
+
+
+class _ArgumentSerializer:
+    """Sorts `passed` into `stored` and `unlogged` on construction, and converts both to JSON."""
+
+    def __init__(self, tool: FencedTool, passed: dict[str, Any], model_arguments: Mapping[str, Any] | None) -> None:
+        self.tool = tool
+        self.passed = passed
+        self.model_arguments = model_arguments
+        self.stored = StoredArguments(signature=tool.parameters.digest)
+        self.unlogged: dict[str, list[Any]] = {}  # the sensitive values in each argument, for the caller to hash
+        self.has_nested_secrets = False
+        self._store_values()
+        self._collect_nested_secrets()
+
+    @property
+    def has_secrets(self) -> bool:
+        return bool(self.unlogged) or _PYDANTIC_MASK in str(self.stored.explicit)
+
+    def is_injected(self, name: str) -> bool:
+        """Return whether the framework or the application added this argument to those that the LLM sent."""
+        return self.model_arguments is not None and name not in self.model_arguments
+
+    def _store_values(self) -> None:
+        parameters = self.tool.parameters
+        stored = self.stored
+        for name, value in self.passed.items():
+            if name == parameters.kwargs_name and isinstance(value, dict):
+                self._store_kwargs(name, value)
+            elif self._is_context(name, value):
+                continue
+            elif self._is_unlogged(name, value):
+                self._add_unlogged(name, value)
+            else:
+                self._store(name, value)
+        for name, default in parameters.stored_defaults.items():
+            if name not in self.passed:
+                stored.defaults[name] = default
+
+    def _store_kwargs(self, parameter: str, kwargs: dict[str, Any]) -> None:
+        logged = {}
+        for name, value in kwargs.items():
+            if self._is_context(name, value):
+                continue
+            if self._is_unlogged(name, value):
+                self._add_unlogged(name, value)
+            else:
+                logged[name] = value
+        self._store(parameter, logged)
+
+    def _is_context(self, name: str, value: Any) -> bool:
+        return name in self.tool.contexts or (type(value) not in _JSON_SCALARS and is_context(value))
+
+    def _is_unlogged(self, name: str, value: Any) -> bool:
+        return name in self.tool.unlogged or (type(value) not in _JSON_SCALARS and is_secret(value))
+
+    def _add_unlogged(self, name: str, value: Any) -> None:
+        as_json = to_json_value(value.get_secret_value() if is_secret(value) else value)
+        # Unserializable objects, such as connections, cannot be hashed and are dropped.
+        if as_json is not UNSET:
+            self.unlogged[name] = [as_json, *map(to_json_value, iter_secrets(value))]
+
+    def _store(self, name: str, value: Any) -> None:
+        parameters = self.tool.parameters
+        try:
+            as_json, shape, type_tag = parameters.codecs.get(name, parameters.untyped_codec).serialize(value)
+        except NoBodyError:
+            if self.is_injected(name) and name in parameters.defaults:
+                return  # an optional dependency, such as a database handle
+            raise NoBodyError(value, f"leave it out of the log with @fenced(unlogged={name!r})") from None
+        self.stored.explicit[name] = as_json
+        # Metadata for restoring the value: the types that JSON loses, and a checksum to verify them.
+        if shape is not None:
+            self.stored.shapes[name] = shape
+        if type_tag:
+            self.stored.type_tags[name] = type_tag
+
+    def _collect_nested_secrets(self) -> None:
+        """Pydantic stores nested secrets as asterisks, so calls that differ only in those would look equal."""
+        for name, as_json in self.stored.explicit.items():
+            if type(self.passed[name]) not in _JSON_SCALARS and _PYDANTIC_MASK in str(as_json):
+                self.has_nested_secrets = True
+                secrets = list(iter_secrets(self.passed[name]))
+                if secrets:
+                    self.unlogged[name] = secrets
+
+
+class _ModelInput:
+    """Hashes the raw arguments that an LLM sent, to recognize a retry even if the framework alters them.
+
+    The LLM sends `{"item": "tea"}`, but the tool has `received` an `Order(item="tea", id=uuid4())`, whose id differs on
+    a retry. The *normalized* digest ignores arguments that equal their defaults, and reads 20.0 as 20. The *verbatim*
+    digest ignores nothing, so it still matches after a deploy has changed the defaults.
+    """
+
+    def __init__(self, raw_arguments: Mapping[str, Any], received: _ArgumentSerializer, salt: str) -> None:
+        self._raw_arguments = raw_arguments
+        self._received = received
+        self._salt = salt
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the input without its secret and unserializable arguments."""
+        logged = {name: value for name, value in self._raw_arguments.items() if name not in self._received.unlogged}
+        return {name: as_json for name, value in logged.items() if (as_json := to_json_value(value)) is not UNSET}
+
+    def add_digests_to(self, stored: StoredArguments) -> None:
+        """Add each digest only if the input differs from the tool's arguments, which are logged anyway."""
+        as_json = self.to_json()
+        normalized = fingerprint_arguments(self._received.tool, StoredArguments(explicit=as_json))
+        if normalized != fingerprint_arguments(self._received.tool, stored):
+            stored.digests[NORMALIZED_INPUT_KEY] = self._hash(normalized)
+        if as_json != stored.explicit:
+            stored.verbatim_input_digest = self.compute_verbatim_digest()
+
+    def compute_verbatim_digest(self) -> str:
+        return self._hash(_SORTED_ENCODER.encode(self.to_json()))[:16]
+
+    def _hash(self, text: str) -> str:
+        if self._received.has_secrets:
+            return slow_digest(text, self._salt)  # resists guessing a secret
+        return sha256(text.encode()).hexdigest()[:32]
+
+
+def to_json_value(value: Any) -> Any:
+    """Return the value as JSON, or UNSET if it is not serializable."""
+    try:
+        return value if type(value) in _JSON_SCALARS else json.loads(as_bytes([value]))[0]
+    except NoBodyError:
+        return UNSET
+
+
+def fingerprint_arguments(tool: FencedTool, stored: StoredArguments) -> str:
+    """Return a canonical string for the arguments, the same whether defaults were passed or omitted."""
+    defaults = tool.defaults
+    significant = {
+        name: as_json
+        for name, as_json in stored.explicit.items()
+        if name not in defaults or to_json_value(defaults[name]) != as_json
+    }
+    # Secrets and a method's `self` are stored only as digests. What the LLM sent is no argument, so it is skipped.
+    significant |= {name: digest for name, digest in stored.digests.items() if name != NORMALIZED_INPUT_KEY}
+    # Objects of two classes may have the same JSON, so include the type metadata that names classes.
+    class_metadata = {name: shape for name, shape in stored.shapes.items() if get_snapshot(shape)}
+    if class_metadata:
+        significant[TYPES_KEY] = class_metadata
+    text = _SORTED_ENCODER.encode(significant)
+    if ".0" in text:
+        return _SORTED_ENCODER.encode(json.loads(text, parse_float=_parse_number))
+    return text
+
+
+def _parse_number(text: str) -> float:
+    """Parse 20.0 as 20, so that both have the same fingerprint."""
+    number = float(text)
+    return int(number) if number.is_integer() else number
+
+
+def fingerprint_target(tool: FencedTool, arguments: bytes) -> bytes:
+    """Fingerprint what a logged call acted on. If two calls share it, undoing one may remove the other's effect.
+
+    A `book()` from when `seat` defaulted to 12 must equal today's `book(seat=12)`, so old defaults count as passed.
+    """
+    stored = StoredArguments.parse(arguments)
+    for name, old_default in stored.defaults.items():
+        if old_default is None:  # it could not be logged
+            continue
+        if old_default != tool.parameters.stored_defaults.get(name, old_default):
+            stored.explicit[name] = old_default.as_json
+    return fingerprint_arguments(tool, stored).encode()

@@ -7,20 +7,25 @@ A deploy may change the annotation before the value is read. `deserialize_checke
 restored value with the logged JSON, and with the logged *type tag*, a checksum of the value's types.
 """
 
+import json
 from collections import ChainMap
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import Enum, auto
-from functools import cached_property
-from inspect import unwrap
-from typing import Any, NamedTuple
+from functools import cached_property, partial
+from inspect import Parameter, unwrap
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, NamedTuple, get_type_hints
 
-from epochfence.agents.values.annotation_validator import INVALID, AnnotationValidator, resolve_annotation
-from epochfence.agents.values.classes import (
-    iter_classes,
-)
+from epochfence.agents.values.classes import iter_classes
 from epochfence.agents.values.differences import Difference, iter_differences
-from epochfence.agents.values.serialization import JSON_PRIMITIVES, ValueChangedError, pack_value, unpack_value
+from epochfence.agents.values.serialization import (
+    JSON_PRIMITIVES,
+    ValueChangedError,
+    create_adapter,
+    pack_value,
+    unpack_value,
+)
 from epochfence.agents.values.shapes import (
     PLAIN_JSON,
     Shape,
@@ -34,8 +39,56 @@ from epochfence.agents.values.type_tags import compute_type_tag, matches_type_ta
 from epochfence.clients.bodies import NoBodyError
 from epochfence.system.annotations import get_raw_annotations
 
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
+
+_INVALID: Any = object()
+_NO_FALLBACK: Any = object()
+_VALIDATION_OPTIONS: tuple[dict[str, Any], ...] = ({"by_name": True}, {})
+"""Logged JSON uses field names, not aliases. The empty fallback is for Pydantic before 2.11, which lacks `by_name`."""
 _PLAIN_JSON_TAG = ""  # only for values without a shape
 _UNTAGGED = ""  # only for values with a shape
+
+
+def resolve_annotation(function: Callable[..., Any], name: str) -> Any:
+    """Return the annotation of a parameter or of "return", or Any if it is missing or unresolvable."""
+    function = unwrap(function)
+    declared = get_raw_annotations(function).get(name, Parameter.empty)
+    if declared is Parameter.empty:
+        return Any
+    try:
+        # Resolve it in isolation: other annotations may use names imported only under TYPE_CHECKING.
+        stub = SimpleNamespace(__annotations__={name: declared})
+        return get_type_hints(stub, getattr(function, "__globals__", {}), include_extras=True)[name]
+    except Exception:  # noqa: BLE001 - an annotation is any expression
+        return Any
+
+
+class _AnnotationValidator:
+    def __init__(self, annotation: Any) -> None:
+        self.annotation = annotation
+
+    @cached_property
+    def _adapter(self) -> "TypeAdapter[Any] | None":
+        with suppress(Exception):  # Pydantic has no schema for it
+            return None if self.annotation in (Any, object) else create_adapter(self.annotation)
+        return None
+
+    def validate(self, value: Any, fallback_json: Any = _NO_FALLBACK) -> Any:
+        """Convert `value` to the annotated type, or return _INVALID.
+
+        A strict model rejects a Python string for a date, but accepts it in JSON. So `fallback_json` is tried next.
+        """
+        if (type(value) is self.annotation and type(value) in JSON_PRIMITIVES) or self._adapter is None:
+            return value
+        attempts = [partial(self._adapter.validate_python, value)]
+        if fallback_json is not _NO_FALLBACK:
+            attempts.append(partial(self._adapter.validate_json, json.dumps(fallback_json)))
+        for validate in attempts:
+            for options in _VALIDATION_OPTIONS:
+                with suppress(Exception):
+                    return validate(**options)
+        return _INVALID
 
 
 class StoredValue(NamedTuple):
@@ -90,8 +143,8 @@ class ValueCodec:
         return resolve_annotation(self._function, self._name)
 
     @cached_property
-    def _validator(self) -> AnnotationValidator:
-        return AnnotationValidator(self.annotation)
+    def _validator(self) -> _AnnotationValidator:
+        return _AnnotationValidator(self.annotation)
 
     @cached_property
     def is_annotated(self) -> bool:
@@ -153,7 +206,7 @@ class ValueCodec:
             validated = self._validator.validate(value)
         else:
             validated = self._validator.validate(value, fallback_json=as_json)
-        return value if validated is INVALID else validated
+        return value if validated is _INVALID else validated
 
     def deserialize_checked(self, stored: StoredValue) -> Any:
         """Restore a value, or raise ValueChangedError if the current annotation would alter it."""
@@ -177,7 +230,7 @@ class ValueCodec:
     def normalize(self, as_json: Any) -> Any:
         """Round-trip JSON through the current annotation, if that accepts it."""
         value = self._validator.validate(as_json, fallback_json=as_json)
-        if value is INVALID:
+        if value is _INVALID:
             return as_json
         try:
             return pack_value(value)[0]
@@ -206,7 +259,7 @@ def _is_strictly_equal(left: Any, right: Any) -> bool:
 
 def _require_same_json(validated: Any, logged_json: Any) -> None:
     """Raise ValueChangedError unless validation succeeded, and its result serializes back to the logged JSON."""
-    if validated is INVALID:
+    if validated is _INVALID:
         raise ValueChangedError("today's annotation does not accept it")
     try:
         current_json, _ = pack_value(validated)

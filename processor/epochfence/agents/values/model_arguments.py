@@ -11,7 +11,7 @@ from functools import lru_cache, partial
 from inspect import Parameter
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_origin
 
-from epochfence.agents.values.annotation_validator import resolve_annotation
+from epochfence.agents.values.codec import resolve_annotation
 from epochfence.system.annotations import get_signature
 
 if TYPE_CHECKING:

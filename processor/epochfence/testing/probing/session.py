@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from epochfence.agents.scope.current_site import CURRENT_SITE
+from epochfence.agents.scope.call_sites import CURRENT_SITE
 from epochfence.errors import PortableError
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
 from epochfence.system.backoff import backoff_delays

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 from epochfence.agents import Fence, fenced, this_call
-from epochfence.agents.scope.current_site import CURRENT_SITE
+from epochfence.agents.scope.call_sites import CURRENT_SITE
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback.operator_rollback import OperatorRollback
 from epochfence.testing import MemoryCluster
