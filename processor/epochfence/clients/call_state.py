@@ -9,38 +9,44 @@ sends an event and waits for its decision, and `resolve_state` then fetches what
     CANCELLED      cancelled before it opened   Cancelled
     COMPENSATING   aborted, being undone        Compensating                the abort reason
     ESCALATED      waiting for an operator      Escalated                   the abort reason
-    COMMITTED      has a final outcome          see `fetch_final_outcome`   the result, or how the undo ended
+    COMMITTED      has a final outcome          see `_fetch_final_outcome`  the result, or how the undo ended
 
-A decision may carry a *dispatch*, an order to run the tool or its undo. `live_epoch` numbers the call's newest one.
+A decision may carry a *dispatch*, an order to run the tool or its undo. A call's dispatches are numbered by *epoch*.
+`live_epoch` is the newest, and `committed_epoch` is the one in which the call first finished.
 """
 
 import asyncio
+from functools import partial
 from typing import NamedTuple
 
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.decision_cache import SEARCH_TIMEOUT_S, DecisionCache, dispatches_undo
-from epochfence.clients.final_outcome import fetch_final_outcome, require_incarnation
 from epochfence.clients.outcomes import (
     Cancelled,
+    Committed,
+    Compensated,
     Compensating,
     Escalated,
+    Failed,
+    Kept,
+    KeptAnswer,
     Permit,
     PermitOrOutcome,
     Unknown,
 )
 from epochfence.clients.round_trip import CallConflictError, CallRefusedError, NoSuchCallError, new_id, submit_event
-from epochfence.errors import ClusterError
+from epochfence.errors import ClusterError, LogError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters, find_fault
 from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
-from epochfence.protocol.vocabulary import EventType, Reason, Status
+from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
+from epochfence.stories.call_view import CallView
+from epochfence.stories.states import State
 from epochfence.system.asyncio_compat import timeout
 
-log = Logger()
-
+_MAX_SCANNED_DECISIONS = 10_000
 _HINT_BY_REASON = {
     Reason.MALFORMED: "a value is out of range or missing",
     Reason.OVERSIZED: "arguments or payload are larger than max_body_bytes: store them elsewhere, and send a reference",
@@ -139,11 +145,11 @@ class CallHistory:
         if decision.status is Status.INFLIGHT:
             return await self._build_permit(record, is_own_event)
         if decision.status is Status.COMMITTED:
-            return await fetch_final_outcome(self._connection, self._cache, record)
+            return await _fetch_final_outcome(self._connection, self._cache, record)
         reason = await self._cache.find_abort_reason()
         if decision.status is Status.COMPENSATING:
-            return Compensating(decision.call_id, require_incarnation(decision), decision.live_epoch, reason)
-        return Escalated(decision.call_id, require_incarnation(decision), decision.live_epoch, reason)
+            return Compensating(decision.call_id, _require_incarnation(decision), decision.live_epoch, reason)
+        return Escalated(decision.call_id, _require_incarnation(decision), decision.live_epoch, reason)
 
     async def _build_permit(self, record: CommittedDecision, is_own_event: bool) -> Permit:
         """Describe an open call, with the key and timeout from its dispatch or, failing that, from its ToolCall.
@@ -152,7 +158,7 @@ class CallHistory:
         """
         decision = record.decision
         dispatch = decision.dispatch
-        incarnation = require_incarnation(decision)
+        incarnation = _require_incarnation(decision)
         if dispatch is None:  # the call was already open, so use the decision that opened it
             history = await self._cache.fetch_history_or_cached(_has_dispatch)
             dispatch = history[0].decision.dispatch if history else None
@@ -179,6 +185,123 @@ class CallHistory:
             return [to_decision_metadata(self._cache.newest)]  # the usual case: the call has just opened
         history = await self._cache.fetch_history_or_cached(stop_at=lambda _: False)
         return [to_decision_metadata(record) for record in history]
+
+
+async def _fetch_final_outcome(
+    connection: Connection, cache: DecisionCache, record: CommittedDecision
+) -> PermitOrOutcome:
+    """Build the outcome of a finished call from any later decision about it.
+
+        Committed      the tool succeeded
+        Failed         the tool failed without an effect
+        Compensated    the call was aborted, and its effect was undone
+        Kept           the call was aborted, but an operator accepted its effect
+        KeptAnswer     the call was aborted, but the tool's late result was used after all
+
+    A later decision repeats only the `committed_*` fields, which describe the event that finished the call, and
+    `commit_seq`, the position of the decision on that event. Those fields do not tell the last three outcomes apart,
+    and they omit the tool's result, so both are fetched from the log.
+
+    Raises ClusterError, LogError or TimeoutError rather than guess that an effect was undone.
+    """
+    decision = record.decision
+    call_id = decision.call_id
+    incarnation = _require_incarnation(decision)
+    epoch = decision.committed_epoch
+    assert epoch is not None, "a committed call has a committed epoch"
+    if _has_closed_undo(decision):
+        view = await _fetch_view_with_closing(connection, cache, record)
+        if view.state is State.KEPT and view.kept_answer_seq is not None:
+            result = await _fetch_kept_result(connection, record, view.kept_answer_seq)
+            return KeptAnswer(call_id, incarnation, epoch, result, seq=decision.commit_seq or 0)
+        if view.state is State.KEPT:
+            return Kept(call_id, incarnation, decision.live_epoch, await cache.find_abort_reason())
+    if decision.committed_by is CommittedBy.COMPENSATION:
+        return Compensated(call_id, incarnation, epoch, decision.unsettled, await cache.find_abort_reason())
+    payload = await _fetch_result_payload(connection, record)
+    if decision.committed_outcome is Outcome.FAILURE:
+        return Failed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
+    if payload is None:
+        raise LogError(f"call {call_id!r}: the decision that commits its success carries no payload")
+    return Committed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
+
+
+async def _fetch_kept_result(connection: Connection, record: CommittedDecision, seq: int) -> bytes:
+    """Fetch the tool's late result. Decision `seq` ordered its undo, and attached the result as `evidence`."""
+    decision = (await connection.decision(record.partition, seq)).decision
+    if decision.call_id != record.decision.call_id or decision.dispatch is None or decision.dispatch.evidence is None:
+        raise LogError(f"call {record.decision.call_id!r} is kept, but decision {seq} does not have its answer")
+    return decision.dispatch.evidence
+
+
+async def _fetch_result_payload(connection: Connection, record: CommittedDecision) -> bytes | None:
+    decision = record.decision
+    assert decision.commit_seq is not None, "a committed call has a commit_seq"
+    if decision.seq == decision.commit_seq:
+        return decision.payload
+    return (await connection.decision(record.partition, decision.commit_seq)).decision.payload
+
+
+def _require_incarnation(decision: Decision) -> int:
+    """Return the number that distinguishes calls which reuse a call_id."""
+    assert decision.incarnation is not None, "only a CANCELLED call has none"
+    return decision.incarnation
+
+
+def _has_closed_undo(decision: Decision) -> bool:
+    if decision.unsettled:  # the undo of a late result is still pending
+        return False
+    was_aborted = decision.committed_by is not CommittedBy.RESULT
+    return was_aborted or _has_later_undo(decision)
+
+
+async def _fetch_view_with_closing(connection: Connection, cache: DecisionCache, record: CommittedDecision) -> CallView:
+    """Summarize the call up to `record`, including the *closing*, which says whether its effect was undone or kept.
+
+    A tool's late result starts another undo after the call has finished, so the last closing is in one of two places:
+
+        timeout, undo, closing                                at `commit_seq`
+        timeout, undo, closing, late result, undo, closing    somewhere after `commit_seq`
+    """
+    decision = record.decision
+    view = cache.build_view(record)
+    if view.closed_by is not None:  # the closing was cached
+        return view
+    assert decision.commit_seq is not None, "a committed call has a commit_seq"
+    if _has_later_undo(decision):
+        return await _search_after(connection, cache, record, decision.commit_seq)
+    closing = await connection.decision(record.partition, decision.commit_seq)
+    return cache.build_view(record, closing)
+
+
+async def _search_after(
+    connection: Connection, cache: DecisionCache, record: CommittedDecision, commit_seq: int
+) -> CallView:
+    decision = record.decision
+    is_closing = partial(_closes_epoch, decision.live_epoch)
+    earlier = await cache.fetch_history(stop_at=is_closing)
+    view = cache.build_view(record)
+    is_history_complete = len(earlier) >= decision.call_seq - 1  # `call_seq` counts this call's decisions
+    if view.closed_by is not None or is_history_complete:
+        return view
+    # The connection could not supply the call's history, so read the partition's decisions one by one.
+    for seq in range(commit_seq + 1, decision.seq):
+        if seq > commit_seq + _MAX_SCANNED_DECISIONS:
+            raise ClusterError("the decision that says whether the effect was undone or kept was not found")
+        candidate = await connection.decision(record.partition, seq)
+        if candidate.decision.call_id == decision.call_id and is_closing(candidate):
+            return cache.build_view(record, candidate)
+    return cache.build_view(record)
+
+
+def _has_later_undo(decision: Decision) -> bool:
+    return decision.committed_epoch != decision.live_epoch
+
+
+def _closes_epoch(epoch: int, record: CommittedDecision) -> bool:
+    decision = record.decision
+    is_accepted_ok = decision.outcome is Outcome.OK and decision.verdict in (Verdict.COMMIT, Verdict.SETTLE)
+    return is_accepted_ok and decision.live_epoch == epoch
 
 
 def _has_dispatch(record: CommittedDecision) -> bool:

@@ -4,10 +4,16 @@ Suppose a seat reservation times out. The seat may be reserved anyway, so the pr
 carries a *dispatch*: a command to undo (compensate) the call. If the undo fails or times out, the processor dispatches
 it again, with a new fencing token and the same idempotency key. Reporting OK means that no effect remains.
 
-The base class, `DispatchLoop`, reads the decisions, keeps the unanswered dispatches in `_dispatches`, and passes each
-to `_handle_dispatch`. That runs the undo, records a success in the *journal* (the compensator's own durable store), and
-only then reports it. After a crash, a recorded success is reported again without running the function. Otherwise the
-function runs again, so it must first look up what an earlier attempt has left of the effect.
+The base class, `DispatchLoop`, reads the decisions and keeps the unanswered dispatches in `_dispatches`. It calls:
+
+1. `_open_journal` at startup, to learn where to resume reading. The *journal* is the compensator's own durable store.
+2. `_on_decision` for each decision, and `_recover` once, when the reader has caught up.
+3. `_handle_dispatch` for each dispatch, after `_start_delay_s`. It runs the undo, journals a success, and then reports.
+4. `_save` periodically and on exit, to store the read positions.
+5. `_drain`, `_close` and `_log_remaining_work` after `stop`.
+
+The order within step 3 makes a crash safe: a journaled success is reported again without running the function.
+Otherwise the function runs again, so it must first look up what an earlier attempt has left of the effect.
 
 The default `RecoveryPolicy` only caps the retry delay, so the `_policy` calls can be skipped on a first reading. They
 exist for `CallRecovery`, the policy of a `Fence`, which also recovers the calls that other processes have abandoned.

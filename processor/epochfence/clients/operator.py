@@ -3,43 +3,47 @@
 Suppose a `charge` times out, and the bank refuses every attempt at the refund. An operator finds the call with
 `standing`, and then retries the refund (`compensate_again`), declares it made by hand (`done`), or accepts the
 charge (`keep`). The last two send a *resolution*, which closes the call. If the tool's success arrives after that, the
-closed call has a new effect and needs another resolution.
+closed call has a new effect and needs another resolution. Three kinds of call need an operator:
+
+- *Escalated*: the undo has run out of attempts.
+- *Unsettled*: the tool's result arrived late, and the undo of that effect has not succeeded yet.
+- With a *reported effect*: a success arrived after the call had closed, and its policy is only to report that.
 
 An operator cannot edit a call. It sends requests to the log, and the processor responds to each with a decision, which
 has the call's state. A call's attempts are numbered by *epoch*. Only requests for the current one (`live_epoch`) are
-accepted, so each action begins with a state query.
+accepted, so each action begins with a state query. A closed call has the status COMMITTED, whatever its outcome.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
 from epochfence.clients.closing_search import find_last_transition
 from epochfence.clients.connections.interface import Connection, Watch
+from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.misuse import warn_if_seconds
-from epochfence.clients.operator_requests import OperatorRequests
 from epochfence.clients.operator_watches import ChangeTrackingWatch, IdleTimer
-from epochfence.clients.round_trip import cancel_and_wait, new_id
-from epochfence.clients.unresolved_calls import (
-    describe_closing,
-    explain_nothing_to_resolve,
-    fetch_unresolved,
-    has_changed,
-    is_escalated_or_unsettled,
-    may_need_operator,
-)
-from epochfence.errors import EpochfenceError, require_text
+from epochfence.clients.round_trip import NoSuchCallError, build_state_query, cancel_and_wait, new_id, submit_event
+from epochfence.errors import ClusterError, EpochfenceError, UsageError, require_text
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID, opens_operator_epoch
+from epochfence.protocol.conventions.reason_codes import MAX_DETAIL_CHARS, ReasonCode
+from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID, format_operator_note, opens_operator_epoch
 from epochfence.protocol.decisions import Decision
+from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.records import CallRecord
-from epochfence.protocol.vocabulary import Reason, Verdict
+from epochfence.protocol.vocabulary import Cause, CommittedBy, Outcome, Reason, Status, Verdict
 from epochfence.stories import State, state_after
 from epochfence.stories.progress import ends_call
+from epochfence.stories.resolutions import describe_resolution
+from epochfence.stories.sentences import matches_tool_name
 from epochfence.system.usage_hints import explain_arguments
 
+_OPEN_STATE_BY_STATUS: dict[Status | None, str] = {
+    Status.INFLIGHT: State.RUNNING,
+    Status.COMPENSATING: State.BEING_UNDONE,
+}
 _BATCH_SIZE = 500
 _MAX_REQUESTS = 8
 """Closing a call takes at most three requests, plus one per epoch that another client starts meanwhile."""
@@ -109,7 +113,7 @@ class Operator:
         require_text(name=name)
         self._connection = connection
         warn_if_seconds("answer_timeout_ms", answer_timeout_ms)
-        self._requests = OperatorRequests(connection, name, answer_timeout_ms)
+        self._requests = _OperatorRequests(connection, name, answer_timeout_ms)
 
     @explain_arguments('standing(tool="NAME")')
     async def standing(
@@ -122,7 +126,24 @@ class Operator:
 
         Includes calls that cannot be undone, because an old processor dropped their arguments.
         """
-        return await fetch_unresolved(self._connection, tool, since_ms, until_ms)
+        has_exact_name = False
+
+        def visit_and_filter(record: CallRecord) -> bool:
+            nonlocal has_exact_name
+            has_exact_name = has_exact_name or record.tool == tool  # a closed call counts too
+            if tool is not None and not matches_tool_name(record.tool, tool):
+                return False
+            waiting_since_ms = _waiting_since_ms(record)
+            if waiting_since_ms < (since_ms or 0) or (until_ms is not None and waiting_since_ms >= until_ms):
+                return False
+            is_unresolved = record.may_stand
+            has_legacy_reported_effect = record.has_flagged_effect
+            return is_unresolved or has_legacy_reported_effect
+
+        records = await as_log_reader(self._connection).calls(visit_and_filter)
+        if has_exact_name:
+            records = [record for record in records if record.tool == tool]
+        return sorted(records, key=_waiting_since_ms)
 
     async def compensate_again(self, call_id: str) -> AsyncIterator[CommittedDecision]:
         """Request another undo attempt, even if the call has used up its epochs. Yields the decision."""
@@ -240,15 +261,15 @@ class Operator:
                 state = response.decision
 
     async def _raise_if_changed(self, call_id: str, reviewed: CallRecord, state_response: CommittedDecision) -> None:
-        if has_changed(reviewed, state_response.decision):
-            closing = await describe_closing(self._connection, state_response)
+        if _has_changed(reviewed, state_response.decision):
+            closing = await _describe_closing(self._connection, state_response)
             detail = f" ({closing})" if closing else ""
             raise CallChangedError(f"call {call_id!r} has changed since it was listed{detail}")
 
     async def _has_open_epoch(self, state_response: CommittedDecision) -> bool:
         """Whether the call still awaits an undo, or an operator has started an epoch and not yet closed it."""
         state = state_response.decision
-        if is_escalated_or_unsettled(state):
+        if _is_escalated_or_unsettled(state):
             return True
         has_epoch_since_closing = state.live_epoch != state.committed_epoch
         if not has_epoch_since_closing:
@@ -258,13 +279,132 @@ class Operator:
 
     async def _raise_if_nothing_to_resolve(self, response: CommittedDecision) -> None:
         if response.decision.reason is Reason.ALREADY_COMMITTED:
-            closing = await describe_closing(self._connection, response)
-            raise NothingToResolveError(explain_nothing_to_resolve(response.decision, closing))
+            closing = await _describe_closing(self._connection, response)
+            raise NothingToResolveError(_explain_nothing_to_resolve(response.decision, closing))
 
     async def _query_resolvable_state(self, watch: Watch, call_id: str) -> CommittedDecision:
         """A resolved call can pass this check. The processor then rejects the next request as ALREADY_COMMITTED."""
         state_response = await self._requests.query_state(watch, call_id)
         decision = state_response.decision
-        if not may_need_operator(decision):
-            raise NothingToResolveError(explain_nothing_to_resolve(decision))
+        if not _may_need_operator(decision):
+            raise NothingToResolveError(_explain_nothing_to_resolve(decision))
         return state_response
+
+
+class _OperatorRequests:
+    """Sends an operator's events, and returns their decisions. `state` is the caller's latest decision about the call.
+
+    The protocol has no special events for operators, so two ordinary ones are reused:
+    - A `Timeout` ends the call's current epoch, and starts the next.
+    - A `Compensation` with the outcome OK closes the call. Its reason says whether the effect was undone or kept.
+    """
+
+    def __init__(self, connection: Connection, name: str, timeout_ms: int) -> None:
+        self._connection = connection
+        self._name = name
+        self._timeout_ms = timeout_ms
+
+    async def query_state(self, watch: Watch, call_id: str) -> CommittedDecision:
+        event = build_state_query(call_id, self._name, self._connection.now_ms())
+        response = await submit_event(self._connection, watch, event, self._timeout_ms)
+        if response.decision.status is None:
+            raise NoSuchCallError(
+                f"there is no call {call_id!r}: it was never opened, or it has expired (retention_ms)"
+            )
+        return response
+
+    async def start_epoch(self, watch: Watch, state: Decision, reason_code: str = "") -> CommittedDecision:
+        """Start a new epoch, even if the call has reached its limit on epochs."""
+        event = self._build_timeout(state, Cause.OPERATOR, reason_code)
+        return await submit_event(self._connection, watch, event, self._timeout_ms)
+
+    async def close_call(self, watch: Watch, state: Decision, reason: str, execution_id: str) -> CommittedDecision:
+        assert state.incarnation is not None, "a call that waits for a person has been opened"
+        event = Compensation(
+            event_id=new_id(reason),
+            call_id=state.call_id,
+            epoch=state.live_epoch,
+            incarnation=state.incarnation,
+            execution_id=execution_id,
+            outcome=Outcome.OK,
+            payload=None,
+            source=self._name,
+            occurred_at_ms=self._connection.now_ms(),
+        )
+        return await submit_event(self._connection, watch, event, self._timeout_ms)
+
+    async def escalate(self, state: Decision) -> CommittedDecision:
+        """Send the Timeout that the processor's watchdog would send once the undo is overdue."""
+        event = self._build_timeout(state, Cause.WATCHDOG)
+        with self._connection.watch(state.call_id) as watch:
+            return await submit_event(self._connection, watch, event, self._timeout_ms)
+
+    def format_reason(self, reason_code: str, note: str) -> str:
+        """Combine the reason code and the signed note, which travel in the event id. Raises UsageError if too long."""
+        detail = format_operator_note(self._name, note)
+        if len(detail) > MAX_DETAIL_CHARS:
+            raise UsageError(
+                f"the note is too long: together with your name, the limit is {MAX_DETAIL_CHARS} characters"
+            )
+        return f"{reason_code}\n{detail}"
+
+    def _build_timeout(self, state: Decision, cause: Cause, reason: str = "") -> Timeout:
+        now_ms = self._connection.now_ms()
+        return Timeout(new_id(reason), state.call_id, state.live_epoch, state.incarnation, cause, self._name, now_ms)
+
+
+def has_restarted_undo(decision: Decision) -> bool:
+    """Whether the processor granted `start_epoch`: it ended (fenced) the old epoch, and ordered another undo."""
+    return decision.verdict is Verdict.FENCE and decision.dispatch is not None
+
+
+def _waiting_since_ms(record: CallRecord) -> int:
+    return record.live_since_ms if record.closed_at_ms is None else record.closed_at_ms
+
+
+def _is_escalated_or_unsettled(decision: Decision) -> bool:
+    return decision.status is Status.ESCALATED or decision.unsettled
+
+
+def _may_need_operator(decision: Decision) -> bool:
+    """A decision does not show reported effects, so any call that closed without success might have one."""
+    has_closed_without_success = (
+        decision.status is Status.COMMITTED and decision.committed_outcome is not Outcome.SUCCESS
+    )
+    return _is_escalated_or_unsettled(decision) or has_closed_without_success
+
+
+def _has_changed(reviewed: CallRecord, state: Decision) -> bool:
+    """Whether the call has had a late result or a new attempt (epoch) since the operator reviewed it."""
+    if state.incarnation != reviewed.incarnation:  # the id now belongs to another call
+        return True
+    return state.live_epoch != reviewed.live_epoch or (state.unsettled and not reviewed.unsettled)
+
+
+async def _describe_closing(connection: Connection, later: CommittedDecision) -> str:
+    """Describe who undid or kept the effect before `later`. Return "" if nobody did, or if that is unknown."""
+    if later.decision.status is not Status.COMMITTED or later.decision.unsettled:
+        return ""
+    with suppress(ClusterError):
+        transition = await find_last_transition(connection, later)
+        if transition is not None and transition.outcome is Outcome.OK:
+            return describe_resolution(transition)
+    return ""
+
+
+def _explain_nothing_to_resolve(decision: Decision, closing: str = "") -> str:
+    """`closing` describes who closed the call, if known."""
+    if decision.status is not Status.COMMITTED:
+        outcome = _OPEN_STATE_BY_STATUS.get(decision.status, "failed")
+    elif closing:
+        outcome = closing
+    elif decision.committed_by is CommittedBy.COMPENSATION:
+        outcome = "undone or kept"
+    elif decision.committed_outcome is Outcome.SUCCESS:
+        outcome = "its tool succeeded"
+    else:
+        outcome = "failed"
+    return (
+        f"call {decision.call_id!r} has nothing to resolve: it is {decision.status} ({outcome}) and does not need a "
+        "person. `epochfence audit timeline` shows its history"
+    )

@@ -12,8 +12,7 @@ from collections.abc import AsyncIterator, Callable, Container, Iterable, Sequen
 from enum import Enum
 from typing import NamedTuple
 
-from epochfence.clients.operator import NothingToResolveError, Operator, Resolved
-from epochfence.clients.operator_requests import has_restarted_undo
+from epochfence.clients.operator import NothingToResolveError, Operator, Resolved, has_restarted_undo
 from epochfence.clients.round_trip import NoSuchCallError, cancel_and_wait
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision

@@ -8,12 +8,16 @@ import pytest
 
 from epochfence.clients.call_ids import mint
 from epochfence.clients.connections.interface import Connection
-from epochfence.clients.operator import NothingToResolveError, Operator, Resolved
-from epochfence.clients.operator_requests import has_restarted_undo
+from epochfence.clients.operator import (
+    NothingToResolveError,
+    Operator,
+    Resolved,
+    _is_escalated_or_unsettled,
+    has_restarted_undo,
+)
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Permit
 from epochfence.clients.planner import Planner, Terms
 from epochfence.clients.round_trip import NoSuchCallError
-from epochfence.clients.unresolved_calls import is_escalated_or_unsettled
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Action, Cause, Orphans, Outcome, Verdict
 from tests.support.contract.planner import LONG_MS, Scenario, answer_ok, decisions_of, planning
@@ -47,7 +51,7 @@ async def a_person_who_has_undone_it_says_so(connection: Connection) -> None:
     async with planning(connection) as planner:
         permit = await escalated(connection, planner)
         (found,) = [found async for found in Operator(connection, "a person").done(permit.call_id)]
-        assert not is_escalated_or_unsettled(found.decision)
+        assert not _is_escalated_or_unsettled(found.decision)
         assert found.decision.verdict is Verdict.COMMIT
         assert await planner.resume(permit.call_id) == Compensated(permit.call_id, permit.incarnation, 2)
 
@@ -64,7 +68,7 @@ async def an_unsettled_call_whose_epochs_are_used_up_is_settled_in_a_new_epoch(c
         assert late == Compensated(permit.call_id, permit.incarnation, 2, unsettled=True)
         found = [found.decision async for found in Operator(connection, "a person").done(permit.call_id)]
         assert [decision.verdict for decision in found] == [Verdict.REJECT, Verdict.FENCE, Verdict.SETTLE]
-        assert not is_escalated_or_unsettled(found[-1])
+        assert not _is_escalated_or_unsettled(found[-1])
         assert await planner.resume(permit.call_id) == Compensated(permit.call_id, permit.incarnation, 2)
 
 
@@ -184,7 +188,7 @@ async def a_person_who_has_undone_a_reported_effect_says_so(connection: Connecti
         operator, late = Operator(connection, "a person"), await charged_late(connection, planner, tool := mint())
         found = [found.decision async for found in operator.done(late.call_id)]
         assert [decision.verdict for decision in found] == [Verdict.FENCE, Verdict.SETTLE]
-        assert not is_escalated_or_unsettled(found[-1])
+        assert not _is_escalated_or_unsettled(found[-1])
         assert await listed(operator, 0, tool=tool) == set()
         for attempt in (operator.done, operator.compensate_again):
             with pytest.raises(NothingToResolveError, match="has nothing to resolve: it is COMMITTED"):

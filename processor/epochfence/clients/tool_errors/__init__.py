@@ -8,7 +8,6 @@ executed.
 - `status_origin.py`: checks whether the status on a user's exception came from a backend.
 - `http_rules.py`: what an HTTP error response proves.
 - `classification.py`: `classify` and `is_refusal`.
-- `masked_errors.py`: finds a lost request behind a harmless-looking exception.
 - `declaration.py`: the `no_effect` option.
 - `messages.py`: error text for the log and for the model.
 """

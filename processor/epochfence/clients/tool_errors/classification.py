@@ -89,7 +89,7 @@ def classify(error: BaseException, *, trust_user_status: bool = False) -> Classi
     `trust_user_status`, and only if it is not hard-coded.
     """
     fallback = Classification(ErrorKind.UNKNOWN)
-    for cause in walk_chain(error, lambda current: current.__cause__):
+    for cause in _walk_chain(error, lambda current: current.__cause__):
         kind = classify_single(cause)
         response = extract_http_response(cause)
         if kind is ErrorKind.UNKNOWN and response is None:
@@ -104,6 +104,39 @@ def classify(error: BaseException, *, trust_user_status: bool = False) -> Classi
     return fallback
 
 
+def indicates_lost_request(error: BaseException, *, is_deliberate: bool) -> bool:
+    """Return whether the error is LOST, or is inconclusive and was raised while handling a LOST error.
+
+    `classify` finds no evidence in this ValueError, which has no status and no `__cause__`:
+
+        try:
+            client.post("/bookings")    # raises ReadTimeout: the seat may be booked
+        except Exception:
+            raise ValueError("sold")    # declared by the tool to mean "no effect"
+
+    A rate-limited GET normally counts as LOST, because a write might have preceded it. `is_deliberate` lifts this
+    suspicion: the user's own code raised the error, and thereby asserts that it wrote nothing.
+    """
+    for current in _walk_chain(error, _get_context_or_cause):
+        classification = classify(current)
+        is_harmless_read = _is_refused_read(classification) and is_deliberate
+        if classification.kind is ErrorKind.LOST and not is_harmless_read:
+            return True
+        if classification.proves_no_effect:
+            # Stop at the error that is itself the proof, not at a wrapper of it. `classify` has checked its chain, and
+            # going on would mistake the TimeoutError inside a connect failure for a lost request.
+            if classify_single(current) is not ErrorKind.UNKNOWN:
+                return False
+        elif not is_user_class(type(current)) and responses.hints_at_server_error(current):
+            return True  # a library's error with a code that looks like 408 or 5xx
+    return False
+
+
+def _is_refused_read(classification: Classification) -> bool:
+    response = classification.response
+    return response is not None and response.is_read_request and classification.is_last_request_refused
+
+
 def _is_user_defined_status(error: BaseException, response: HttpResponse) -> bool:
     return not _is_from_known_sdk(response) and is_user_class(type(error))
 
@@ -113,11 +146,11 @@ def _is_from_known_sdk(response: HttpResponse) -> bool:
     return response.has_known_retries
 
 
-def get_context_or_cause(error: BaseException) -> BaseException | None:
+def _get_context_or_cause(error: BaseException) -> BaseException | None:
     return error.__cause__ if error.__context__ is None else error.__context__
 
 
-def walk_chain(
+def _walk_chain(
     error: BaseException | None, get_next: Callable[[BaseException], BaseException | None]
 ) -> Iterator[BaseException]:
     """Yield the error and its predecessors. The length is capped, because a chain can be cyclic."""
@@ -138,7 +171,7 @@ def _follows_lost_request(error: BaseException, kind: ErrorKind) -> bool:
     """
     has_response = kind is ErrorKind.REFUSED or extract_http_response(error) is not None
     should_skip_socket_error = not has_response and not _is_socket_error(error)
-    for earlier in walk_chain(get_context_or_cause(error), get_context_or_cause):
+    for earlier in _walk_chain(_get_context_or_cause(error), _get_context_or_cause):
         if should_skip_socket_error and _is_socket_error(earlier):
             should_skip_socket_error = False
         elif classify_single(earlier) is ErrorKind.LOST:

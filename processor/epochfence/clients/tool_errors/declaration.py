@@ -15,8 +15,13 @@ from typing import Any, NamedTuple
 
 from epochfence.clients.lazy_results import to_sync_bool
 from epochfence.clients.tool_errors import user_code
-from epochfence.clients.tool_errors.classification import Classification, classify, classify_single, is_refusal
-from epochfence.clients.tool_errors.masked_errors import indicates_lost_request
+from epochfence.clients.tool_errors.classification import (
+    Classification,
+    classify,
+    classify_single,
+    indicates_lost_request,
+    is_refusal,
+)
 from epochfence.clients.tool_errors.messages import add_advice
 from epochfence.clients.tool_errors.responses import extract_http_response
 from epochfence.clients.tool_errors.table import ErrorKind, get_top_package
