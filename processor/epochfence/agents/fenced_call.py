@@ -27,9 +27,8 @@ from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone, build_busy_error, build_no_effect_error
 from epochfence.agents.identity.call_identity import resolve_identity
 from epochfence.agents.identity.key_text import format_key
-from epochfence.agents.request_building import link_to_site, to_resource_names
 from epochfence.agents.result_conversion import ResultConverter
-from epochfence.agents.scope.call_sites import ModelCall, get_current_site
+from epochfence.agents.scope.call_sites import CallSite, ModelCall, get_current_site
 from epochfence.agents.scope.host_warnings import warn_if_scope_ambiguous
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
@@ -47,6 +46,7 @@ from epochfence.clients.outcomes import Failed
 from epochfence.clients.round_trip import CallRefusedError
 from epochfence.errors import EpochfenceError, MisplacedError, UsageError
 from epochfence.log.interface import TooLargeError
+from epochfence.protocol.conventions.request_metadata import add_run_id
 from epochfence.protocol.vocabulary import Reason
 from epochfence.system.event_loops import find_running_loop
 
@@ -186,7 +186,7 @@ class FencedCall:
         has_framework_failed = self._running_model_call is not None and self._running_model_call.has_failed
         if self.is_direct and has_framework_failed:
             raise UsageError(f"{tool.name} was not started: its call has ended, because something gave up waiting")
-        resource_names = to_resource_names(tool, resources)
+        resource_names = _to_resource_names(tool, resources)
         labels = self._evaluate_option(tool.labels) or {}
         if not isinstance(labels, Mapping):
             raise UsageError(f"{tool.name}: labels= must return a dict of strings, not a {type(labels).__name__}")
@@ -199,7 +199,7 @@ class FencedCall:
         request.labels = {str(name): str(value) for name, value in labels.items()}
         request.before = None if tool.before is None else self._runner.read_before
         if site is not None:
-            link_to_site(request, site, self._fence, self._bridge, tool, is_direct=self.is_direct)
+            _link_to_site(request, site, self._fence, self._bridge, tool, is_direct=self.is_direct)
             if site.model_calls:
                 request.undo_if_cancelled = site.model_calls[-1].call.undo_if_cancelled and not self._outlives_caller
         return request
@@ -274,3 +274,38 @@ class FencedCall:
 
 async def _to_coroutine(value: Awaitable[Value]) -> Value:
     return await value
+
+
+def _link_to_site(
+    request: Request, site: CallSite, fence: FenceInterface, bridge: RuntimeBridge, tool: FencedTool, *, is_direct: bool
+) -> None:
+    """Link the request to the parent call, the agent run and the model's tool call that enclose it (its `site`).
+
+    `is_direct` means that the model itself requested `tool`.
+    """
+    request.outer = site.parent_execution if site.parent_fence is fence else None
+    if site.parent_execution is not None and site.parent_fence is not fence:
+        tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
+    # The metadata is stored with the call, so that the call can later be matched to the chat history.
+    request.note = site.register_request(tool.name, is_direct=is_direct)
+    # An *exclusive* agent run may start tools only while it is its conversation's newest. The runtime can check
+    # that only if the run was recorded in this fence's log.
+    if (agent_run := site.exclusive_run) and agent_run.has_begun_in(bridge.runtime.log):
+        request.exclusive_run = agent_run
+        if agent_run.conversation == request.conversation:
+            request.note = add_run_id(request.note, agent_run.id)
+
+
+def _to_resource_names(tool: FencedTool, resources: Any) -> list[Any]:
+    """Normalize what the `resource` callback returned: the names to lock while the tool runs."""
+    if resources is None:
+        resource_names = []
+    elif isinstance(resources, list | set | frozenset | tuple):
+        resource_names = list(resources)
+    else:
+        resource_names = [resources]
+    if any(name is None or name == "" for name in resource_names):
+        raise UsageError(
+            f"{tool.name}: resource= returned None or an empty name. Return a non-empty string for each resource"
+        )
+    return resource_names

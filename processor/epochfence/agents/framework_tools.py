@@ -14,7 +14,7 @@ callback recognizes. Some frameworks raise a server's errors, and others return 
 """
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -23,7 +23,9 @@ from typing import Any
 from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.undo_signature import check_callback
 from epochfence.clients.function_runner import call_function
+from epochfence.errors import UsageError
 from epochfence.system.annotations import wraps
+from epochfence.system.usage_hints import suggest_name
 
 Send = Callable[[dict[str, Any]], Awaitable[Any]]
 
@@ -39,6 +41,9 @@ _ERROR_RESPONSE_CLASSES = {
     ("pydantic_ai", "ToolFailed"),
 }
 """(top-level package, class name) of the exceptions that frameworks raise for a server's error response."""
+
+FENCED_NAME_KEY = "epochfence_tool"
+"""The metadata key under which a tool in a Pydantic AI toolset carries its name in the log."""
 
 
 class ToolRefusedError(Exception):
@@ -165,3 +170,15 @@ async def call_fenced_stub(stub: Callable[..., Awaitable[Any]], arguments: dict[
         return await stub(**arguments)
     finally:
         _SEND.reset(token)
+
+
+@dataclass(frozen=True)
+class AdkInterrupt:
+    """Marks an ADK result that requests user input or reports the user's denial. The tool had no effect."""
+
+    result: Any
+
+
+def build_unknown_tool_error(name: str, available: Iterable[str]) -> UsageError:
+    """Build the error for a name missing from a toolset. Ignoring a typo would leave the real tool unfenced."""
+    return UsageError(f"fenced(name={name!r}) names no tool of its toolset. {suggest_name(name, available)}")

@@ -24,6 +24,7 @@ Example:
         app = apps.App(name="trips", root_agent=Agent(name="clerk", tools=[book]), plugins=[FencePlugin(fence)])
 """
 
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -31,16 +32,23 @@ from typing import Any
 from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import current_model_call
 from epochfence.agents.adapter_hints import warn_if_not_fence
-from epochfence.agents.google_adk_toolset import FencedToolset as FencedToolset
-from epochfence.agents.history.adk_events import drop_rewound, ends_with_final_reply, find_unanswered_calls
-from epochfence.agents.history.adk_history import build_history, build_rewind_history, find_turn
+from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error
+from epochfence.agents.history.adk_events import (
+    build_history,
+    build_rewind_history,
+    drop_rewound,
+    ends_with_final_reply,
+    find_turn,
+    find_unanswered_calls,
+)
 from epochfence.agents.history.adk_restoring import add_to_session_and_request, fill_in_results, prepare_agent_contents
 from epochfence.agents.history.turns import is_exclusive
 from epochfence.agents.identity.adk_identity import build_identity
 from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.agents.scope.adk_exclusive_runs import find_exclusive_run, start_exclusive_run
 from epochfence.agents.scope.call_sites import ModelCall
-from epochfence.agents.toolset_support import AdkInterrupt
+from epochfence.agents.tool_copies import route_adk_tool
+from epochfence.agents.tool_options import find_fenced_tool
 from epochfence.errors import extra
 from epochfence.system.usage_hints import explain_arguments
 
@@ -51,6 +59,7 @@ with extra("google-adk"):
     from google.adk.plugins import BasePlugin
     from google.adk.sessions import Session
     from google.adk.tools import BaseTool
+    from google.adk.tools.base_toolset import BaseToolset
 
 
 class FencePlugin(BasePlugin):
@@ -180,3 +189,31 @@ async def _run_fenced(tool: BaseTool, run_tool: Any, *, args: dict[str, Any], to
         return await fence.around(call, handler)
     except NotDone as error:  # the call has no result, and the text tells the model why
         return {"error": str(error)}
+
+
+class FencedToolset(BaseToolset):
+    """Returned by `fenced(name=…)(toolset)`. Fences the named tool and passes the others through."""
+
+    def __init__(self, wrapped: BaseToolset, tool_name: str, stub: Callable[..., Awaitable[Any]]) -> None:
+        super().__init__(disable_invocation_cache=True)  # the wrapped toolset has its own
+        self._wrapped = wrapped
+        self._tool_name = tool_name
+        self._stub = stub  # the `@fenced` function through which the tool's calls are routed
+        self.__fenced__ = find_fenced_tool(stub)
+
+    async def get_tools(self, readonly_context: Any = None) -> list[BaseTool]:
+        """Return the tools with prefixed names. Raises UsageError if the fenced tool is not among them."""
+        tools = {tool.name: tool for tool in await self._wrapped.get_tools_with_prefix(readonly_context)}
+        if self._tool_name not in tools:
+            raise build_unknown_tool_error(self._tool_name, tools)
+        tools[self._tool_name] = route_adk_tool(self._stub, tools[self._tool_name])
+        return list(tools.values())
+
+    async def process_llm_request(self, *, tool_context: Context, llm_request: LlmRequest) -> None:
+        await self._wrapped.process_llm_request(tool_context=tool_context, llm_request=llm_request)
+
+    def get_auth_config(self) -> Any:
+        return self._wrapped.get_auth_config()
+
+    async def close(self) -> None:
+        await self._wrapped.close()

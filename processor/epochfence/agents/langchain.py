@@ -38,49 +38,38 @@ Example:
     assert state["messages"][2].content == "booked"
 """
 
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from copy import copy
+from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any, NotRequired
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
-from epochfence.agents.history.langchain_history import build_history
+from epochfence.agents.history.langchain_history import MessageSnapshot, build_history, with_bookmark
 from epochfence.agents.history.langchain_messages import add_invalid_call_results, get_messages
 from epochfence.agents.history.langchain_repair import HistoryRepair, NoRepair
 from epochfence.agents.history.langchain_replay import ReplayTracker, is_replayed_call
-from epochfence.agents.history.langchain_snapshot import MessageSnapshot
 from epochfence.agents.history.langchain_tool_replay import areplay_tool_call, replay_tool_call
 from epochfence.agents.history.langchain_turns import has_turn_ids
 from epochfence.agents.history.langgraph_runs import get_thread_id
+from epochfence.agents.history.langgraph_streams import hide_from_updates
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
-from epochfence.agents.langchain_model_requests import (
-    ModelNode,
-    build_agent_response,
-    build_node_update,
-    find_bound_tools,
-    find_final_text,
-    find_return_direct_tools,
-    index_tools,
-    is_bad_request,
-)
-from epochfence.agents.langchain_tool_outputs import (
+from epochfence.agents.langchain_tool_calls import (
     ToolOutput,
+    ainvoke_tool,
     build_error_message,
+    build_tool_request,
     classify_output,
     handle_failed_call,
-    mark_as_fenced,
-)
-from epochfence.agents.langchain_tool_requests import (
-    ainvoke_tool,
-    build_tool_request,
     invoke_tool,
+    mark_as_fenced,
     should_end_turn,
     to_model_tool_call,
 )
-from epochfence.agents.restoring import Restore
+from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.agents.scope.langchain_retries import track_retries
 from epochfence.calls import exclusive_runs
 from epochfence.calls.rollback.reports import RollbackReport
@@ -97,12 +86,13 @@ with extra("langchain"):
         ModelResponse,
     )
     from langchain.agents.middleware.types import PrivateStateAttr
-    from langchain_core.messages import ToolCall
-    from langchain_core.runnables import Runnable, RunnableConfig, ensure_config
+    from langchain_core.messages import AIMessage, ToolCall
+    from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda, ensure_config
     from langchain_core.tools import BaseTool
+    from langgraph.config import get_config
     from langgraph.errors import GraphBubbleUp
     from langgraph.prebuilt.tool_node import ToolCallRequest, ToolInvocationError
-    from langgraph.types import StateSnapshot
+    from langgraph.types import Command, StateSnapshot
     from pydantic import ValidationError
 
 
@@ -210,42 +200,42 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
         `before_model` is not used, because a run that resumes at the model node skips it.
         """
-        tools = index_tools(request)
+        tools = _index_tools(request)
         state = add_invalid_call_results(request.state, request.messages)
         repair = await self._prepare_repair(state, ensure_config(), tools)
         if repair is None:
             return ExtendedModelResponse(await handler(request))
-        if replay_message := repair.start_replay(excluded_tools=find_return_direct_tools(tools)):
+        if replay_message := repair.start_replay(excluded_tools=_find_return_direct_tools(tools)):
             return ExtendedModelResponse(ModelResponse([replay_message]))
         try:
             response = await handler(request.override(messages=repair.build_model_input(request.messages)))
         except Exception as error:
             # Providers that sign their tool calls reject restored ones. Describe those in a text notice instead.
-            if not (is_bad_request(error) and repair.replace_calls_with_notice()):
+            if not (_is_bad_request(error) and repair.replace_calls_with_notice()):
                 raise
             response = await handler(request.override(messages=repair.build_model_input(request.messages)))
         await self._end_turn_if_final(repair, response.result)
-        return build_agent_response(response, repair, request.state)
+        return _build_agent_response(response, repair, request.state)
 
     def wrap_model_call(
         self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], ModelResponse[Any]]
     ) -> ExtendedModelResponse[Any]:
         """Sync version of `awrap_model_call`."""
-        tools = index_tools(request)
+        tools = _index_tools(request)
         state = add_invalid_call_results(request.state, request.messages)
         repair = self._prepare_repair_blocking(state, ensure_config(), tools)
         if repair is None:
             return ExtendedModelResponse(handler(request))
-        if replay_message := repair.start_replay(excluded_tools=find_return_direct_tools(tools)):
+        if replay_message := repair.start_replay(excluded_tools=_find_return_direct_tools(tools)):
             return ExtendedModelResponse(ModelResponse([replay_message]))
         try:
             response = handler(request.override(messages=repair.build_model_input(request.messages)))
         except Exception as error:
-            if not (is_bad_request(error) and repair.replace_calls_with_notice()):
+            if not (_is_bad_request(error) and repair.replace_calls_with_notice()):
                 raise
             response = handler(request.override(messages=repair.build_model_input(request.messages)))
         self._end_turn_if_final_blocking(repair, response.result)
-        return build_agent_response(response, repair, request.state)
+        return _build_agent_response(response, repair, request.state)
 
     @explain_arguments("FenceMiddleware(fence).model_node(model.bind_tools(tools))")
     def model_node(
@@ -257,7 +247,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         `tools` if `model` is a chain that hides them.
         """
         if tools is None:
-            tools = find_bound_tools(model)
+            tools = _find_bound_tools(model)
 
         async def call_model(state: Any, config: RunnableConfig) -> dict[str, Any]:
             repair = await self._prepare_repair(state, config, tools)
@@ -267,7 +257,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 return {"messages": [replay_message]}
             reply = await model.ainvoke(repair.build_model_input(get_messages(state)), config)
             await self._end_turn_if_final(repair, [reply])
-            return build_node_update(reply, repair)
+            return _build_node_update(reply, repair)
 
         def call_model_blocking(state: Any, config: RunnableConfig) -> dict[str, Any]:
             repair = self._prepare_repair_blocking(state, config, tools)
@@ -277,9 +267,9 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 return {"messages": [replay_message]}
             reply = model.invoke(repair.build_model_input(get_messages(state)), config)
             self._end_turn_if_final_blocking(repair, [reply])
-            return build_node_update(reply, repair)
+            return _build_node_update(reply, repair)
 
-        return ModelNode(call_model_blocking, call_model, name="model")
+        return _ModelNode(call_model_blocking, call_model, name="model")
 
     async def _prepare_repair(
         self, state: Any, config: RunnableConfig, tools: Collection[str] | None
@@ -309,12 +299,12 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         return get_thread_id(config) is not None and (self._restore != "nothing" or has_turn_ids(config))
 
     async def _end_turn_if_final(self, repair: HistoryRepair, reply: list[Any]) -> None:
-        if (text := find_final_text(reply)) is not None:
+        if (text := _find_final_text(reply)) is not None:
             with _bubble_up_fatal_errors():
                 await restoring.end_turn(self._fence, repair.snapshot.history, repair.new_bookmark, reply=text)
 
     def _end_turn_if_final_blocking(self, repair: HistoryRepair, reply: list[Any]) -> None:
-        if (text := find_final_text(reply)) is not None:
+        if (text := _find_final_text(reply)) is not None:
             with _bubble_up_fatal_errors():
                 restoring.end_turn_blocking(self._fence, repair.snapshot.history, repair.new_bookmark, reply=text)
 
@@ -359,3 +349,81 @@ def _bubble_up_fatal_errors() -> Iterator[None]:
         raise RunEndsError(str(error)) from error
     except exclusive_runs.SupersededError as error:
         raise SupersededError(str(error)) from error
+
+
+def _index_tools(request: ModelRequest[Any]) -> dict[str, Any]:
+    return {tool.name: tool for tool in request.tools if not isinstance(tool, dict)}
+
+
+def _find_return_direct_tools(tools: Mapping[str, Any]) -> set[str]:
+    """Return the tools whose result ends the graph run."""
+    return {name for name, tool in tools.items() if getattr(tool, "return_direct", False)}
+
+
+def _find_bound_tools(model: object) -> dict[str, Any] | None:
+    """Return the tools from `bind_tools` by name, in any provider's format, or None if they are not exposed."""
+    declarations = list(getattr(model, "kwargs", {}).get("tools") or ())
+    tools = {}
+    while declarations:
+        declaration = declarations.pop()
+        if not isinstance(declaration, Mapping):
+            return None
+        if "name" in declaration:
+            tools[declaration["name"]] = declaration
+        declarations += declaration.get("function_declarations") or ()
+        declarations += [declaration[key] for key in ("function", "toolSpec") if key in declaration]
+    return tools or None
+
+
+def _find_final_text(reply: list[Any]) -> str | None:
+    """Return the text of a final reply ("" for a structured response), or None if the reply calls a tool."""
+    # Only the last message counts, because a structured response is a tool call followed by its result.
+    last_message = reply[-1] if reply else None
+    if getattr(last_message, "tool_calls", ()):
+        return None
+    return str(last_message.text) if isinstance(last_message, AIMessage) else ""
+
+
+def _is_bad_request(error: Exception) -> bool:
+    sources = (error, error.__cause__, getattr(error, "response", None))
+    return any(getattr(source, name, None) == 400 for source in sources for name in ("status_code", "code"))
+
+
+def _build_agent_response(
+    response: ModelResponse[Any], repair: HistoryRepair, state: Any
+) -> ExtendedModelResponse[Any]:
+    """Build the state update of an agent from `create_agent`."""
+    bookmark = repair.new_bookmark
+    history_edits = repair.commit()
+    # Inserting a message rewrites the whole history, which `stream_mode="updates"` would send to the client again.
+    hide_from_updates(history_edits, get_messages(state), get_config())
+    result = [*history_edits, *(with_bookmark(message, bookmark) for message in response.result)]
+    return ExtendedModelResponse(replace(response, result=result), Command(update={BOOKMARK: bookmark}))
+
+
+def _build_node_update(reply: Any, repair: HistoryRepair) -> dict[str, Any]:
+    """Build the state update of a custom graph: the history edits, and then the reply."""
+    return {"messages": [*repair.commit(), with_bookmark(reply, repair.new_bookmark)]}
+
+
+class _ModelNode(RunnableLambda[Any, dict[str, Any]]):
+    """The model node of a custom graph. Keeps the history edits in its update from being streamed to the client.
+
+    That needs the task's original config, and a RunnableLambda gives its function only a copy.
+    """
+
+    # Runnable's defaults make streaming go through `invoke` and `ainvoke` too.
+    transform = Runnable.transform
+    atransform = Runnable.atransform
+    stream = Runnable.stream
+    astream = Runnable.astream
+
+    def invoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> dict[str, Any]:
+        update: dict[str, Any] = super().invoke(input, config, **kwargs)
+        hide_from_updates(update["messages"][:-1], get_messages(input), config or {})
+        return update
+
+    async def ainvoke(self, input: Any, config: RunnableConfig | None = None, **kwargs: Any) -> dict[str, Any]:
+        update: dict[str, Any] = await super().ainvoke(input, config, **kwargs)
+        hide_from_updates(update["messages"][:-1], get_messages(input), config or {})
+        return update

@@ -12,9 +12,10 @@ See docs/frameworks/tool-loop.md for a complete loop.
 """
 
 import inspect
+import json
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity
@@ -26,19 +27,22 @@ from epochfence.agents.adapter_hints import (
 )
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import provider_messages
-from epochfence.agents.history.loop_history import HistoryTracker
-from epochfence.agents.history.loop_messages import LoopMessageWriter
-from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.history.provider_messages import MessageFormat
+from epochfence.agents.history.loop_messages import HistoryTracker, LoopMessageWriter
+from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
+from epochfence.agents.history.provider_messages import MessageFormat, parse_arguments
 from epochfence.agents.history.rules import MessageKind
 from epochfence.agents.history.turns import TurnIds, create_exclusive_run
 from epochfence.agents.identity.loop_replies import ReplyCache
-from epochfence.agents.loop_tools import bind_tool, index_by_name, render_as_text, run_tool
-from epochfence.agents.restoring import History, HistoryAdditions, Restore
+from epochfence.agents.restoring import History, Restore, Restored
 from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_collection import list_tools
+from epochfence.agents.values.answers import NOT_STORED, serialize_result
+from epochfence.agents.values.codec import ValueCodec
+from epochfence.agents.values.model_arguments import InvalidArgumentsError, validate_arguments
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.turn_order import TurnId
+from epochfence.clients.function_runner import run_in_owner_thread
+from epochfence.clients.misuse import require_attribute, warn_of_argument
 from epochfence.errors import UsageError, require_type
 from epochfence.system.usage_hints import explain_arguments
 
@@ -49,6 +53,59 @@ _FORMATS: dict[str, MessageFormat] = {
     "responses": provider_messages.ResponsesFormat(),
     "anthropic": provider_messages.AnthropicFormat(),
 }
+
+
+class _BoundTool(NamedTuple):
+    function: Callable[..., Any]
+    raw_arguments: Mapping[str, Any]  # as the model sent them
+    arguments: Mapping[str, Any]  # converted to the function's annotated types
+
+    @property
+    def has_converted_arguments(self) -> bool:
+        return any(self.arguments[key] is not self.raw_arguments[key] for key in self.raw_arguments)
+
+
+def _index_by_name(tools: list[Any]) -> dict[str, Callable[..., Any]]:
+    for tool in tools:
+        require_attribute(tool, "__name__", "tool", 'the functions themselves, as [book] or {"book": book}')
+    return {tool.__name__: tool for tool in tools}
+
+
+def _bind_tool(
+    tools: Mapping[str, Callable[..., Any]], name: str, arguments: str | Mapping[str, Any], *, validate: bool | None
+) -> _BoundTool:
+    """Resolve a model's call. If its name or arguments are invalid, raise NotDone with a message for the model."""
+    function = tools.get(name)
+    if function is None:
+        if callable(name) or (isinstance(arguments, str) and arguments in tools):
+            warn_of_argument('the name of the tool comes first, as a str: write loop.call("book", arguments, …)')
+        message = f"there is no such tool. The tools are: {', '.join(tools)}"
+        raise build_no_effect_error(name, outcome=None, message=message)
+    raw_arguments = arguments if isinstance(arguments, Mapping) else parse_arguments(arguments)
+    if raw_arguments is None:
+        raise build_no_effect_error(name, outcome=None, message="its arguments are not a JSON object")
+    try:
+        values = validate_arguments(function, raw_arguments, validate=validate)
+    except InvalidArgumentsError as error:
+        raise build_no_effect_error(name, outcome=None, message=str(error)) from None
+    return _BoundTool(function, raw_arguments, values)
+
+
+async def _run_tool(name: str, function: Callable[[], Any]) -> Any:
+    result = function() if inspect.iscoroutinefunction(function) else await run_in_owner_thread(name, function)
+    return await result if inspect.isawaitable(result) else result
+
+
+def _render_as_text(name: str, result: Any) -> str:
+    """Render a result as the log stores it, so that restored results look the same and excluded fields stay out."""
+    stored, _ = serialize_result(_UNTYPED_CODEC, result)
+    if NOT_STORED in stored:  # its value is the reason
+        return f"{name} was done. Its answer is left out: {stored[NOT_STORED]}."
+    value = stored["returned"]
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, sort_keys=True)
+
+
+_UNTYPED_CODEC = ValueCodec(_render_as_text, "")  # no parameter is named "", so the codec finds no annotation
 
 
 class ToolLoop:
@@ -90,7 +147,7 @@ class ToolLoop:
         tools: Iterable[Callable[..., Any]] | Mapping[str, Callable[..., Any]],
         *,
         api: Literal["chat.completions", "responses", "anthropic"] = "chat.completions",
-        render: Callable[[str, Any], str | list[Any]] = render_as_text,
+        render: Callable[[str, Any], str | list[Any]] = _render_as_text,
         restore: Restore = "calls",
         turn: TurnId | None = None,
         after: TurnId | None = None,
@@ -115,7 +172,7 @@ class ToolLoop:
         self._fence = fence
         self._conversation = conversation
         self._messages = messages
-        self._tools = tools if isinstance(tools, Mapping) else index_by_name(list_tools(tools))
+        self._tools = tools if isinstance(tools, Mapping) else _index_by_name(list_tools(tools))
         self._format = _FORMATS[api]
         self._render = render
         self._writer = LoopMessageWriter(messages, self._format, render)
@@ -146,7 +203,7 @@ class ToolLoop:
         # Before a rewind, the application may have truncated the messages, which invalidates the bookmark.
         return self._tracker.build_history(self._tools, self._writer, ignore_bookmark=for_rewind)
 
-    def _apply_additions(self, history: History, additions: HistoryAdditions) -> None:
+    def _apply_additions(self, history: History, additions: Restored) -> None:
         self._tracker.advance(additions.bookmark)
         self._replies.clear()
         if self._restore_mode != "nothing":
@@ -162,7 +219,7 @@ class ToolLoop:
         with self._tracker.track_call(tool_call_id, name):
             try:
                 call, function = self._prepare_call(name, arguments, response_id, tool_call_id)
-                return self._render(name, await self._fence.around(call, partial(run_tool, name, function)))
+                return self._render(name, await self._fence.around(call, partial(_run_tool, name, function)))
             except NotDone as error:  # the call has no result, and the text tells the model why
                 return str(error)
 
@@ -185,7 +242,7 @@ class ToolLoop:
     ) -> tuple[ModelCall, Callable[[], Any]]:
         if not response_id:
             raise UsageError("response_id is empty. If the provider sends none, make a uuid4 for each response")
-        bound = bind_tool(self._tools, name, arguments, validate=self._validate)
+        bound = _bind_tool(self._tools, name, arguments, validate=self._validate)
         reply = self._replies.get(response_id)
         call = ModelCall(
             identity=partial(CallIdentity, self._conversation, reply.key, tool_call_id or "none"),

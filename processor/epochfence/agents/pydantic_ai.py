@@ -27,15 +27,16 @@ Example:
         assert "booked" in asyncio.run(agent.run("Seat 12, please", conversation_id="trip-7")).output
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
+from epochfence.agents.framework_tools import FENCED_NAME_KEY, build_unknown_tool_error, call_fenced_stub
 from epochfence.agents.history import matching, recorded_result
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.pydantic_ai_edits import (
@@ -54,14 +55,13 @@ from epochfence.agents.history.pydantic_ai_history import (
     is_restored,
     wrap_message,
 )
-from epochfence.agents.history.pydantic_ai_restoring import HistoryRestorer, rebuild_result
+from epochfence.agents.history.pydantic_ai_restoring import HistoryRestorer, find_tool_function, rebuild_result
 from epochfence.agents.history.rules import AskedCall
 from epochfence.agents.history.turns import TurnIds, is_exclusive
 from epochfence.agents.identity.pydantic_ai_identity import build_identity, legacy_list_identities
-from epochfence.agents.pydantic_ai_toolset import FencedToolset as FencedToolset
-from epochfence.agents.pydantic_ai_toolset import find_tool_function
 from epochfence.agents.restoring import BOOKMARK, History, Restore
 from epochfence.agents.scope.call_sites import ModelCall
+from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.clients.misuse import require_attribute
@@ -82,6 +82,7 @@ with extra("pydantic-ai"):
     from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, ToolCallPart
     from pydantic_ai.models import ModelRequestContext
     from pydantic_ai.tools import ToolDefinition
+    from pydantic_ai.toolsets import ToolsetTool, WrapperToolset
 
 _INTERRUPT_TYPES = (ApprovalRequired, CallDeferred)
 _CONTROL_FLOW_ERRORS = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
@@ -227,3 +228,37 @@ async def rollback_to(
 def _is_final_reply(response: ModelResponse, outgoing: ModelRequestContext) -> bool:
     output_tools = {tool.name for tool in outgoing.model_request_parameters.output_tools}
     return all(call.tool_name in output_tools for call in response.tool_calls)
+
+
+@dataclass
+class FencedToolset(WrapperToolset[Any]):
+    """Returned by `fenced(name=…)(toolset)`. Fences the named tool and passes the others through."""
+
+    tool_name: str
+    stub: Callable[..., Awaitable[Any]]  # the `@fenced` function through which the tool's calls are routed
+
+    @property
+    def __fenced__(self) -> FencedTool | None:
+        return find_fenced_tool(self.stub)
+
+    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
+        """Return the tools, tagging the fenced one in its metadata. Raises UsageError if it is missing."""
+        tools = dict(await self.wrapped.get_tools(ctx))
+        if self.tool_name not in tools:
+            raise build_unknown_tool_error(self.tool_name, tools)
+        tool = tools[self.tool_name]
+        metadata = {**(tool.tool_def.metadata or {}), FENCED_NAME_KEY: self.tool_name}
+        tools[self.tool_name] = replace(tool, tool_def=replace(tool.tool_def, metadata=metadata))
+        return tools
+
+    async def call_tool(
+        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
+    ) -> Any:
+        """Call a tool, routing the fenced one through its stub function."""
+
+        async def send(arguments: dict[str, Any]) -> Any:
+            return await self.wrapped.call_tool(name, arguments, ctx, tool)
+
+        if name != self.tool_name:
+            return await send(tool_args)
+        return await call_fenced_stub(self.stub, tool_args, send)

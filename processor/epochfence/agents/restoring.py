@@ -13,6 +13,8 @@ may book again. Likewise, it must learn that a booking which it sees has been un
 A `call_id` names a call in the log, and a `tool_call_id` names it in the history. An "answer" is a tool's result.
 """
 
+import re
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -22,18 +24,17 @@ from typing import Any, Literal, get_args
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.additions_builder import AdditionsBuilder, is_same_call
-from epochfence.agents.history.later_calls import (
-    build_unknown_conversation_report,
-    fetch_calls_after,
-    find_last_retained_call,
-)
 from epochfence.agents.history.missed_calls import Missed, MissedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.overridden_results import ResultGetter
-from epochfence.agents.history.result_counts import ResultMatcher, count_results
-from epochfence.agents.history.retained_history import RetainedHistory
-from epochfence.agents.history.rewinding import fetch_end_bookmark
+from epochfence.agents.history.rewind_position import RetainedHistory
+from epochfence.agents.history.rewinding import (
+    build_unknown_conversation_report,
+    fetch_calls_after,
+    fetch_end_bookmark,
+    find_last_retained_call,
+)
 from epochfence.agents.history.rules import AskedCall, Message
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turn_reader import HistoryResults, TurnReader
@@ -55,6 +56,9 @@ BOOKMARK = "epochfence_bookmark"
 
 _OPERATION_NAME = "the conversation"  # for error messages
 _RECALL_HINT = f"The tool {RECALL_TOOL_NAME} gives the arguments and the answer of a call."
+
+_LEGACY_ID_SUFFIX = re.compile(r"_restored\d+$")
+"""Version 0.3.0 gave this suffix to the id of a call that it added back to a history."""
 
 
 @dataclass(frozen=True)
@@ -134,11 +138,11 @@ class Restored:
     can_recall: bool = False
     """Whether the model has `recall_tool`, with which it can look up the arguments and result of a call."""
 
-    def as_note(self) -> "HistoryAdditions":
+    def as_note(self) -> "Restored":
         """Return a copy with the calls moved into the notice, for providers that reject injected tool calls."""
         return replace(self.with_lines([call.note for call in self.calls]), calls=[])
 
-    def with_lines(self, lines: Sequence[str]) -> "HistoryAdditions":
+    def with_lines(self, lines: Sequence[str]) -> "Restored":
         """Return a copy with these lines appended to the notice, without duplicates."""
         # Strip the header line and the hint. Both are added back below.
         existing_lines = [line for line in self.note.splitlines()[1:] if line != _RECALL_HINT]
@@ -163,9 +167,6 @@ class Restored:
         return "\n".join(lines)
 
 
-HistoryAdditions = Restored  # The source uses this name, because the released one cannot change.
-
-
 def warn_hook_failed(call: MissedCall, error: Exception) -> None:
     """Log an exception from a tool output hook. Propagating it would make every later turn fail the same way."""
     message = "a hook for tool output has refused a restored answer, so the model is told the call without its answer"
@@ -179,21 +180,21 @@ def checked(restore: Restore) -> Restore:
     return restore
 
 
-async def restored(fence: Fence, history: History, restore: Restore = "calls") -> HistoryAdditions:
+async def restored(fence: Fence, history: History, restore: Restore = "calls") -> Restored:
     """Fetch what the history needs before the next model request.
 
     Raises FenceAwayError if the log is unavailable, and SupersededError if a newer agent run has taken over.
     """
     if query := _prepare_missed_query(fence, history, restore):
         return _build_additions(await fence._bridge.run(query, _OPERATION_NAME), history, restore)
-    return HistoryAdditions(history.bookmark)
+    return Restored(history.bookmark)
 
 
-def restored_blocking(fence: Fence, history: History, restore: Restore = "calls") -> HistoryAdditions:
+def restored_blocking(fence: Fence, history: History, restore: Restore = "calls") -> Restored:
     """Blocking version of `restored`."""
     if query := _prepare_missed_query(fence, history, restore):
         return _build_additions(fence._bridge.run_blocking(query, _OPERATION_NAME), history, restore)
-    return HistoryAdditions(history.bookmark)
+    return Restored(history.bookmark)
 
 
 def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> Callable[[], Any] | None:
@@ -204,9 +205,9 @@ def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> C
         return _prepare_turn_start(fence, history)
     reader = fence._create_missed_reader()
     results = HistoryResults(
-        consume=ResultMatcher(history.answered, history.turn).consume,
+        consume=_ResultMatcher(history.answered, history.turn).consume,
         has_unanswered_calls=bool(history.unanswered),
-        tool_call_ids={tool_call_id for tool_call_id, _ in count_results(history.answered)},
+        tool_call_ids={tool_call_id for tool_call_id, _ in _count_results(history.answered)},
         get_unverified=history.answers_to,
         maybe_denied_ids=history.bypassed,
         cancelled_model_calls=fence._bridge.step_outcomes.cancelled_model_calls,
@@ -302,14 +303,14 @@ async def _fetch_end_bookmark(reader: MissedCallsReader, history: History) -> st
     conversation = _require_conversation(history)
     digests = None if history.turn is None else history.turn.texts()
     salted = None if digests is None else digests.with_salt(conversation)
-    retained = RetainedHistory(salted, count_results(history.answered), history.messages, history.has_all_calls)
+    retained = RetainedHistory(salted, _count_results(history.answered), history.messages, history.has_all_calls)
     return await fetch_end_bookmark(reader, conversation, history.bookmark, retained)
 
 
 async def _fetch_later_calls(reader: MissedCallsReader, history: History) -> list[MissedCall]:
     conversation = _require_conversation(history)
     if reader.is_sub_agent:  # it works within a single turn, so any call without a result is a later one
-        matcher = ResultMatcher(history.answered, history.turn)
+        matcher = _ResultMatcher(history.answered, history.turn)
         return (await reader.read(conversation, history.bookmark, matcher.consume)).calls
     end_bookmark = await _fetch_end_bookmark(reader, history)
     return [] if end_bookmark is None else await fetch_calls_after(reader, conversation, end_bookmark)
@@ -324,7 +325,7 @@ def _require_conversation(history: History) -> str:
     return history.conversation
 
 
-def _build_additions(missed: Missed, history: History, restore: Restore) -> HistoryAdditions:
+def _build_additions(missed: Missed, history: History, restore: Restore) -> Restored:
     has_changes = bool(missed.calls or missed.news)  # if not, avoid scanning the whole history
     builder = AdditionsBuilder(
         history_text="\n".join(history.said) if has_changes else "",
@@ -338,7 +339,7 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Hist
     if has_changes:
         builder.add(missed)
     can_recall = RECALL_TOOL_NAME in (history.tools or ())
-    additions = HistoryAdditions(missed.bookmark, in_place=builder.recovered_results, can_recall=can_recall)
+    additions = Restored(missed.bookmark, in_place=builder.recovered_results, can_recall=can_recall)
     additions = additions.with_lines(builder.format_lines(history.list_calls))
     # If the user has resent "book it", repeat the first attempt's booking after it, or the model would book again.
     copies, lines = builder.copy_for_resent_message(missed.of_earlier_tries, additions.note)
@@ -347,3 +348,24 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Hist
 
 def _has_success(history: History, call: MissedCall) -> bool:
     return call.call_id in history.successes or (history.has_answer is not None and history.has_answer(call))
+
+
+def _count_results(results: Sequence[tuple[str, str]]) -> Counter[tuple[str, str]]:
+    """Count (tool_call_id, tool name) pairs."""
+    return Counter((_LEGACY_ID_SUFFIX.sub("", tool_call_id), name) for tool_call_id, name in results)
+
+
+class _ResultMatcher:
+    """Models reuse tool_call_ids, so two logged calls with the id "call_0" need two results."""
+
+    def __init__(self, results: Sequence[tuple[str, str]], turn: Turn | None) -> None:
+        self._unmatched = _count_results(results)
+        # With turn ids from the application, the provider may store the calls. Results then have no tool names.
+        self._may_lack_names = turn is not None and turn.is_declared
+
+    def consume(self, tool_call_id: str, name: str) -> bool:
+        """Use up one result of this call. Return False if none is left."""
+        if self._may_lack_names and self._unmatched[tool_call_id, ""] > 0:
+            name = ""
+        self._unmatched[tool_call_id, name] -= 1
+        return self._unmatched[tool_call_id, name] >= 0

@@ -22,6 +22,7 @@ from importlib import import_module
 from typing import Any
 
 from epochfence.agents.framework_tools import (
+    AdkInterrupt,
     ToolRefusedError,
     WrapOptions,
     call_fenced_stub,
@@ -31,7 +32,6 @@ from epochfence.agents.framework_tools import (
     raise_unless_refused,
 )
 from epochfence.agents.tool_options import find_fenced_tool
-from epochfence.agents.toolset_support import AdkInterrupt
 from epochfence.errors import UsageError
 from epochfence.system.annotations import wraps
 

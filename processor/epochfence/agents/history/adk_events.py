@@ -1,24 +1,31 @@
-"""Read-only queries over the events of a Google ADK session, for the adapter in `agents/google_adk.py`.
+"""Read the events of a Google ADK session, and describe them as a `History` to compare with the log of tool calls.
 
 A session's events are more than what the model sees. They include events that a rewind has discarded, those of other
 agents, and placeholder results. They also include what the adapter has added: calls *restored* from the log after a
 crash, and *notices*, which are texts that tell the model about a change such as a rollback.
+
+Each comparison saves a *bookmark* (a log position) in the session state, so the next one needs only later results.
 """
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from epochfence.agents.history import restored_ids
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.provider_messages import parse_arguments
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
+from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
+from epochfence.agents.restoring import BOOKMARK, History
+from epochfence.agents.scope.adk_exclusive_runs import find_exclusive_run
 from epochfence.errors import extra
 
 with extra("google-adk"):
     from google.adk import Context
     from google.adk.events import Event
     from google.adk.sessions import Session
-    from google.genai.types import Content, FunctionResponse, Part
+    from google.genai.types import Content, FunctionCall, FunctionResponse, Part
 
 _ABORTED_ERROR_CODE = "INVOCATION_ABORTED"
 """Marks the results that ADK generates for a cancelled run's calls. They say nothing about the calls' effects."""
@@ -48,7 +55,7 @@ def list_calls(events: Sequence[Event], context: Context | None) -> list[tuple[s
     return [(call.id or "", call.name or "") for event in agent_events for call in event.get_function_calls()]
 
 
-def list_results(events: Sequence[Event]) -> list[FunctionResponse]:
+def _list_results(events: Sequence[Event]) -> list[FunctionResponse]:
     """Return the tool results, excluding placeholders for aborted or interrupted calls."""
     real_events = [event for event in events if event.error_code != _ABORTED_ERROR_CODE]
     results = [result for event in real_events for result in event.get_function_responses()]
@@ -67,7 +74,7 @@ def find_unanswered_calls(events: Sequence[Event], context: Context) -> list[Ask
     user_events = [later for later in later_events if later.author == "user"]
     if not any(later.content and not later.get_function_responses() for later in user_events):
         return []
-    excluded_ids = {result.id for result in list_results(later_events)} | set(event.long_running_tool_ids or ())
+    excluded_ids = {result.id for result in _list_results(later_events)} | set(event.long_running_tool_ids or ())
     calls = [call for call in event.get_function_calls() if call.id not in excluded_ids]
     return [AskedCall(call.id or "", call.name or "", call.args or {}) for call in calls]
 
@@ -81,8 +88,8 @@ def _find_last_model_message(events: Sequence[Event], context: Context) -> int |
     return None
 
 
-def find_denied_calls(events: Sequence[Event], since_bookmark: Sequence[Event]) -> set[str]:
-    decisions = [result for result in list_results(since_bookmark) if result.name == _CONFIRMATION_TOOL]
+def _find_denied_calls(events: Sequence[Event], since_bookmark: Sequence[Event]) -> set[str]:
+    decisions = [result for result in _list_results(since_bookmark) if result.name == _CONFIRMATION_TOOL]
     denied_ids = {decision.id for decision in decisions if not _is_confirmed(decision)}
     if not denied_ids:
         return set()
@@ -100,16 +107,16 @@ def _is_confirmed(decision: FunctionResponse) -> bool:
 
 def list_tagged_texts(session: Session, key: str) -> list[str]:
     events = [event for event in session.events if key in (event.custom_metadata or {})]
-    return [get_text(part) for event in events if event.content for part in event.content.parts or ()]
+    return [_get_text(part) for event in events if event.content for part in event.content.parts or ()]
 
 
-def get_text(part: Part) -> str:
+def _get_text(part: Part) -> str:
     if part.function_response is None:
         return part.text or ""
     return "\n".join(value for value in (part.function_response.response or {}).values() if isinstance(value, str))
 
 
-def classify_event(event: Event) -> MessageKind:
+def _classify_event(event: Event) -> MessageKind:
     if event.content is None or {IS_NOTICE_KEY, FOR_OTHER_AGENTS_KEY} & set(event.custom_metadata or ()):
         return MessageKind.OTHER
     return to_message(event.content, notices=()).kind
@@ -119,7 +126,7 @@ def ends_with_final_reply(events: Sequence[Event]) -> bool:
     last_event = next((event for event in reversed(events) if event.content or event.error_code), None)
     if last_event is None or last_event.error_code:
         return False
-    return classify_event(last_event) in (MessageKind.MODEL, MessageKind.ANSWER) and last_event.is_final_response()
+    return _classify_event(last_event) in (MessageKind.MODEL, MessageKind.ANSWER) and last_event.is_final_response()
 
 
 def to_message(content: Content, notices: Collection[str]) -> Message[Content]:
@@ -143,3 +150,77 @@ def to_message(content: Content, notices: Collection[str]) -> Message[Content]:
 
 def build_text_content(role: str, text: str) -> Content:
     return Content(role="user" if role == "user" else "model", parts=[Part(text=text)])
+
+
+def build_history(
+    conversation: str, events: list[Event], context: Context | None = None, tools: Collection[str] | None = None
+) -> History:
+    """`context` and `tools` belong to the running agent, if there is one."""
+    bookmark_index = max((i for i, event in enumerate(events) if BOOKMARK in event.actions.state_delta), default=None)
+    since_bookmark = events[bookmark_index:]
+    # Calls of agents running in parallel are not lost, even if they have no result yet.
+    accounted_for: list[Any] = [*_list_results(since_bookmark), *_list_parallel_calls(events, context)]
+    visible_events = [event for event in events if FOR_OTHER_AGENTS_KEY not in (event.custom_metadata or {})]
+    visible_parts = [part for event in visible_events if event.content for part in event.content.parts or ()]
+    restored_ids = [call_id for event in events for call_id in (event.custom_metadata or {}).get(SUCCESSES_KEY, ())]
+    return History(
+        conversation,
+        bookmark=None if bookmark_index is None else events[bookmark_index].actions.state_delta[BOOKMARK],
+        turn=find_turn(events, context),
+        # What the model already knows, and must not be told twice.
+        answered=[(item.id, item.name) for item in accounted_for],
+        said=[_get_text(part) for part in visible_parts],
+        successes=restored_ids,
+        tool_call_ids={call.id or "" for event in events for call in event.get_function_calls()},
+        list_calls=partial(list_calls, visible_events, context),
+        # Results to verify against the log: one may say "denied" although the call was executed.
+        bypassed=_find_denied_calls(events, since_bookmark),
+        answers_to=lambda tool_call_id: [
+            item.response for item in _list_results(since_bookmark) if item.id == tool_call_id
+        ],
+        # How to restore a lost call.
+        tools=tools,
+        keeps_ids=False,  # give it a new tool_call_id
+        inserts_earlier_calls=True,  # if it predates the user's latest message, put it before that message
+        # Enables the check for a resent user message. Safe on every request, as only a new agent run adds a message.
+        begins_run=True,
+    )
+
+
+def build_rewind_history(conversation: str, events: list[Event]) -> History:
+    """Describe the events that a rewind retains. Calls that are logged after them will be rolled back."""
+    bookmark_indexes = [index for index, event in enumerate(events) if event.actions.state_delta.get(BOOKMARK)]
+    message_events = [event for event in events[max(bookmark_indexes, default=0) :] if event.content]
+    messages: list[Message[Any]] = []
+    for event in message_events:
+        calls = [AskedCall(call.id or "", call.name or "", arguments={}) for call in event.get_function_calls()]
+        messages.append(Message(_classify_event(event), event, calls))
+    # A rewind cuts just before a user message. Add a dummy one, so that trailing unanswered calls are retained.
+    if messages and messages[-1].calls:
+        messages.append(Message(MessageKind.USER, item=None))
+    # The history is known to be complete only if ADK's Runner wrote it. Its invocation ids start with "e-".
+    has_all_calls = all(event.invocation_id.startswith("e-") for event in message_events)
+    return replace(build_history(conversation, events), messages=messages, has_all_calls=has_all_calls)
+
+
+def _list_parallel_calls(events: Sequence[Event], context: Context | None) -> list[FunctionCall]:
+    if context is None:
+        return []
+    run_events = (event for event in events if event.invocation_id == context.invocation_id)
+    return [call for event in run_events if event.branch != context.branch for call in event.get_function_calls()]
+
+
+def find_turn(events: Sequence[Event], context: Any) -> Turn | None:
+    """Identify the user message being answered. `context` is a callback context, an invocation context or None."""
+    ids = None
+    if context is not None:
+        options = context.run_config and context.run_config.custom_metadata
+        ids = TurnIds.of_run(options, context.invocation_id, find_exclusive_run(context))
+    messages = [Message(_classify_event(event), event.content.parts or []) for event in events if event.content]
+    return find_current_turn(messages, _CONTENT_READER, ids)
+
+
+_CONTENT_READER = ContentReader[list[Part]](
+    text=lambda parts: "".join(map(_get_text, parts)),
+    attachments=lambda parts: [part for part in parts if part.inline_data or part.file_data],
+)

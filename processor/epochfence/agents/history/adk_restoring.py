@@ -29,7 +29,7 @@ from epochfence.agents.history.adk_events import (
     to_message,
 )
 from epochfence.agents.history.rules import AskedCall, Message, MessageKind
-from epochfence.agents.restoring import HistoryAdditions
+from epochfence.agents.restoring import Restored
 from epochfence.errors import extra
 
 with extra("google-adk"):
@@ -45,7 +45,7 @@ _PLACEHOLDER_SIGNATURE = b"skip_thought_signature_validator"
 """Gemini signs its tool calls, and accepts this documented value for calls that it did not generate."""
 
 
-async def add_to_session_and_request(additions: HistoryAdditions, context: Context, request: LlmRequest) -> None:
+async def add_to_session_and_request(additions: Restored, context: Context, request: LlmRequest) -> None:
     # Some providers require a model message between a tool result and a user message.
     filler = build_text_content("model", history_rules.BRIDGE)
     # History trimming would mistake a stored user message for the start of a turn.
@@ -71,7 +71,7 @@ async def add_to_session_and_request(additions: HistoryAdditions, context: Conte
 
 
 async def fill_in_results(
-    unanswered: Sequence[AskedCall], additions: HistoryAdditions, context: Context, tools: Mapping[str, BaseTool]
+    unanswered: Sequence[AskedCall], additions: Restored, context: Context, tools: Mapping[str, BaseTool]
 ) -> None:
     """If the log has a result for any of the unanswered calls, store one for each: the real one or a placeholder."""
     logged_calls = additions.in_place
@@ -149,7 +149,7 @@ def _to_content(message: Message[Content]) -> Content:
 
 
 async def _restore_result(
-    call: MissedCall, additions: HistoryAdditions, context: Context, tools: Mapping[str, BaseTool]
+    call: MissedCall, additions: Restored, context: Context, tools: Mapping[str, BaseTool]
 ) -> Any:
     if call.error is not None:
         return {"error": str(call.error)}

@@ -5,25 +5,33 @@ unless the call is *restored*: copied from epochfence's log into the messages.
 
 Each model reply carries a *bookmark*, the log position up to which the messages are known to be complete. A `History`
 consists mainly of that bookmark and the tool results after it. Any other call logged after the bookmark was lost.
+
+The bookmark is also saved in the state, if the graph's schema allows. A request examines only the recent messages:
+
+    user, reply, result, ..., user, | last bookmarked reply, result, user
+    already repaired                | recent
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
-from typing import Any
+from itertools import islice
+from typing import Any, NamedTuple
+from weakref import WeakSet
 
 from epochfence.agents.history import ordering, rules
-from epochfence.agents.history.langchain_bookmarks import get_state_bookmark, locate_bookmark
 from epochfence.agents.history.langchain_messages import (
     FENCED_RESULT,
     NO_FENCED_CALL,
     REPLAY_KEY,
     SUCCESSFUL_CALL_ID,
+    WrappedMessage,
     get_messages,
     to_messages,
+    wrap_messages,
 )
-from epochfence.agents.history.langchain_turns import find_turn_in_messages, get_text
-from epochfence.agents.history.langchain_wrapping import WrappedMessage, wrap_messages
+from epochfence.agents.history.langchain_turns import find_turn_in_messages, get_text, has_turn_ids
 from epochfence.agents.history.langgraph_runs import get_namespace, get_step_calls, get_thread_id
+from epochfence.agents.history.rules import MessageKind
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
 from epochfence.system.lazy_list import LazyList
@@ -31,13 +39,76 @@ from epochfence.system.lazy_list import LazyList
 with extra("langchain"):
     from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
     from langchain_core.runnables import RunnableConfig
+    from langgraph.config import get_stream_writer
+
+
+_INVOCATIONS_WITH_REPLY: "WeakSet[object]" = WeakSet()
+
+
+class MessageSnapshot:
+    """The state's `messages`, and `history`, their framework-independent summary.
+
+    One graph *invocation* (`invoke` or `stream`) usually executes the model node several times. Until the model's first
+    reply, the messages are less trustworthy, because the application may have edited them since the last invocation.
+    """
+
+    def __init__(self, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:
+        self.config = config
+        self.messages = to_messages(get_messages(state))
+        self.recent_start = _find_recent_start(self.messages)  # the messages before this index need no repair
+        self._invocation_key = _get_invocation_key()
+        self.history = self._build_history(state, tools)
+
+    @property
+    def recent(self) -> list[BaseMessage]:
+        return self.messages[self.recent_start :]
+
+    @property
+    def is_editable(self) -> bool:
+        """Whether the reducer is `add_messages`, which assigns ids. Others, like `operator.add`, can only append."""
+        return all(message.id for message in self.recent)
+
+    def select_unread(self, *kinds: MessageKind) -> list[BaseMessage]:
+        """Return the messages of these kinds that follow the model's last reply."""
+        return [message.item for message in ordering.get_tail(wrap_messages(self.recent)) if message.kind in kinds]
+
+    def record_model_reply(self) -> None:
+        if self._invocation_key is not None:
+            _INVOCATIONS_WITH_REPLY.add(self._invocation_key)
+
+    def _build_history(self, state: Any, tools: Collection[str] | None) -> History:
+        has_model_replied = self._invocation_key in _INVOCATIONS_WITH_REPLY
+        # The bookmark is the log position that the messages reflect. An application that passes its own ids for chat
+        # turns may remove messages, as when a user edits one. The state's bookmark is then too far ahead, and None
+        # selects the one saved on the last remaining reply.
+        may_be_truncated = not has_model_replied and has_turn_ids(self.config)
+        bookmark = None if may_be_truncated else _get_state_bookmark(state)
+        return _describe_messages(
+            self.messages,
+            bookmark,
+            self.config,
+            tools,
+            self.recent_start,
+            # If lost calls were just restored to the messages, the model node has already executed once to do that.
+            is_first_request=not has_model_replied and not self.select_unread(MessageKind.RESTORED),
+            # Asking the user to approve a tool call ends an invocation, so no denial can appear in the middle of one.
+            may_have_denials=not has_model_replied,
+        )
+
+
+def _get_invocation_key() -> object:
+    """An invocation has no id, so identify it by its stream writer. Return None outside a graph."""
+    try:
+        return get_stream_writer()
+    except (KeyError, RuntimeError):
+        return None
 
 
 def build_history(state: Any, config: RunnableConfig) -> History:
-    return describe_messages(to_messages(get_messages(state)), get_state_bookmark(state), config)
+    return _describe_messages(to_messages(get_messages(state)), _get_state_bookmark(state), config)
 
 
-def describe_messages(
+def _describe_messages(
     messages: list[BaseMessage],
     bookmark: str | None,
     config: RunnableConfig,
@@ -60,7 +131,7 @@ def describe_messages(
     # Wrapping classifies each message and drops duplicate calls. `item` is the LangChain message.
     wrapped = wrap_messages(messages[recent_start:])
     recent = [message.item for message in wrapped]
-    location = locate_bookmark(recent, bookmark)
+    location = _locate_bookmark(recent, bookmark)
     since_bookmark = recent[location.message_index :]
     seen_results = _list_seen_results(since_bookmark, config)
     return History(
@@ -149,3 +220,54 @@ def _find_unverified_result_ids(messages: Sequence[BaseMessage], wrapped: Sequen
     """Return the tool_call_ids of the unverified results that the model has yet to read."""
     unread_ids = ordering.find_unread_result_ids(wrapped)
     return {tool_call_id for tool_call_id in unread_ids if _get_unverified_results(messages, tool_call_id)}
+
+
+class _BookmarkLocation(NamedTuple):
+    """A bookmark, and the index of the message that carries it (0 if none does)."""
+
+    bookmark: str | None
+    message_index: int
+    is_only_in_state: bool = False
+
+
+def with_bookmark(message: Any, bookmark: str | None) -> Any:
+    if bookmark is None or not isinstance(message, AIMessage):
+        return message
+    return message.model_copy(update={"response_metadata": message.response_metadata | {BOOKMARK: bookmark}})
+
+
+def _get_state_bookmark(state: Any) -> str | None:
+    return state.get(BOOKMARK) if isinstance(state, Mapping) else None
+
+
+def _locate_bookmark(messages: Sequence[BaseMessage], bookmark: str | None) -> _BookmarkLocation:
+    """Find the last message with this bookmark, or with any bookmark if none is given."""
+    for index in reversed(range(len(messages))):
+        candidate = messages[index].response_metadata.get(BOOKMARK)
+        if candidate and (not bookmark or candidate == bookmark):
+            return _BookmarkLocation(candidate, message_index=index)
+    return _BookmarkLocation(bookmark, message_index=0, is_only_in_state=bookmark is not None)
+
+
+def _find_recent_start(messages: Sequence[Any]) -> int:
+    """Return the index of the last bookmarked reply, or 0 if all messages must be examined.
+
+    The application may have edited the older messages. They can be skipped only if each tool call is still directly
+    followed by its result, and every other message has an id and a usual type.
+    """
+    newest_first = reversed(range(len(messages)))
+    recent_start = next((index for index in newest_first if messages[index].response_metadata.get(BOOKMARK)), 0)
+    ids_awaiting_result: list[str] = []
+    # vars() is faster than attribute access on a Pydantic model.
+    for fields in map(vars, islice(messages, recent_start)):
+        kind = fields["type"]
+        if kind == "tool" and fields["tool_call_id"] in ids_awaiting_result:
+            ids_awaiting_result.remove(fields["tool_call_id"])
+        elif ids_awaiting_result or not fields["id"] or kind not in ("ai", "human", "system"):
+            return 0
+        elif kind == "ai":
+            for call in fields["tool_calls"]:
+                ids_awaiting_result.append(call["id"])
+            for call in fields["invalid_tool_calls"]:
+                ids_awaiting_result.append(call["id"])
+    return 0 if ids_awaiting_result else recent_start

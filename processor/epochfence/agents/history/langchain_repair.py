@@ -17,18 +17,27 @@ from operator import is_
 from typing import Any
 
 from epochfence.agents.history import ordering, rules
-from epochfence.agents.history.langchain_messages import HAS_OTHER_RESULT, NOTICE_TEXT, REPLAY_KEY, to_messages
-from epochfence.agents.history.langchain_missing import build_missing_messages
-from epochfence.agents.history.langchain_replay import ReplayTracker
-from epochfence.agents.history.langchain_snapshot import MessageSnapshot
-from epochfence.agents.history.langchain_wrapping import unwrap_message, wrap_messages
+from epochfence.agents.history.langchain_history import MessageSnapshot
+from epochfence.agents.history.langchain_messages import (
+    FENCED_RESULT,
+    HAS_OTHER_RESULT,
+    NOTICE_TEXT,
+    REPLAY_KEY,
+    WrappedMessage,
+    to_messages,
+    unwrap_message,
+    wrap_messages,
+)
+from epochfence.agents.history.langchain_replay import ReplayTracker, build_replay_message, group_by_turn
 from epochfence.agents.history.langgraph_streams import hide_from_message_stream
+from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.rules import Message, MessageKind
-from epochfence.agents.restoring import HistoryAdditions
+from epochfence.agents.restoring import Restored
 from epochfence.errors import extra
 
 with extra("langchain"):
-    from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, RemoveMessage
+    from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, RemoveMessage, ToolMessage
+    from langchain_core.runnables import RunnableConfig
     from langgraph.graph.message import REMOVE_ALL_MESSAGES
 
 _REPLAYED_THIS_TURN = MessageKind.RESTORED
@@ -38,7 +47,7 @@ _REPLAYED_EARLIER_TURN = MessageKind.EARLIER  # the original call predates the l
 class HistoryRepair:
     """Adds the `missing` calls, results and notice to a snapshot of the graph state's messages."""
 
-    def __init__(self, snapshot: MessageSnapshot, replays: ReplayTracker, missing: HistoryAdditions) -> None:
+    def __init__(self, snapshot: MessageSnapshot, replays: ReplayTracker, missing: Restored) -> None:
         self.snapshot = snapshot
         self.new_bookmark = missing.bookmark  # the log position that the repaired messages reflect
         self._replays = replays
@@ -78,7 +87,7 @@ class HistoryRepair:
         self._replays.clear()
         snapshot.record_model_reply()
         if not snapshot.is_editable:  # the graph's reducer can only append
-            added = build_missing_messages(wrap_messages(snapshot.messages), self._missing, snapshot.config)
+            added = _build_missing_messages(wrap_messages(snapshot.messages), self._missing, snapshot.config)
             return [message.item for message in added]
         if self._is_unchanged:
             return []
@@ -97,7 +106,7 @@ class HistoryRepair:
         wrapped = [message for message in wrap_messages(messages) if message.item.id not in rejected_ids]
         # The bridge is a filler reply, since some providers reject a user message right after a tool result.
         bridge = Message(MessageKind.BRIDGE, self._build_text_message("assistant", rules.BRIDGE))
-        wrapped += build_missing_messages(wrapped, self._missing, self.snapshot.config)
+        wrapped += _build_missing_messages(wrapped, self._missing, self.snapshot.config)
         return list(map(unwrap_message, ordering.arrange_messages(wrapped, bridge, self._build_text_message)))
 
     def _build_text_message(self, role: str, text: str) -> Any:
@@ -138,3 +147,44 @@ def _list_replay_metadata(replayed: Sequence[BaseMessage]) -> list[dict[str, Any
 
 def _are_identical(messages: Sequence[Any], others: Sequence[Any]) -> bool:
     return len(messages) == len(others) and all(map(is_, messages, others))
+
+
+def _build_missing_messages(
+    messages: list[WrappedMessage], missing: Restored, config: RunnableConfig
+) -> list[WrappedMessage]:
+    """Return the messages to append to `messages`.
+
+    Providers require a result for every tool call, so a call for which the log has none gets a placeholder.
+
+    The history lacks the results in `missing.in_place`, and both call and result for `missing.calls`.
+    """
+    recovered_results = {call.tool_call_id: call for call in missing.in_place}
+    added: list[BaseMessage] = []
+    for tool_call in reversed(ordering.find_unanswered_calls(messages)):
+        if (call := recovered_results.pop(tool_call.tool_call_id, None)) is not None:
+            added.append(_build_result(call, missing))
+        else:
+            text = rules.get_placeholder_result()
+            added.append(_build_tool_message(tool_call.name, tool_call.tool_call_id, text, is_error=True))
+    # Some providers reject a user message right after a tool result, so a filler reply must bridge the two.
+    if ordering.needs_bridge([*messages, *wrap_messages(added)]):
+        added.append(AIMessage(rules.BRIDGE))
+    if missing.note:
+        added.append(HumanMessage(missing.note))
+    for calls in group_by_turn(missing.calls):
+        added.append(build_replay_message(calls))  # an AIMessage that requests the calls
+        added += [_build_result(call, missing) for call in calls]
+    return wrap_messages([hide_from_message_stream(message, config) for message in added])
+
+
+def _build_result(call: MissedCall, missing: Restored) -> ToolMessage:
+    """Return the call's error, or else its description. The real result is withheld, as no middleware has seen it."""
+    if call.error is not None:
+        return _build_tool_message(call.name, call.tool_call_id, str(call.error), is_error=True)
+    return _build_tool_message(call.name, call.tool_call_id, missing.left_out(call), is_error=False)
+
+
+def _build_tool_message(name: str, tool_call_id: str, text: str, *, is_error: bool) -> ToolMessage:
+    status = "error" if is_error else "success"
+    metadata = {FENCED_RESULT: True}
+    return ToolMessage(text, name=name, tool_call_id=tool_call_id, status=status, response_metadata=metadata)

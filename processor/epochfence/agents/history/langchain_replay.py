@@ -25,7 +25,7 @@ from epochfence.agents.history.langchain_messages import (
 )
 from epochfence.agents.history.langgraph_runs import find_exclusive_run, get_agent_key
 from epochfence.agents.history.missed_calls import MissedCall
-from epochfence.agents.restoring import HistoryAdditions
+from epochfence.agents.restoring import Restored
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.errors import extra
 from epochfence.system.bounded_dict import BoundedDict
@@ -52,7 +52,7 @@ class ReplayTracker:
         self._agent_key = get_agent_key(config)
 
     def start(
-        self, missing: HistoryAdditions, messages: Sequence[BaseMessage], excluded_tools: Collection[str]
+        self, missing: Restored, messages: Sequence[BaseMessage], excluded_tools: Collection[str]
     ) -> AIMessage | None:
         """Step 1: return the replay message for what `messages` lack, or None if there is nothing to replay."""
         started = self._calls_by_agent.get(self._agent_key, {})
@@ -111,7 +111,7 @@ def group_by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
 
 
 def _select_calls(
-    missing: HistoryAdditions, replayed_ids: Collection[str], excluded_tools: Collection[str]
+    missing: Restored, replayed_ids: Collection[str], excluded_tools: Collection[str]
 ) -> list[MissedCall]:
     """Select the successful calls for one replay message. The node's next execution replays any other group."""
     calls = [*missing.in_place, *missing.calls]

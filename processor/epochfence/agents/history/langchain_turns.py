@@ -11,8 +11,7 @@ from itertools import islice
 from typing import Any
 
 from epochfence.agents.history import rules
-from epochfence.agents.history.langchain_messages import REPLAY_KEY, get_messages, to_messages
-from epochfence.agents.history.langchain_wrapping import WrappedMessage
+from epochfence.agents.history.langchain_messages import REPLAY_KEY, WrappedMessage, get_messages, to_messages
 from epochfence.agents.history.langgraph_runs import find_exclusive_run
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind
 from epochfence.agents.history.turn_digests import hash_history

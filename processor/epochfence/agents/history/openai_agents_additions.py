@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.openai_agents_missing import Item
 from epochfence.agents.history.provider_messages import get_text
-from epochfence.agents.restoring import HistoryAdditions
+from epochfence.agents.restoring import Restored
 from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import HistoryAddition
@@ -39,7 +39,7 @@ class AdditionLedger:
     async def discard(self, anchor: str) -> None:
         await self._append(HistoryAddition(anchor, [], replaces=True))
 
-    async def store(self, anchor: str, items: list[Item], missing: HistoryAdditions) -> list[Item]:
+    async def store(self, anchor: str, items: list[Item], missing: Restored) -> list[Item]:
         """Store the items built from `missing`, and return them as stored: an oversized result becomes a summary."""
         try:
             await self._append(HistoryAddition(anchor, items))
@@ -48,7 +48,7 @@ class AdditionLedger:
             return [await self._store_item(anchor, item, missing) for item in items]
         return items
 
-    async def _store_item(self, anchor: str, item: Item, missing: HistoryAdditions) -> Item:
+    async def _store_item(self, anchor: str, item: Item, missing: Restored) -> Item:
         try:
             await self._append(HistoryAddition(anchor, [item]))
         except EntryTooLargeError:

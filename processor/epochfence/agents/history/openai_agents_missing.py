@@ -1,6 +1,6 @@
 """Build the OpenAI Agents items for what the log has and the model's input lacks, say after a crash.
 
-`RequestRestorer` stores and inserts them. `HistoryAdditions` says what is missing:
+`RequestRestorer` stores and inserts them. `Restored` says what is missing:
 
 - `in_place`: the input has the call, but not its result.
 - `calls`: the input has neither.
@@ -15,7 +15,7 @@ from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.provider_messages import ResponsesFormat
 from epochfence.agents.history.rules import AskedCall
-from epochfence.agents.restoring import HistoryAdditions
+from epochfence.agents.restoring import Restored
 from epochfence.errors import extra
 
 with extra("openai-agents"):
@@ -32,9 +32,7 @@ _FORMAT = ResponsesFormat()
 FILLER = {"role": "assistant", "content": rules.BRIDGE}
 
 
-async def build_missing_items(
-    data: CallModelData[Any], missing: HistoryAdditions, full_input: list[Item]
-) -> list[Item]:
+async def build_missing_items(data: CallModelData[Any], missing: Restored, full_input: list[Item]) -> list[Item]:
     calls = [*missing.in_place, *missing.calls]
     result_by_call_id = {call.call_id: await _render_result(data, call, missing) for call in calls}
     messages = [_FORMAT.wrap(item) for item in full_input]
@@ -62,7 +60,7 @@ def _build_output(tool_call: AskedCall, result: Any) -> Item:
     return ItemHelpers.tool_call_output_item(_build_call(tool_call), result)
 
 
-async def _render_result(data: CallModelData[Any], call: MissedCall, missing: HistoryAdditions) -> Any:
+async def _render_result(data: CallModelData[Any], call: MissedCall, missing: Restored) -> Any:
     if call.error is not None:
         return str(call.error)
     try:
@@ -72,7 +70,7 @@ async def _render_result(data: CallModelData[Any], call: MissedCall, missing: Hi
         return missing.left_out(call)
 
 
-async def _apply_guardrails(data: CallModelData[Any], call: MissedCall, missing: HistoryAdditions) -> Any:
+async def _apply_guardrails(data: CallModelData[Any], call: MissedCall, missing: Restored) -> Any:
     """Run the output guardrails. A tripwire only withholds the result, as raising would fail every later run."""
     agent = data.agent
     tool = next(tool for tool in agent.tools if tool.name == call.name)

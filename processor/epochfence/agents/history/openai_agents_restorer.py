@@ -14,26 +14,28 @@ A *turn* is a user message and everything up to the model's final reply. An inpu
 EXTENDED by new items. It is HANDED_OFF if a handoff to another agent has filtered it, and else UNRELATED.
 """
 
-from collections.abc import Collection
-from dataclasses import replace
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from epochfence.agents import restoring
 from epochfence.agents.fence import Fence
-from epochfence.agents.history.openai_agents_additions import AdditionLedger, insert_additions
+from epochfence.agents.history.openai_agents_additions import AdditionLedger, hash_prefixes, insert_additions
 from epochfence.agents.history.openai_agents_items import (
     arrange_items,
     build_history,
     drop_unmatched_outputs,
     find_turn,
     find_unread_result_ids,
+    get_last_user_text,
     get_results,
+    has_calls,
     is_notice,
 )
 from epochfence.agents.history.openai_agents_missing import Item, build_missing_items
-from epochfence.agents.history.openai_agents_requests import InputChange, RequestInput, RequestSummary
 from epochfence.agents.history.turn_digests import HistoryDigests
 from epochfence.agents.history.turns import Turn, TurnIds
 from epochfence.agents.restoring import History, Restore
@@ -51,7 +53,95 @@ _ALL_ITEMS = 2**31 - 1
 _MAX_CACHED_REQUESTS = 1024
 _AS_NOTICE: Restore = "notes"
 
-_LAST_REQUESTS: "WeakKeyDictionary[Fence, BoundedDict[object, RequestSummary]]" = WeakKeyDictionary()
+_LAST_REQUESTS: "WeakKeyDictionary[Fence, BoundedDict[object, _RequestSummary]]" = WeakKeyDictionary()
+
+
+class _InputChange(Enum):
+    """How the input has changed since the previous request."""
+
+    EXTENDED = auto()  # the same items and some new ones, as is usual
+    HANDED_OFF = auto()  # a handoff to another agent has filtered it
+    UNRELATED = auto()  # as after a restart
+
+
+@dataclass(frozen=True)
+class _RequestSummary:
+    """What the next request needs to know about this one. The defaults mean that there was no request."""
+
+    item_count: int = 0
+    items_digest: str = ""
+    bookmark: str | None = None  # the position in the log up to which the input has been checked
+    additions: tuple[HistoryAddition, ...] = ()  # the items that epochfence added to the input
+    handoff_targets: Collection[str] = ()
+    last_user_text: str | None = None
+    turn: Turn | None = None  # identifies the user message being answered
+    sent_items: Sequence[Item] = ()  # the turn's input items so far, if the provider may be storing them
+
+
+class _RequestInput:
+    """The input items of one request, compared with the `previous` request.
+
+    The SDK tells its input filter neither which items are new nor whether another agent has taken over.
+    """
+
+    def __init__(self, data: CallModelData[Any], previous: _RequestSummary, digest_salt: str) -> None:
+        self._agent = data.agent
+        self.items: list[Item] = data.model_data.input
+        self._items_at_provider = _find_items_at_provider(self.items, previous.sent_items)
+        if self._items_at_provider:
+            # After epochfence adds a notice, the SDK resends items that the provider already has. Without those,
+            # every item is new, as if the previous input had been empty.
+            self.items = [item for item in self.items if item not in self._items_at_provider]
+            previous = replace(previous, item_count=0, items_digest=hash_prefixes([], digest_salt)[0], additions=())
+        self.previous = previous
+        self.prefix_digests = hash_prefixes(self.items, digest_salt)  # entry n is the digest of `items[:n]`
+        self.digest = self.prefix_digests[-1]
+        self.new_items = self.items[previous.item_count :]
+        self.change = self._classify_change()
+
+    def _classify_change(self) -> _InputChange:
+        if self.new_items and self.prefix_digests[self.previous.item_count] == self.previous.items_digest:
+            return _InputChange.EXTENDED
+        is_handoff_target = self._agent.name in self.previous.handoff_targets
+        if is_handoff_target and get_last_user_text(self.items) in (None, self.previous.last_user_text):
+            return _InputChange.HANDED_OFF
+        return _InputChange.UNRELATED
+
+    def continues_turn(self) -> bool:
+        """Whether the model is still working on the same user message."""
+        if self.change is _InputChange.EXTENDED:
+            return find_turn(self.new_items) is None
+        return self.change is _InputChange.HANDED_OFF
+
+    def list_items_since_previous(self, additions: Sequence[HistoryAddition]) -> list[Item]:
+        """Return the new items of an extended input, with those additions that the previous request did not have."""
+        new_additions = [addition for addition in additions if addition not in self.previous.additions]
+        return insert_additions(self.new_items, new_additions, self.prefix_digests[self.previous.item_count :])
+
+    def summarize(
+        self, bookmark: str | None, additions: Sequence[HistoryAddition], turn: Turn | None, *, track_sent_items: bool
+    ) -> _RequestSummary:
+        handoffs = self._agent.handoffs  # each is a Handoff or an Agent
+        # An input that includes tool calls carries its own history, so the provider is not storing that.
+        may_be_at_provider = track_sent_items and not has_calls(self.items)
+        return _RequestSummary(
+            item_count=len(self.items),
+            items_digest=self.digest,
+            bookmark=bookmark,
+            additions=tuple(additions),
+            handoff_targets={getattr(target, "agent_name", None) or getattr(target, "name", "") for target in handoffs},
+            last_user_text=get_last_user_text(self.items),
+            turn=turn,
+            sent_items=[*self._items_at_provider, *self.items] if may_be_at_provider else (),
+        )
+
+
+def _find_items_at_provider(items: Sequence[Item], sent_items: Sequence[Item]) -> Sequence[Item]:
+    """With `previous_response_id`, the provider stores what was sent. A new result then comes without its call."""
+    if not sent_items or not items or items[-1] in sent_items:
+        return ()
+    is_result_without_call = items[-1].get("type") == "function_call_output" and not has_calls(items)
+    return sent_items if is_result_without_call else ()
 
 
 class RequestRestorer:
@@ -75,8 +165,8 @@ class RequestRestorer:
         self._session = session if parent_tool_call is None else None
         self._last_requests = _LAST_REQUESTS.setdefault(fence, BoundedDict(_MAX_CACHED_REQUESTS))
         self._cache_key = (conversation, sub_agent_id, turn_ids)
-        previous = self._last_requests.get(self._cache_key, RequestSummary())
-        self._input = RequestInput(data, previous, digest_salt=sub_agent_id)
+        previous = self._last_requests.get(self._cache_key, _RequestSummary())
+        self._input = _RequestInput(data, previous, digest_salt=sub_agent_id)
         self._bookmark: str | None = None  # the position in the log up to which the input has been checked
         self.turn = find_turn(data.model_data.input, turn_ids)
 
@@ -89,7 +179,7 @@ class RequestRestorer:
         previous_turn = self._input.previous.turn
         if previous_turn is not None and self._input.continues_turn():
             self.turn = replace(previous_turn, is_unanswered=False)  # the model has already replied in this turn
-        if self._input.change is InputChange.HANDED_OFF:
+        if self._input.change is _InputChange.HANDED_OFF:
             mode = _AS_NOTICE  # the handoff may have removed the calls on purpose
 
         additions = await self._collect_earlier_additions()
@@ -141,8 +231,8 @@ class RequestRestorer:
             additions = await self._load_additions_from_log()
         else:
             # The SDK reads its session only when an agent run starts, so the input lacks what was stored there since.
-            additions = list(previous_additions) if self._input.change is InputChange.EXTENDED else []
-        if self._input.change is InputChange.HANDED_OFF:
+            additions = list(previous_additions) if self._input.change is _InputChange.EXTENDED else []
+        if self._input.change is _InputChange.HANDED_OFF:
             # The old anchors do not match the filtered input. Move the notices to its end.
             added_items = [item for addition in previous_additions for item in addition.items]
             notices = [item for item in added_items if is_notice(item) and item not in self._input.items]
@@ -166,7 +256,7 @@ class RequestRestorer:
         self, items: list[Item], additions: list[HistoryAddition], invoked_ids: Collection[str]
     ) -> History:
         """Summarize `items`, the input with its earlier additions, for the comparison with the log."""
-        if self._input.change is InputChange.EXTENDED:  # continue where the previous comparison stopped
+        if self._input.change is _InputChange.EXTENDED:  # continue where the previous comparison stopped
             bookmark = self._input.previous.bookmark
             unchecked_items = self._input.list_items_since_previous(additions)
             new_result_ids = find_unread_result_ids(unchecked_items)

@@ -15,6 +15,7 @@ from pydantic import TypeAdapter
 from epochfence.agents import restoring
 from epochfence.agents.adapter import MissedCall
 from epochfence.agents.fence import Fence
+from epochfence.agents.framework_tools import FENCED_NAME_KEY
 from epochfence.agents.history import recorded_result
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.pydantic_ai_edits import (
@@ -27,8 +28,7 @@ from epochfence.agents.history.pydantic_ai_edits import (
 )
 from epochfence.agents.history.pydantic_ai_history import find_last_response_index, to_list
 from epochfence.agents.history.rules import AskedCall
-from epochfence.agents.pydantic_ai_toolset import find_tool_function
-from epochfence.agents.restoring import HistoryAdditions
+from epochfence.agents.restoring import Restored
 from epochfence.errors import extra
 
 with extra("pydantic-ai"):
@@ -53,7 +53,7 @@ class HistoryRestorer:
     """Applies `additions`, which is what the history lacks, to both `ctx.messages` and the `outgoing` request."""
 
     fence: Fence
-    additions: HistoryAdditions
+    additions: Restored
     ctx: RunContext[Any]
     outgoing: ModelRequestContext
 
@@ -134,3 +134,14 @@ async def _replay_through_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
     result = rebuild_result(call.answer) if isinstance(call.answer, dict | list) else call.answer
     with recorded_result.replay_result(call.tool, result):
         return await manager.execute_tool_call(validated, wrap_validation_errors=False)
+
+
+def find_tool_function(ctx: RunContext[Any], name: str) -> object:
+    """Return a tool's underlying function, its name if a FencedToolset tagged it, or None."""
+    tool: Any = (getattr(ctx.tool_manager, "tools", None) or {}).get(name)
+    if tool is not None and FENCED_NAME_KEY in (tool.tool_def.metadata or {}):
+        return tool.tool_def.metadata[FENCED_NAME_KEY]
+    while hasattr(tool, "source_tool"):  # unwrap the tools of combined toolsets
+        tool = tool.source_tool
+    schema = getattr(getattr(tool, "call_func", None), "__self__", None)
+    return getattr(schema, "function", None)

@@ -16,19 +16,22 @@ That requires knowing that A is the last stored turn. The application can *decla
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
-from epochfence.agents.history.stored_turn_search import StoredTurnSearch
 from epochfence.agents.history.text_receipts import TextReceipts
 from epochfence.agents.history.turns import Turn
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.conversations import LoggedCall
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
+from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, TurnMark
+from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, TurnMark
+
+log = Logger()
 
 
 class TurnLog:
@@ -61,7 +64,7 @@ class TurnLog:
             if head is None or head.count == 1:  # the only entry is this turn's start
                 return head, None
             assert self._start_mark is not None
-            search = StoredTurnSearch(self._start_mark)
+            search = _StoredTurnSearch(self._start_mark)
             end_mark_bookmark = await search.find_bookmark(self._ledger.iter_newest_first(head))
             self._rollbacks_since_turn = search.rollbacks_since_turn
             return head, end_mark_bookmark or await self.receipts.find_bookmark()
@@ -145,3 +148,54 @@ class TurnLog:
         if exclusive_run is not None and exclusive_run.has_begun_in(self._call_log):
             return await exclusive_run.append_if_current(mark)
         return await self._ledger.append(mark)
+
+
+class _StoredTurnSearch:
+    """Follows `previous_turn` links backwards to a turn with a bookmark. An interrupted turn has none."""
+
+    def __init__(self, current: TurnMark) -> None:
+        self._current = current
+        self._target_turn = current.previous_turn
+        self._rolled_back_ids: set[str] = set()
+        self._has_found_stored_turn = False
+        self._has_turn_with_other_predecessor = False
+        self.rollbacks_since_turn: dict[str, set[str]] = {}
+        """For each stored turn that was visited, the ids of the calls that have been rolled back since."""
+
+    async def find_bookmark(self, newest_first: AsyncIterator[LedgerRecord[ConversationEntry]]) -> str | None:
+        async with aclosing(cast(Any, newest_first)):
+            async for record in newest_first:
+                if self._target_turn is None:  # the chain has no older turn
+                    return None
+                if (bookmark := self._visit(record.entry)) is not None:
+                    return bookmark
+        # Not finding B is fine if B predates the log, in which case every logged turn also follows B. If one follows
+        # some other turn, the id "B" must be a mistake.
+        if not self._has_found_stored_turn and self._has_turn_with_other_predecessor:
+            log.warning(
+                "`after` names no turn of this conversation, so the model is told all calls that its history lacks",
+                what_to_do="set `after` to the `turn` id of the last turn in your stored history",
+            )
+        return None
+
+    def _visit(self, entry: ConversationEntry) -> str | None:
+        if isinstance(entry, CallRolledBack):
+            self._rolled_back_ids.add(entry.call_id)
+        if not isinstance(entry, TurnMark) or entry.agent != self._current.agent:
+            return None
+        if entry.turn == self._target_turn:
+            return self._visit_stored_turn(entry)
+        # A mark `is_declared` if the application passed its ids. Others have no predecessor to compare.
+        if entry.is_declared and entry.turn != self._current.turn and entry.previous_turn != self._target_turn:
+            self._has_turn_with_other_predecessor = True
+        return None
+
+    def _visit_stored_turn(self, mark: TurnMark) -> str | None:
+        self._has_found_stored_turn = True
+        self.rollbacks_since_turn[mark.turn] = set(self._rolled_back_ids)
+        was_interrupted = mark.bookmark is None
+        is_being_retried = mark.turn == self._current.turn  # its bookmark would hide the earlier attempt's calls
+        if was_interrupted or is_being_retried:
+            self._target_turn = mark.previous_turn
+            return None
+        return mark.bookmark

@@ -17,8 +17,7 @@ from functools import cached_property
 from epochfence.agents.history.call_descriptions import to_missed_call
 from epochfence.agents.history.history_matcher import HistoryMatcher
 from epochfence.agents.history.missed_calls import Missed, MissedCall
-from epochfence.agents.history.missed_reader import MissedCallsReader
-from epochfence.agents.history.missed_report import report_changes
+from epochfence.agents.history.missed_reader import MissedCallsReader, report_changes
 from epochfence.agents.history.overridden_results import (
     ResultGetter,
     fetch_overridden_ids,
