@@ -12,7 +12,7 @@ import pytest
 from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
-from epochfence.agents.tool_errors.stored_errors import _serialize_simple_fields
+from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.cli._line_printer import fix_plurals
 from epochfence.cli._location_hints import explain_location
 from epochfence.cli.main import app
@@ -81,7 +81,7 @@ def test_whatever_is_missing_names_a_setting(missing: Missing) -> None:
 def test_what_is_missing_is_pickled_but_not_logged() -> None:
     error = mark_missing("topic", UsageError("no topic"))
     assert get_missing(pickle.loads(pickle.dumps(error))) == "topic"
-    assert _serialize_simple_fields(error, None) == _serialize_simple_fields(UsageError("no topic"), None)
+    assert serialize_error(error, ()) == serialize_error(UsageError("no topic"), ())
 
 
 def test_the_text_of_an_error_does_not_choose_a_hint() -> None:
