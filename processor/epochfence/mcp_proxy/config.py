@@ -303,7 +303,7 @@ class Config(_TomlTable):
     tools: dict[str, ToolConfig] = {}
 
     @cached_property
-    def recovers_forward(self) -> bool:
+    def finishes(self) -> bool:
         """Whether any tool runs its in-doubt calls to completion instead of undoing them."""
         return self.server.other_tools == "finish" or any(tool.in_doubt == "finish" for tool in self.tools.values())
 

@@ -196,8 +196,8 @@ class Daemon:
         session.is_over_http = handshake.over_http
         session.on_tools = warnings.report_server_mismatches
         session.warn = warnings.report_possible_duplicate
-        session.mcp_tasks.fenced_by_id = self._fenced_tasks_by_account.setdefault(account.environment_digest, {})
-        self._undo_sessions.register_client(config.server, account.environment_digest, handshake, session)
+        session.mcp_tasks.fenced_by_id = self._fenced_tasks_by_account.setdefault(account.account_digest, {})
+        self._undo_sessions.register_client(config.server, account.account_digest, handshake, session)
         for notice in self._lingering_servers.build_notices(session):
             warn(f"{notice}\n")
         if isinstance(server, ServerProcess):

@@ -132,7 +132,7 @@ class ProxyHarness:
         self.cluster.reconnect()
 
     async def roll_back(self):
-        await self.fence._state.runtime.undo(self.first_call_id, wait=False)
+        await self.fence._runtime.undo(self.first_call_id, wait=False)
 
     @property
     def first_call_id(self):

@@ -92,14 +92,14 @@ async def test_a_key_runs_for_a_second_token_only_while_the_first_still_works(pr
 @with_proxy
 async def test_another_environment_learns_nothing_of_the_call_with_its_key(proxy, value):
     await (await proxy.start(ONCE, OLD)).call("put", **WRITE)
-    told = await proxy.client(OLD._replace(environment_digest="elsewhere")).call("put", key="k", value=value)
+    told = await proxy.client(OLD._replace(account_digest="elsewhere")).call("put", key="k", value=value)
     assert ("another environment or directory" in told, proxy.requests) == (True, ["put"])
 
 
 @with_proxy
 async def test_a_declared_account_shares_its_answers_between_environments(proxy):
     await (await proxy.start('account = ["TEAM"]\n' + ONCE, OLD)).call("put", **WRITE)
-    told = await proxy.client(OLD._replace(environment_digest="elsewhere")).call("put", **WRITE)
+    told = await proxy.client(OLD._replace(account_digest="elsewhere")).call("put", **WRITE)
     assert (told, proxy.requests) == ("done", ["put"])
 
 
@@ -116,7 +116,7 @@ async def test_the_newest_16_accounts_of_a_key_are_checked(proxy, others, told):
     for _ in range(2):
         await client.call("put", **WRITE)
     client.die()
-    await enter(proxy.fence._state.runtime.log, *map(str, range(others)))
+    await enter(proxy.fence._runtime.log, *map(str, range(others)))
     assert told in await proxy.client(NEW).call("put", **WRITE)
 
 

@@ -151,7 +151,7 @@ async def test_a_lost_answer_is_undone_and_a_success_that_was_rolled_back_is_not
         server.instead.clear()
         await client.give_up("put", TIMEOUT, key="k", **SLOW)
         await asyncio.sleep(10)
-        await fence._state.runtime.undo(max(world.cluster.records(), key=lambda record: record.opened_at_ms).call_id)
+        await fence._runtime.undo(max(world.cluster.records(), key=lambda record: record.opened_at_ms).call_id)
         assert (await client.read("put", key="k", **SLOW), server.store) == (["done"], {"k": "a"})
 
 
@@ -275,8 +275,8 @@ async def test_a_secret_reaches_the_server_and_the_client_but_not_the_log(
         client = ImpatientClient(fence, StoreServer({}, put=echo, tools_list=tools))
         assert await client.read("put", **arguments) == [str(arguments)]
         (record,) = world.cluster.records()
-        state = await fence._state.runtime.log.fetch_state(record.call_id)
-        opening = await fence._state.runtime.log.fetch_tool_call(state.call_id, state.incarnation)
+        state = await fence._runtime.log.fetch_state(record.call_id)
+        opening = await fence._runtime.log.fetch_tool_call(state.call_id, state.incarnation)
         assert (b"hunter2" in opening.arguments, b"hunter2" in state.payload) == (is_stored, is_stored)
 
 

@@ -113,13 +113,13 @@ def account(**variables):
     "name", ["SSH_HOST", "PYTHONANYWHERE_SITE", "TERMINAL_ID", "LESSON", "SHOP_SESSION_ID", "HOSTNAME", "TMPDIR"]
 )
 def test_clients_that_differ_in_a_variable_do_not_own_each_others_calls(name):
-    assert not account(**{name: "production"}).owns(account(**{name: "staging"}).environment_digest)
-    assert not account(**{name: "production"}).owns(account().environment_digest)
+    assert not account(**{name: "production"}).owns(account(**{name: "staging"}).account_digest)
+    assert not account(**{name: "production"}).owns(account().account_digest)
 
 
 def test_another_terminal_is_the_same_account_but_an_undo_can_tell_them_apart():
     first, second = account(SHLVL="1", PATH="/a"), account(SHLVL="2", PATH="/b")
-    assert (first.owns(second.environment_digest), first.exact_digest == second.exact_digest) == (True, False)
+    assert (first.owns(second.account_digest), first.exact_digest == second.exact_digest) == (True, False)
 
 
 def test_a_call_of_0_4_is_not_claimed_by_a_client_whose_host_it_did_not_record():

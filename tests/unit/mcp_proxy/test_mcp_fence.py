@@ -629,10 +629,10 @@ async def test_a_succeeded_call_is_taken_back_unless_a_later_call_has_changed_it
             await client.call("put", key="k", value=value)
             ids += [record.call_id for record in world.cluster.records() if record.call_id not in ids]
         first, second = ids
-        assert "a later call has changed the resource" in str(await fence._state.runtime.undo(first))
-        assert (await fence._state.runtime.undo(second)).undone
+        assert "a later call has changed the resource" in str(await fence._runtime.undo(first))
+        assert (await fence._runtime.undo(second)).undone
         assert world.store == {"k": "first"}
-        assert (await fence._state.runtime.undo(first)).undone
+        assert (await fence._runtime.undo(first)).undone
         assert world.store == {}
 
 

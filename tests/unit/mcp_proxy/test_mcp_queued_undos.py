@@ -35,7 +35,7 @@ def test_the_stalled_undos_of_one_tool_do_not_hold_up_another(tmp_path):
 
 @pytest.mark.parametrize("kept_after_s", [10, 30])
 def test_an_undo_is_not_sent_if_its_call_was_kept_while_its_server_started(tmp_path, monkeypatch, kept_after_s):
-    session_of = McpUndoer.get_session
+    session_of = McpUndoer._get_session
 
     async def starts_slowly(*args):
         await asyncio.sleep(20)
@@ -51,5 +51,5 @@ def test_an_undo_is_not_sent_if_its_call_was_kept_while_its_server_started(tmp_p
             await asyncio.sleep(100)
         assert server.store == {"k": "v"}
 
-    monkeypatch.setattr(McpUndoer, "get_session", starts_slowly)
+    monkeypatch.setattr(McpUndoer, "_get_session", starts_slowly)
     run(main())

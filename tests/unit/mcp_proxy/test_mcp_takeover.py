@@ -129,7 +129,7 @@ async def test_a_lookup_on_another_machine_does_not_prove_absence(proxy):
     proxy.patch(type(proxy.files), "get_or_create_name", lambda _: "other-1")
     proxy.store.clear()
     await proxy.start(FINISH + LOOKUP)
-    await proxy.fence._state.runtime.log.planner.cancel(proxy.first_call_id)
+    await proxy.fence._runtime.log.planner.cancel(proxy.first_call_id)
     await asyncio.sleep(120)
     assert (proxy.requests, len(proxy.open_calls)) == (["put"], 1)
 

@@ -334,7 +334,7 @@ async def test_a_finishing_call_is_not_looked_up_while_its_server_works_on_it(pr
     client = await proxy.start(FINISH + LOOKUP)
     number = await client.begin("put", **WRITE, after_s=30)
     await asyncio.sleep(1)
-    await proxy.fence._state.runtime.log.planner.cancel(proxy.first_call_id)
+    await proxy.fence._runtime.log.planner.cancel(proxy.first_call_id)
     await client.texts(number)
     assert proxy.requests == ["put"]
 

@@ -9,8 +9,7 @@ from epochfence.agents import fenced
 from epochfence.testing import run
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import NetworkFault, Traffic
-from epochfence.testing.probing.interception import invoke_and_intercept
-from epochfence.testing.probing.invoking import ToolInvoker
+from epochfence.testing.probing.invoking import ToolInvoker, invoke_and_intercept
 from epochfence.testing.probing.session import ProbeSession, ProbeStoppedError
 
 

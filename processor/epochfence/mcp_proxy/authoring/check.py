@@ -117,8 +117,8 @@ class ToolAssessment(NamedTuple):
             if table is not None and table.has_undo:
                 return _describe_undo(self.tool.name, table)
         # Without an undo, a call that times out is either left to complete (as in a drafted table) or escalated.
-        recovers_forward = self.existing_table is None or self.existing_table.in_doubt == "finish"
-        fallback = "a call is finished" if recovers_forward else "a person is asked"
+        finishes = self.existing_table is None or self.existing_table.in_doubt == "finish"
+        fallback = "a call is finished" if finishes else "a person is asked"
         if self.guess is None:
             return f"no undo: {fallback}"
         if self.guess.arguments is None:

@@ -19,7 +19,8 @@ from contextlib import suppress
 from typing import Any
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy.authoring import server_state, trial_safety
+from epochfence.mcp_proxy.authoring import server_state
+from epochfence.mcp_proxy.authoring.config_mistakes import find_dropped_options
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.not_found_detection import NotFoundFormat, detect_not_found_format
 from epochfence.mcp_proxy.authoring.server_state import ServerState, call_tool, describe_difference, read_state
@@ -30,7 +31,7 @@ from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence import not_found_patterns, undo_plan
 from epochfence.mcp_proxy.fence.server_errors import get_error_text, had_no_effect
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, NeedsPersonError, ToolRequest, get_undo_error, was_absent
-from epochfence.mcp_proxy.json_paths import fill_template, iter_paths, parse_path, uses_root
+from epochfence.mcp_proxy.json_paths import MISSING, fill_template, is_optional, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tool_hints import CONTENT_PARAMETERS, ListedTool
@@ -117,7 +118,7 @@ class UndoTrial:
         if not uses_root(self.candidate.config.undo_arguments, "before"):
             return
         not_found = await self._detect_not_found_format(arguments)
-        if not_found is not None and trial_safety.would_store_not_found(self.candidate.config, not_found, arguments):
+        if not_found is not None and _would_store_not_found(self.candidate.config, not_found, arguments):
             line = format_toml_lines({"before_absent": not_found.pattern})[0]
             raise WrongUndoError(
                 "the undo is WRONG for an object that does not exist: it would store the server's notice as the "
@@ -128,7 +129,7 @@ class UndoTrial:
         """Return the arguments and old state. Raises UsageError if they would not suffice to undo the call."""
         config = self.candidate.config
         values = await self._fetch_pre_call_values(arguments)
-        trial_safety.require_undoable(config, values, arguments, self._tools[self._tool_name], self._tools)
+        _require_undoable(config, values, arguments, self._tools[self._tool_name], self._tools)
         return values
 
     async def _fetch_pre_call_values(self, arguments: Arguments) -> CallValues:
@@ -163,7 +164,7 @@ class UndoTrial:
                 f"no tool is known that reads what {self._tool_name} changes, so the probe has proved nothing. "
                 "It changed nothing. Name such a tool with --read"
             )
-        trial_safety.require_new_object(self.candidate.config, values, self._tools[self._tool_name], old_state)
+        _require_new_object(self.candidate.config, values, self._tools[self._tool_name], old_state)
 
         # Step 2: call. Send no undo if the result, or the lack of a change, shows that its target is an older object.
         response = await make_call(arguments)
@@ -172,13 +173,13 @@ class UndoTrial:
             raise self._build_call_error(error, effect=describe_difference(old_state, new_state))
         values["result"] = response.result
         has_changed = new_state != old_state
-        if problem := trial_safety.describe_preexisting_target(self.candidate.config, values, old_state, new_state):
+        if problem := _describe_preexisting_target(self.candidate.config, values, old_state, new_state):
             advice = self._manual_undo_advice if has_changed else "The call changed nothing"
             raise WrongUndoError(f"the undo is WRONG: {problem}. It was not sent. {advice}")
         self.candidate.learn_success_pattern(arguments, response)
         if has_changed:
             self.is_effect_observed = True
-        elif trial_safety.would_remove_existing_object(self.candidate.config, values, old_state):
+        elif _would_remove_existing_object(self.candidate.config, values, old_state):
             reason = f"{self._tool_name} changed nothing that a tool reads"
             raise EpochfenceError(f"{reason}, so it is not undone. Nothing is proved")
 
@@ -255,7 +256,7 @@ class UndoTrial:
             raise WrongUndoError(f"{error}. {self._manual_undo_advice}") from None
         if self._is_guessed and self.candidate.config.undo_new and was_absent(self.candidate.config, values):
             # In production an undo is repeated in case the call lands late, so see what a second delete returns.
-            second_undo = trial_safety.build_undo_or_placeholder(self.candidate.config, values)
+            second_undo = _build_undo_or_placeholder(self.candidate.config, values)
             failure = get_undo_error(self.candidate.config, await call_tool(self._session, second_undo))
             self.candidate.learn_already_deleted_error(failure, second_undo.arguments)
         if (state_diff := describe_difference(expected_state, await read_state(self._session, reads))) is not None:
@@ -295,3 +296,86 @@ class UndoTrial:
             elif self._is_guessed and was_absent(self.candidate.config, values):
                 # No path yields the value. The object is new, so the cleanup does not need the write-back.
                 self.candidate.drop_learned_keys(WRITE_BACK_KEYS)
+
+
+# ---- checks that keep the trial from damaging the user's data --------------------------------------------------------
+
+
+def _require_undoable(
+    config: ToolConfig,
+    values: CallValues,
+    arguments: Collection[str],
+    tool: ListedTool,
+    tools: Mapping[str, ListedTool],
+) -> None:
+    """Before the call: raise UsageError if its undo would lack a value."""
+    advice = "so the probe could not undo this call. It changed nothing"
+    try:
+        _, template = undo_plan.select_undo(config, values)
+    except NeedsPersonError as error:
+        suggestion = "one that exists" if config.undo else "one that does not exist"
+        raise UsageError(f"{error}, {advice}. Probe another object: {suggestion}") from None
+    for path in iter_paths(template):
+        is_known_before_call = parse_path(path)[0] not in ("result", "item")  # `$.item` is a loop variable
+        if is_known_before_call and not is_optional(path) and fill_template(path, values) is MISSING:
+            raise UsageError(f"{path} has no value, {advice}")
+    for key, name in find_dropped_options(tool, config, tools):
+        if name in arguments:
+            raise UsageError(f"`{key}_arguments` does not pass {name!r} on, {advice}")
+
+
+def _would_store_not_found(config: ToolConfig, not_found: NotFoundFormat, arguments: dict[str, Any]) -> bool:
+    """Before the call: whether the undo would write the server's "not found" message back as the old value.
+
+    Comparing states cannot catch this, because a stored "not found" looks the same as a real one.
+    """
+    samples = (sample | {"arguments": arguments} for sample in not_found.samples)
+    return any(not was_absent(config, values) and _can_undo(config, values) for values in samples)
+
+
+def _require_new_object(config: ToolConfig, values: CallValues, tool: ListedTool, state: ServerState) -> None:
+    """Before the call: raise UsageError if the object to create exists already, since the undo would remove it."""
+    if not _undo_uses_only_arguments(config) or not tool.has_create_verb:
+        return
+    undo_arguments = fill_template(config.undo_arguments, values)
+    if undo_arguments is not MISSING and server_state.is_listed_in(state, undo_arguments):
+        raise UsageError(f"this object seems to exist, and {config.undo} would remove it. Name a new one")
+
+
+def _would_remove_existing_object(config: ToolConfig, values: CallValues, state: ServerState) -> bool:
+    """After a call that changed nothing, like creating an existing directory: whether the undo would delete that."""
+    if not _undo_uses_only_arguments(config):
+        return False
+    return server_state.is_listed_in(state, _build_undo_or_placeholder(config, values).arguments)
+
+
+def _describe_preexisting_target(
+    config: ToolConfig, values: CallValues, old_state: ServerState, new_state: ServerState
+) -> str | None:
+    """After the call: if the undo would take an older object's id from the result, return a message that says so."""
+    templates = config.undo_arguments
+    if not any(uses_root(path, "result") for path in iter_paths(templates)) or not _can_undo(config, values):
+        return None
+    request = _build_undo_or_placeholder(config, values)
+    result_values = [request.arguments[name] for name in templates if uses_root(templates[name], "result")]
+    argument_values = server_state.collect_scalars(values["arguments"])
+    for value in server_state.collect_scalars(result_values):
+        if server_state.is_preexisting_id(value, argument_values, old_state, new_state):
+            return f"{request.tool} would get {value!r}, which existed before the call"
+    return None
+
+
+def _build_undo_or_placeholder(config: ToolConfig, values: CallValues) -> ToolRequest:
+    """Return the undo request, or an empty one if the call created nothing."""
+    return undo_plan.build_undo_request(config, values) or ToolRequest("", {})
+
+
+def _can_undo(config: ToolConfig, values: CallValues) -> bool:
+    with suppress(NeedsPersonError):
+        return undo_plan.build_undo_request(config, values) is not None
+    return False
+
+
+def _undo_uses_only_arguments(config: ToolConfig) -> bool:
+    """Such an undo cannot tell whether the call really created the object that it removes."""
+    return config.before is None and not uses_root(config.undo_arguments, "result")

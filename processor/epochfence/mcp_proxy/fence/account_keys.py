@@ -144,7 +144,7 @@ class AccountKey(Key):
         """Raise PerhapsRepeatedError unless the earlier call certainly belongs to this account."""
         account = self._session.account
         body = parse_json_object(await _fetch_body(call_log, state))
-        logged_digest = body.get("environment", account.environment_digest)
+        logged_digest = body.get("environment", account.account_digest)
         is_account_guessed = self._own_entry.account_setting is None
         if is_account_guessed and not account.owns(logged_digest):
             raise PerhapsRepeatedError("a client with another environment or directory has used the same key")

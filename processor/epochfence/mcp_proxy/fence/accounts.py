@@ -36,7 +36,7 @@ _IRRELEVANT_VARIABLE = re.compile(
     r"|VSCODE_(PID|IPC_HOOK|IPC_HOOK_CLI|GIT_IPC_HANDLE)|CURSOR_TRACE_ID|CLAUDE_CODE_(SSE_PORT|SESSION_ID)"
     r"|XDG_STATE_HOME|EPOCHFENCE_\w+"
 )
-"""Terminal and process details that are known not to select an account. `environment_digest` omits only these."""
+"""Terminal and process details that are known not to select an account. `account_digest` omits only these."""
 _VOLATILE_VARIABLE = re.compile(
     r"_|PATH|MANPATH|INFOPATH|(OLD)?PWD|SHLVL|SHELL|HOSTNAME|LANG(UAGE)?|TZ|TE?MP(DIR)?|COLUMNS|LINES|DISPLAY"
     r"|WINDOW(ID)?|EDITOR|VISUAL|PAGER|LESS\w*|PS\d|STY|MAIL|\w*COLORS?|COLOR\w+|INVOCATION_ID|JOURNAL_STREAM"
@@ -80,9 +80,9 @@ def identify_account(server: ServerConfig, handshake: Handshake) -> Account:
         identity_digest = _hash_values(server.name, _strip_secrets(identifying | user))
     else:
         return _infer_from_variable_names(server.name, variables, user)
-    # Nothing was guessed, so no other value can matter, and `environment_digest` equals `credentials_digest`.
+    # Nothing was guessed, so no other value can matter, and `account_digest` equals `credentials_digest`.
     digest = _hash_with_user(server.name, identifying, user)
-    return Account(credentials_digest=digest, environment_digest=digest, identity_digest=identity_digest)
+    return Account(credentials_digest=digest, account_digest=digest, identity_digest=identity_digest)
 
 
 def _infer_from_variable_names(server_name: str, variables: dict[str, str], user: dict[str, str]) -> Account:
@@ -93,7 +93,7 @@ def _infer_from_variable_names(server_name: str, variables: dict[str, str], user
     relevant = {name: value for name, value in variables.items() if not _IRRELEVANT_VARIABLE.fullmatch(name)}
     return Account(
         credentials_digest=_hash_with_user(server_name, identifying, user),
-        environment_digest=_hash_with_user(server_name, relevant | _FORMAT_MARKER, user),
+        account_digest=_hash_with_user(server_name, relevant | _FORMAT_MARKER, user),
         identity_digest=_hash_values(server_name, _strip_secrets(identifying)),
         exact_digest=short_digest(json.dumps(_replace_jwts_with_users(variables), sort_keys=True)),
         legacy_digest=_legacy_hash_environment(server_name, non_volatile, volatile_names, user),
@@ -141,7 +141,7 @@ def scrypt_digest(server_name: str, text: str) -> str:
 def _legacy_hash_environment(
     server_name: str, non_volatile: dict[str, str], volatile_names: set[str], user: dict[str, str]
 ) -> str | None:
-    """Return `environment_digest` as releases up to 0.4.0 computed it, so that a client still owns their calls.
+    """Return `account_digest` as releases up to 0.4.0 computed it, so that a client still owns their calls.
 
     They ignored all volatile variables. Return None if one of those, such as `SSH_HOST`, may select another backend.
     """

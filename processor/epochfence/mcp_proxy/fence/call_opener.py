@@ -5,40 +5,66 @@ before the server gets the request. In `CallOpener.run`:
 
 1. `_build_body` builds the *body* to log: the arguments with secrets masked, and who sent them.
 2. If the tool has a deduplication `key`, the call's id (its `Identity`) is derived from it. Otherwise it is random.
+   So a second `charge_card` for one order gets the first one's result, or KeyConflictError if other arguments differ.
 3. `_submit` hands the request to the runtime, which waits for conflicting calls and logs it. If the tool has a `before`
    reader, the old state (here, the file's content) is logged too.
-4. The runtime calls `ToolExecutor.execute`, which forwards the request to the server.
+4. The runtime calls `_execute`, which forwards the request to the server.
 """
 
+import asyncio
 import itertools
 import secrets
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from weakref import WeakValueDictionary
 
 from epochfence.calls import BusyError, Identity, Request, Tool
+from epochfence.calls.call_states import CallState
+from epochfence.calls.finishing.remote_attempt import report_late_outcome
 from epochfence.calls.key_conflicts import KeyConflictError
 from epochfence.calls.request import CallResult
+from epochfence.calls.run_state import ExecutionContext
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients import Committed
 from epochfence.clients.ledgers import LedgersUnavailableError
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence import runtime_mapping
 from epochfence.mcp_proxy.fence.account_keys import AccountKey
-from epochfence.mcp_proxy.fence.bodies import BodyStore
-from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
-from epochfence.mcp_proxy.fence.keyed_calls import KeyedCalls, extract_key
+from epochfence.mcp_proxy.fence.bodies import BodyStore, try_encode_canonical
+from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ToolError
 from epochfence.mcp_proxy.fence.resources import compute_resource_names
-from epochfence.mcp_proxy.fence.tool_executor import ToolExecutor
+from epochfence.mcp_proxy.fence.secret_masking import SecretMasker
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, build_request_values
 from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer
+from epochfence.mcp_proxy.json_paths import MISSING, fill_template
+from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool
+from epochfence.system.tasks import RunningTasks, wait_for_first
+from epochfence.wire.jsonl import canonical_json
 
 _OLD_STATE_EXPANSION_FACTOR = 6
 """The old state is logged inside JSON, where escaping can turn one character into six bytes."""
 
 
+def find_key_problem(call: ProxiedCall) -> str | None:
+    """Return a message if the tool has a `key`, but the request has no valid value for it."""
+    key = _extract_key(call)
+    if key is MISSING:
+        return f"it needs {call.tool_config.key}, which tells it from others"
+    if key is not None and try_encode_canonical(key) is None:
+        return f"its {call.tool_config.key} is not valid JSON"
+    return None
+
+
+def _extract_key(call: ProxiedCall) -> object:
+    """Return the key's value, None if the tool has no key, or MISSING if the request omits it."""
+    values = {"arguments": call.arguments, "meta": call.meta}
+    return None if call.tool_config.key is None else fill_template(call.tool_config.key, values)
+
+
 class CallOpener:
-    """Opens calls on one log connection. `on_tool_done` is invoked for each call that reached the server."""
+    """Opens calls on one log connection. `on_tool_done` is invoked once a sent call's server responds or exits."""
 
     def __init__(
         self,
@@ -52,8 +78,9 @@ class CallOpener:
         self._body_store = body_store
         self._undoer = undoer
         self._daemon_name = daemon_name
-        self._executor = ToolExecutor(runtime, body_store, on_tool_done)
-        self._keyed_calls = KeyedCalls(runtime, body_store)
+        self._on_tool_done = on_tool_done
+        self._late_outcome_tasks = RunningTasks()
+        self._last_session_by_account: WeakValueDictionary[str, Session] = WeakValueDictionary()
         process_name = secrets.token_hex(4)
         self._request_names = (f"{process_name}-{number}" for number in itertools.count())
 
@@ -66,10 +93,10 @@ class CallOpener:
             server.name, call.session.account.credentials_digest, call.tool_config, values
         )
 
-        key = extract_key(call)
+        key = _extract_key(call)
         if key is None:
             return await self._submit(call.identity, call, runtime_tool, body)
-        identity = self._keyed_calls.build_identity(key, call, runtime_tool.name, body, server)
+        identity = self._build_identity(key, call, runtime_tool.name, body, server)
         return await self._submit_keyed(identity, call, runtime_tool, body)
 
     def _build_body(self, call: ProxiedCall) -> CallValues:
@@ -77,7 +104,7 @@ class CallOpener:
         body = build_request_values(call.tool_config, call.masker.masked_arguments, call.meta)
         body |= {"by": self._daemon_name, "request": next(self._request_names)}
         # Hashes of the client's credentials, and of those plus its settings. An undo finds its session by the latter.
-        body |= {"account": account.credentials_digest, "environment": account.environment_digest}
+        body |= {"account": account.credentials_digest, "environment": account.account_digest}
         return body
 
     def _register_with_undoer(self, call: ProxiedCall, request_name: str) -> None:
@@ -92,12 +119,61 @@ class CallOpener:
         try:
             call_result = await self._submit(identity, call, runtime_tool, body)
         except KeyConflictError as error:  # an earlier call has the same key, but other arguments
-            await self._keyed_calls.link_duplicate(call, identity, error.earlier)
+            await self._link_duplicate(call, identity, error.earlier)
             raise
         is_duplicate = call_result.run is None  # the tool did not run for this request
         if is_duplicate and isinstance(call_result.outcome, Committed):  # the earlier call succeeded
-            await self._keyed_calls.link_duplicate(call, identity, call_result.outcome)
+            await self._link_duplicate(call, identity, call_result.outcome)
         return call_result
+
+    def _build_identity(
+        self, key: object, call: ProxiedCall, tool_name: str, body: CallValues, server: ServerConfig
+    ) -> AccountKey:
+        """Return the object from which the call runtime gets the call's id."""
+        self._last_session_by_account[call.session.account.credentials_digest] = call.session
+        return AccountKey(
+            server=server,
+            tool=tool_name,
+            key=canonical_json(key),
+            session=call.session,
+            body=body,
+            read_body=partial(self._decode_and_mask, call),
+            is_account_active=partial(self._is_account_active, server),
+            schema=call.session.tools.get(call.name, ListedTool(call.name)).input_schema,
+        )
+
+    async def _link_duplicate(self, call: ProxiedCall, identity: AccountKey, earlier_state: CallState) -> None:
+        """Tie the request to the earlier call with its key.
+
+        Raises PerhapsRepeatedError if that call may be another user's, whose result must not be revealed.
+        """
+        # Large bodies are spilled to files. The duplicate's should expire with the earlier call.
+        await self._body_store.add_references(earlier_state.call_id, *call.bodies)
+        await identity.require_same_environment(self._runtime.log, earlier_state)
+
+    def _decode_and_mask(self, call: ProxiedCall, stored: bytes | None) -> CallValues:
+        """Decode an earlier call's body for comparison. An older release or config may have masked fewer secrets."""
+        body = self._body_store.decode(stored)
+        if "arguments" in body and body["arguments"] != call.masker.masked_arguments:
+            listed_tool = call.session.tools.get(call.name)
+            body["arguments"] = SecretMasker(
+                call.server_config, call.tool_config, listed_tool, body["arguments"]
+            ).masked_arguments
+        return body
+
+    async def _is_account_active(self, server: ServerConfig, account: str) -> bool:
+        """Whether the account's token is still in use. If not, a "new" account may be the same user's next token."""
+        session = self._last_session_by_account.get(account)
+        if session is None or not session.has_client:
+            return False
+        if server.url is None:  # only an HTTP server can reject a token
+            return True
+        try:
+            response = await session.send_proxy_request("tools/list", {})
+        except (SignInNeededError, ServerGoneError):
+            return False
+        was_rejected = response.never_ran
+        return not was_rejected
 
     async def _submit(self, identity: Identity, call: ProxiedCall, runtime_tool: Tool, body: CallValues) -> CallResult:
         request = await self._prepare_request(identity, call, runtime_tool, body)
@@ -115,9 +191,7 @@ class CallOpener:
         legacy_digest = runtime_mapping.compute_undo_target(
             call.tool_config, body | {"account": None}
         )  # as 0.2.0 logged it
-        request = Request(
-            runtime_tool, await self._encode_body(call, body), partial(self._executor.execute, call), identity
-        )
+        request = Request(runtime_tool, await self._encode_body(call, body), partial(self._execute, call), identity)
         request.resources = call.resources
         # Calls with the same undo request must not overlap: undoing one would remove the other's effect.
         request.alone_on = [digest for digest in (undo_digest, legacy_digest) if digest is not None]
@@ -146,6 +220,40 @@ class CallOpener:
         encoded = await self._body_store.encode(body, expansion_factor)
         call.bodies.append(encoded)
         return encoded
+
+    async def _execute(self, call: ProxiedCall, context: ExecutionContext) -> bytes:
+        """Run the tool, and return its result encoded for the log.
+
+        With `in_doubt = "finish"`, the proxy may stop waiting some time after the client cancels. The outcome is then
+        unknown, and a response that still arrives is logged in the background.
+        """
+        if call.tool_config.in_doubt == "undo":
+            return await self._run_tool(call, context)
+        tool_task = asyncio.create_task(self._run_tool(call, context))
+        await wait_for_first(tool_task, call.server_wait_done)
+        if tool_task.done() or call.has_tool_finished:
+            return await tool_task
+        # The wait ended although the tool has not, which happens only after a cancellation.
+        return await self._handle_cancellation(context, tool_task)
+
+    async def _handle_cancellation(self, context: ExecutionContext, tool_task: asyncio.Task[bytes]) -> bytes:
+        is_switched_to_undo = not context.run.tool.finishes  # the log is too old to finish calls
+        if is_switched_to_undo:
+            self._runtime.give_up(context.call_id)
+            return await tool_task
+        self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, context.run, tool_task))
+        raise ToolError  # tells the runtime that the outcome is unknown
+
+    async def _run_tool(self, call: ProxiedCall, context: ExecutionContext) -> bytes:
+        """Call the server, and link the files of oversized arguments or results to the call, to expire with it."""
+        try:
+            await self._body_store.add_references(context.call_id, *call.bodies)
+            result = await call.execute(self._body_store, context)
+            await self._body_store.add_references(context.call_id, result)
+            return result
+        finally:
+            if call.is_sent:
+                self._on_tool_done(call)
 
     async def _legacy_submit(
         self, call: ProxiedCall, request: Request, runtime_tool: Tool, body: CallValues

@@ -1,4 +1,4 @@
-"""Sees an MCP tool call through to its outcome, even if its client stops waiting (*forward recovery*).
+"""Sees an MCP tool call through to its outcome, even if its client stops waiting (`in_doubt = "finish"`).
 
 If `send_email` is slow and the client keeps waiting, it gets the server's response as the reply. If the client times
 out, the email still goes out, and the outcome (`call.delivery`) becomes *pending*: owed to the client. The proxy later
@@ -12,39 +12,51 @@ import asyncio
 from functools import partial
 
 from epochfence.calls.finishing.client_retries import EffectStatus
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.delivery import Delivery
 from epochfence.calls.request import CallResult
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Logger
 from epochfence.mcp_proxy.fence import model_messages
 from epochfence.mcp_proxy.fence.call_replies import build_reply
 from epochfence.mcp_proxy.fence.client_retries import RepeatHandler
-from epochfence.mcp_proxy.fence.fence_state import FenceState
-from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S
-from epochfence.mcp_proxy.fence.forward_recovery_call import ForwardRecoveryCall
+from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ReadBody
+from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
+from epochfence.mcp_proxy.fence.recipients import RecipientTracker, WriteHistory
+from epochfence.mcp_proxy.transport.session import Session
 from epochfence.system.tasks import wait_for_first
 
 log = Logger()
 
 
 class CallSupervisor:
-    def __init__(self, state: FenceState, repeat_handler: RepeatHandler) -> None:
-        self._deliveries = state.deliveries  # the pending outcomes, shared with other daemons through the log
-        self._recipients = state.recipients  # makes an outcome pending again if the client drops the reply
-        self._writes = state.writes  # tells whether another write came between two identical calls
-        self._running = state.call_by_delivery  # the calls running in this daemon
-        self._read_body = state.read_body
-        self._repeat_handler = repeat_handler
+    def __init__(self, deliveries: DeliveryTracker, recipients: RecipientTracker, read_body: ReadBody) -> None:
+        self._deliveries = deliveries  # the pending outcomes, shared with other daemons through the log
+        self._recipients = recipients  # makes an outcome pending again if the client drops the reply
+        self._writes = WriteHistory(deliveries)  # tells whether another write came between two identical calls
+        self._running: dict[Delivery, FinishingCall] = {}  # the calls running in this daemon
+        self._read_body = read_body
+        self.repeat_handler = RepeatHandler(deliveries, recipients, self._writes, self._running, read_body)
 
-    async def supervise(self, call: ForwardRecoveryCall, runtime_task: asyncio.Future[CallResult]) -> None:
+    @property
+    def has_repeatable_calls(self) -> bool:
+        return bool(self._running or self._deliveries.pending)
+
+    def record_write(self, session: Session, digest: str) -> None:
+        self._writes.record_write(session, digest, self._running)
+
+    async def supervise(self, call: FinishingCall, runtime_task: asyncio.Future[CallResult]) -> None:
         """Wait for `runtime_task`, which runs the call, and reply. Its errors propagate only if nothing was sent."""
-        self._writes.record_write(call.session, call.delivery.digest, running=self._running)
+        self.record_write(call.session, call.delivery.digest)
         self._running[call.delivery] = call
         if call.tool_config.key is None:  # a deduplication key already prevents duplicates across daemons
             announcement = asyncio.create_task(self._deliveries.record_request(call.delivery))
             call.before_sending = partial(self._check_other_daemons, call, announcement)
         try:
-            await wait_for_first(runtime_task, call.sent)
-            if not call.sent.done():  # decided without running, for example as a duplicate of a logged call
+            await wait_for_first(runtime_task, call.server_wait_started)
+            if (
+                not call.server_wait_started.done()
+            ):  # decided without running, for example as a duplicate of a logged call
                 call.send_reply(build_reply(call, runtime_task.result(), self._read_body))
                 return
             await wait_for_first(call.server_wait_done, timeout_s=call.tool_config.max_timeout_s)
@@ -56,32 +68,30 @@ class CallSupervisor:
             self._deliver_outcome(call, reply, is_decided=call_result is not None)
         finally:
             del self._running[call.delivery]
-            if not call.sent.done():
+            if not call.server_wait_started.done():
                 call.delivery.set_outcome(EffectStatus.FAILED)
 
-    async def _check_other_daemons(
-        self, call: ForwardRecoveryCall, announcement: asyncio.Task[None], call_id: str
-    ) -> None:
+    async def _check_other_daemons(self, call: FinishingCall, announcement: asyncio.Task[None], call_id: str) -> None:
         """Once the request is in the log for other daemons to find, look for an identical one of theirs."""
         await announcement
         if call.delivery.call_id != call_id:  # it was announced before the runtime chose its final id
             call.delivery.call_id = call_id
             await self._deliveries.record_request(call.delivery)
-        await self._repeat_handler.reply_if_remote_repeat(call)
+        await self.repeat_handler.reply_if_remote_repeat(call)
 
-    def _reply_still_running(self, call: ForwardRecoveryCall) -> None:
+    def _reply_still_running(self, call: FinishingCall) -> None:
         if call.is_client_waiting:
             call.was_reported_running = True
             call.send_reply(model_messages.format_still_running(call.name))
             self.record_abandoned(call)
 
-    def record_abandoned(self, call: ForwardRecoveryCall) -> None:
+    def record_abandoned(self, call: FinishingCall) -> None:
         """Make the outcome pending, because the client no longer waits for the reply."""
         # A client with an MCP task handle polls the server for the result itself.
-        if call.sent.done() and call.delivery in self._running and not call.has_task_handle:
+        if call.server_wait_started.done() and call.delivery in self._running and not call.has_task_handle:
             self._deliveries.mark_pending(call.delivery)
 
-    def _resolve_outcome(self, call: ForwardRecoveryCall, call_result: CallResult | None) -> bytes | str:
+    def _resolve_outcome(self, call: FinishingCall, call_result: CallResult | None) -> bytes | str:
         """Set the delivery's outcome, and return the matching reply. If there is none yet, send "still running".
 
         The sources are the log, the server's response, and the tool's *lookup*, which asks the backend for the effect.
@@ -104,7 +114,7 @@ class CallSupervisor:
             delivery.set_outcome(EffectStatus.UNKNOWN)
         return reply
 
-    def _deliver_outcome(self, call: ForwardRecoveryCall, reply: bytes | str, *, is_decided: bool) -> None:
+    def _deliver_outcome(self, call: FinishingCall, reply: bytes | str, *, is_decided: bool) -> None:
         delivery = call.delivery
         is_being_undone = delivery.status is EffectStatus.UNKNOWN and is_decided and call.can_be_undone
         if not is_being_undone:
@@ -114,7 +124,7 @@ class CallSupervisor:
         else:
             self._queue_or_drop_notice(call, is_being_undone=is_being_undone)
 
-    def _send_final_reply(self, call: ForwardRecoveryCall, reply: bytes | str) -> None:
+    def _send_final_reply(self, call: FinishingCall, reply: bytes | str) -> None:
         delivery = call.delivery
         if delivery.status is EffectStatus.UNKNOWN and _has_ambiguous_error(call):
             # Forward the server's error. An "in doubt" notice is appended to it, or to a later result.
@@ -126,7 +136,7 @@ class CallSupervisor:
             call.send_reply(reply)
             self._recipients.record_sent(delivery, call.session, call.request["id"])
 
-    def _queue_or_drop_notice(self, call: ForwardRecoveryCall, *, is_being_undone: bool) -> None:
+    def _queue_or_drop_notice(self, call: FinishingCall, *, is_being_undone: bool) -> None:
         """A model that got no result assumes that nothing happened. It needs no notice if that is right."""
         delivery = call.delivery
         failed_as_assumed = delivery.status is EffectStatus.FAILED and not call.was_reported_running
@@ -136,7 +146,7 @@ class CallSupervisor:
             self.record_abandoned(call)  # an UNKNOWN outcome is left to the watcher, which may yet resolve it
 
 
-async def _wait_for_decision(call: ForwardRecoveryCall, runtime_task: asyncio.Future[CallResult]) -> CallResult | None:
+async def _wait_for_decision(call: FinishingCall, runtime_task: asyncio.Future[CallResult]) -> CallResult | None:
     """Return the log's decision once the tool has finished, or None if none arrives. Waits briefly for a lookup."""
     needs_lookup = call.tool_config.lookup is not None and not (call.has_succeeded or call.had_no_effect)
     if needs_lookup and call.runtime_call is not None:
@@ -152,7 +162,7 @@ async def _wait_for_decision(call: ForwardRecoveryCall, runtime_task: asyncio.Fu
     return runtime_task.result()
 
 
-def _has_ambiguous_error(call: ForwardRecoveryCall) -> bool:
+def _has_ambiguous_error(call: FinishingCall) -> bool:
     """Whether the server returned an error that leaves the effect in doubt, and no undo will follow."""
     if call.response is None or call.response.is_lost or call.tool_config.has_undo:
         return False

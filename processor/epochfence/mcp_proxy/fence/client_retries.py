@@ -14,21 +14,21 @@ other write in between. Comparing it with the original gives a `RepeatedCall`, w
     unknown    both: RUN if the tool is idempotent, otherwise REJECT once
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
+from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.calls.finishing.delivery import Delivery
 from epochfence.mcp_proxy.fence import model_messages, result_notices
-from epochfence.mcp_proxy.fence.client_matching import may_be_same_client
-from epochfence.mcp_proxy.fence.fence_state import FenceState
-from epochfence.mcp_proxy.fence.forward_recovery_call import ForwardRecoveryCall
-from epochfence.mcp_proxy.fence.outcome_notices import describe_outcome
+from epochfence.mcp_proxy.fence.fenced_call import ReadBody
+from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
+from epochfence.mcp_proxy.fence.recipients import RecipientTracker, WriteHistory, describe_outcome, may_be_same_client
 from epochfence.mcp_proxy.transport.client_presence import TURN_WINDOW_S
 from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.system.tasks import wait_for_first
 
 
-def _appears_abandoned(call: ForwardRecoveryCall, later_call: ForwardRecoveryCall) -> bool:
+def _appears_abandoned(call: FinishingCall, later_call: FinishingCall) -> bool:
     """Whether, as `later_call` arrives, the client seems to have dropped `call` without cancelling it."""
     if not call.is_client_waiting:
         return False
@@ -39,26 +39,33 @@ def _appears_abandoned(call: ForwardRecoveryCall, later_call: ForwardRecoveryCal
     return is_same_client and later_call.received_at_s - call.received_at_s >= TURN_WINDOW_S
 
 
-def _get_reusable_error(call: ForwardRecoveryCall) -> ServerResponse | None:
+def _get_reusable_error(call: FinishingCall) -> ServerResponse | None:
     """Return the server's error if the call did nothing, and not because it was cancelled."""
     return call.response if call.had_no_effect and not call.cancellation.is_sent else None
 
 
 class RepeatHandler:
-    def __init__(self, state: FenceState) -> None:
-        self._deliveries = state.deliveries  # the pending outcomes, shared with other daemons through the log
-        self._recipients = state.recipients  # makes an outcome pending again if the client drops the reply
-        self._writes = state.writes  # tells whether another write came between two identical calls
-        self._running = state.call_by_delivery  # the calls running in this daemon
-        self._read_body = state.read_body
+    def __init__(
+        self,
+        deliveries: DeliveryTracker,
+        recipients: RecipientTracker,
+        writes: WriteHistory,
+        running: Mapping[Delivery, FinishingCall],
+        read_body: ReadBody,
+    ) -> None:
+        self._deliveries = deliveries  # the pending outcomes, shared with other daemons through the log
+        self._recipients = recipients  # makes an outcome pending again if the client drops the reply
+        self._writes = writes  # tells whether another write came between two identical calls
+        self._running = running  # the calls running in this daemon
+        self._read_body = read_body
 
-    async def reply_if_repeat(self, call: ForwardRecoveryCall) -> None:
+    async def reply_if_repeat(self, call: FinishingCall) -> None:
         """Reply if the call repeats one known to this daemon. A call that gets no reply goes on to run."""
         # Some clients time out without sending a cancellation, so their call is still running and not yet pending.
         abandoned = [other.delivery for other in self._running.values() if _appears_abandoned(other, call)]
         await self._reply_from_candidates(call, dict.fromkeys([*self._deliveries.pending.values(), *abandoned]))
 
-    async def reply_if_remote_repeat(self, call: ForwardRecoveryCall) -> None:
+    async def reply_if_remote_repeat(self, call: FinishingCall) -> None:
         """Just before sending, check the log for an identical call on another daemon, and reply if there is one."""
         while call.is_client_waiting and (other := await self._deliveries.find_running_duplicate(call.delivery)):
             await self._wait_for_original(other, call, timeout_s=None)
@@ -66,7 +73,7 @@ class RepeatHandler:
         without_client = [other for other in self._deliveries.pending.values() if other.client() is None]
         await self._reply_from_candidates(call, without_client)
 
-    async def _reply_from_candidates(self, call: ForwardRecoveryCall, candidates: Iterable[Delivery]) -> None:
+    async def _reply_from_candidates(self, call: FinishingCall, candidates: Iterable[Delivery]) -> None:
         """Try each candidate that the call may repeat. The sort spreads several repeats over identical originals."""
         identical = (other for other in candidates if other.digest in call.digests)
         originals = [other for other in identical if may_be_same_client(call.session, other)]
@@ -75,7 +82,7 @@ class RepeatHandler:
             if call.is_client_waiting:  # False once the call is answered or cancelled
                 await self._handle_repeat(call, original)
 
-    async def _handle_repeat(self, repeat: ForwardRecoveryCall, original: Delivery) -> None:
+    async def _handle_repeat(self, repeat: FinishingCall, original: Delivery) -> None:
         """Bring the original's status up to date, then act as the module's table says."""
         local_original = self._running.get(original)
         # Compare before waiting: a write made during the wait does not come between the two calls.
@@ -97,7 +104,7 @@ class RepeatHandler:
         is_cancelled = original in self._running and self._running[original].cancellation.is_sent
         return EffectStatus.UNKNOWN if is_cancelled else original.status
 
-    def _compare_with_original(self, call: ForwardRecoveryCall, original: Delivery) -> RepeatedCall:
+    def _compare_with_original(self, call: FinishingCall, original: Delivery) -> RepeatedCall:
         return RepeatedCall(
             self._get_status(original),
             is_same_account=call.session.account.owns(original.account_digest),
@@ -106,9 +113,7 @@ class RepeatHandler:
             is_idempotent=call.is_idempotent,
         )
 
-    async def _wait_for_original(
-        self, original: Delivery, repeat: ForwardRecoveryCall, timeout_s: float | None
-    ) -> None:
+    async def _wait_for_original(self, original: Delivery, repeat: FinishingCall, timeout_s: float | None) -> None:
         # A retry still wants the result, so it registers with the original to defer that call's cancellation.
         local_original = self._running.get(original) if self._compare_with_original(repeat, original).is_retry else None
         with repeat.waiting_as_repeat(local_original):
@@ -116,9 +121,9 @@ class RepeatHandler:
 
     def _apply_repeat_action(
         self,
-        repeat: ForwardRecoveryCall,
+        repeat: FinishingCall,
         original: Delivery,
-        local_original: ForwardRecoveryCall | None,
+        local_original: FinishingCall | None,
         comparison: RepeatedCall,
     ) -> None:
         if comparison.action is RepeatAction.REPLAY:
@@ -142,7 +147,7 @@ class RepeatHandler:
             # Any reply above tells the model that the original started, so it must now be told of a failure too.
             local_original.was_reported_running = True
 
-    def _reject_once(self, repeat: ForwardRecoveryCall, original: Delivery, comparison: RepeatedCall) -> None:
+    def _reject_once(self, repeat: FinishingCall, original: Delivery, comparison: RepeatedCall) -> None:
         """Reject this repeat, but let the next one run. The outcome is never revealed to another account."""
         outcome = describe_outcome(original, repeat.session, self._read_body) if comparison.is_same_account else None
         rejection = model_messages.format_ambiguous_repeat(repeat.name, original.age_s, outcome)
@@ -154,10 +159,10 @@ class RepeatHandler:
             self._reply_with_outcome(repeat, original, rejection)
         else:
             # The outcome is still owed to its client, so only exempt this account from matching it again.
-            original.rejected_accounts.append(repeat.session.account.environment_digest)
+            original.rejected_accounts.append(repeat.session.account.account_digest)
             self._deliveries.save_if_pending(original)
             repeat.send_reply(rejection)
 
-    def _reply_with_outcome(self, call: ForwardRecoveryCall, delivery: Delivery, reply: bytes | str) -> None:
+    def _reply_with_outcome(self, call: FinishingCall, delivery: Delivery, reply: bytes | str) -> None:
         call.send_reply(reply)
         self._recipients.record_sent(delivery, call.session, call.request["id"])

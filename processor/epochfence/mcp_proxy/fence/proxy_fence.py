@@ -1,20 +1,30 @@
 """Connects the MCP proxy's client sessions to the call runtime and its log.
 
 Suppose a client stops waiting for `create_issue`, but the server creates the issue anyway. With `in_doubt = "undo"`,
-the proxy removes it. With "finish" (*forward recovery*), the issue stays and the proxy delivers the result later: in
-reply to a *repeat* (an identical call), or as a notice appended to another result.
+the proxy removes it. With "finish", the issue stays and the proxy delivers the result later: in reply to
+a *repeat* (an identical call), or as a notice appended to another result.
 
-The daemon runs one `ProxyFence` per config. `run` keeps it connected to the log, and sessions call its `SessionFence`
-hooks. `call` hands each request to `CallHandler` in a task of its own, which can outlive the client's wait for a reply.
-They share a `FenceState`:
+The daemon runs one `ProxyFence` per config, and `run` keeps it connected to the log. For each `tools/call`:
 
-- `runtime` logs and runs calls, and `opener` submits MCP requests to it. Both are rebuilt on each connection.
-- `deliveries` holds the outcomes still owed to clients, and `recipients` tracks whether one that was sent has arrived.
+1. The session asks `is_fenced` whether this class must see it, and if so passes the request to `call`.
+2. `call` starts `_handle_call` as a task of its own, which can outlive the client's wait for the reply.
+3. `_handle_finishing_call` answers repeats. It also gets the tools that the config does not name, and forwards them
+   unlogged if they prove to be read-only, or if the config has `other_tools = "pass"`.
+4. For the rest, `_run_in_runtime` logs the call and sends it to the server, once no conflicting call is in its way.
+   If that does not happen in time, `StartTimeouts` tells the model why.
+5. The client gets the outcome that the log decided. For a finishing call, `CallSupervisor` sends it, or keeps it
+   *pending* if the client has stopped waiting.
 """
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
 
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.key_conflicts import KeyConflictError
+from epochfence.calls.request import CallResult
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients import FileJournal, connect
 from epochfence.clients.attention import with_all_clear
@@ -22,18 +32,22 @@ from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
 from epochfence.mcp_proxy.config import Config
-from epochfence.mcp_proxy.fence import outcome_notices, takeover
+from epochfence.mcp_proxy.fence import model_messages, takeover, unconfigured_tools
+from epochfence.mcp_proxy.fence.account_keys import PerhapsRepeatedError
 from epochfence.mcp_proxy.fence.bodies import BodyStore
-from epochfence.mcp_proxy.fence.call_handler import CallHandler
-from epochfence.mcp_proxy.fence.call_opener import CallOpener
-from epochfence.mcp_proxy.fence.fence_state import FenceState
-from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S
-from epochfence.mcp_proxy.fence.forward_recovery_call import ForwardRecoveryCall
+from epochfence.mcp_proxy.fence.call_opener import CallOpener, find_key_problem
+from epochfence.mcp_proxy.fence.call_order import CallOrder
+from epochfence.mcp_proxy.fence.call_replies import build_reply, describe_not_started
+from epochfence.mcp_proxy.fence.call_supervisor import CallSupervisor
+from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ProxiedCall
+from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.housekeeping import Housekeeper
+from epochfence.mcp_proxy.fence.recipients import RecipientTracker
 from epochfence.mcp_proxy.fence.start_timeouts import StartTimeouts
 from epochfence.mcp_proxy.fence.task_recovery import RecoveredTask, recover_task
 from epochfence.mcp_proxy.fence.tool_registry import ToolRegistry
 from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer, UndoSessionProvider
+from epochfence.mcp_proxy.fence.undoable_call import UndoableCall
 from epochfence.mcp_proxy.legacy.stored_state import LegacyCallJournal
 from epochfence.mcp_proxy.legacy.undelivered_calls import import_undelivered_calls
 from epochfence.mcp_proxy.state_directory import DaemonFiles
@@ -49,6 +63,8 @@ from epochfence.system.threads import run_in_thread
 log = Logger()
 
 _RECONNECT_DELAY_S = 2
+_CATCH_UP_TIMEOUT_S = 5.0
+"""A client's first call may be read-only, and must then proceed even if the log is unavailable."""
 
 
 @dataclass
@@ -69,7 +85,11 @@ class ProxyFence(SessionFence):
     defaults to `load_settings()`.
     """
 
-    _housekeeper: Housekeeper  # publishes the open calls' status and deletes expired files; one per connection
+    # Replaced on each connection to the log, before `_ready` is set.
+    _runtime: CallRuntime
+    _opener: CallOpener
+    _body_store: BodyStore  # encodes bodies (arguments and results) for the log, spilling large ones to files
+    _housekeeper: Housekeeper  # publishes the open calls' status and deletes expired files
 
     def __init__(
         self,
@@ -78,24 +98,42 @@ class ProxyFence(SessionFence):
         get_undo_session: UndoSessionProvider,
         settings: Settings | None = None,
     ) -> None:
-        self._state = FenceState(config)
+        self.config = config
         self._files = files
         self._get_undo_session = get_undo_session
         self._settings = settings
         self._daemon_name = files.get_or_create_name()
         self._undoer: McpUndoer | None = None  # sends undos to the server
-        self._tools = ToolRegistry(files, lambda: self._state.runtime, lambda: self._undoer, self._state.read_body)
+        self._tools = ToolRegistry(files, lambda: self._runtime, lambda: self._undoer, self._read_body)
 
-        self._handler = CallHandler(self._state, self._tools)
-        self._start_timeouts = StartTimeouts(self._state, self._tools)  # answers calls that cannot start in time
+        self._ready = asyncio.Event()  # set while the log is connected and recovery is complete
+        self._not_ready_reason = "it is being opened"
+        self._tasks = RunningTasks()
+        self._awaiting_reply: dict[tuple[Session, object], ProxiedCall] = {}
+        """Keyed by session and JSON-RPC request id."""
+        self._in_flight: set[ProxiedCall] = set()
+        """Calls submitted to the runtime whose tools are running or may still start."""
+
+        # For calls that run on after their client stops waiting. A `Delivery` is the outcome owed to that client.
+        self._deliveries = DeliveryTracker()
+        self._recipients = RecipientTracker(self._deliveries, self._read_body)
+        self._supervisor = CallSupervisor(self._deliveries, self._recipients, self._read_body)
+        self._order = CallOrder()
+        self._prepare_locks: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()
+        self._prepared_sessions: WeakSet[Session] = WeakSet()
+
+        self._start_timeouts = StartTimeouts(
+            self._tools,
+            self._tasks,
+            self._in_flight,
+            get_runtime=lambda: self._runtime,
+            get_server_name=lambda: self.config.server.name,
+            get_not_ready_reason=lambda: None if self._ready.is_set() else self._not_ready_reason,
+        )
         self._stopping = asyncio.Event()
         self._alert = _AlertCommand()  # runs when a call needs an operator
         self._all_clear = _AlertCommand()  # runs when it no longer does
         self.apply_config(config)
-
-    @property
-    def config(self) -> Config:
-        return self._state.config
 
     # ---- lifecycle ---------------------------------------------------------------------------------------------------
 
@@ -106,18 +144,17 @@ class ProxyFence(SessionFence):
                 await self._connect_and_serve()
             except Exception as error:  # noqa: BLE001 - such as a full disk: other calls must go on
                 reason = str(error) if isinstance(error, EpochfenceError) else type(error).__name__
-                self._state.not_ready_reason = reason
+                self._not_ready_reason = reason
                 log.warning("the fence cannot be held for now", kind=type(error).__name__, why=str(error))
                 await wait_for_event(self._stopping, _RECONNECT_DELAY_S)
 
     async def _connect_and_serve(self) -> None:
-        state = self._state
         server_name = self.config.server.name
         legacy_journal = await run_in_thread(LegacyCallJournal, self._files.directory)
         async with connect(self._settings) as connection:
             max_body_bytes = await connection.max_body_bytes()
             log_id = connection.decisions_topic_id
-            body_store = state.body_store = await run_in_thread(BodyStore, self._files.bodies, max_body_bytes, log_id)
+            body_store = self._body_store = await run_in_thread(BodyStore, self._files.bodies, max_body_bytes, log_id)
             if self._undoer is None:  # its in-memory state must survive a reconnect
                 self._undoer = McpUndoer(self._daemon_name, body_store, legacy_journal, self._get_undo_session)
             self._tools.update(self.config)
@@ -131,34 +168,33 @@ class ProxyFence(SessionFence):
                 on_attention=with_all_clear(self._alert, self._all_clear),
             )
             async with (
-                runtime_context as state.runtime,
-                state.deliveries.connected(state.runtime.log, f"{server_name}/"),
+                runtime_context as self._runtime,
+                self._deliveries.connected(self._runtime.log, f"{server_name}/"),
             ):
-                state.opener = CallOpener(
-                    state.runtime, body_store, self._undoer, self._daemon_name, self._handler.on_tool_done
+                self._opener = CallOpener(
+                    self._runtime, body_store, self._undoer, self._daemon_name, self._on_tool_done
                 )
-                self._housekeeper = Housekeeper(state.runtime, self._undoer.waiting)  # undos that lack credentials
+                self._housekeeper = Housekeeper(self._runtime, self._undoer.waiting)  # undos that lack credentials
                 await self._recover_and_serve(server_name, legacy_journal)
 
     async def _recover_and_serve(self, server_name: str, legacy_journal: LegacyCallJournal) -> None:
         """Recover the previous daemon's calls first, so that a client's retry is recognized as a repeat."""
-        state = self._state
         cleanup_tasks = RunningTasks()
         try:
-            await state.runtime.until_log_is_read()
-            await takeover.abort_lost_calls(state.runtime, state.deliveries, legacy_journal, state.read_body)
-            await import_undelivered_calls(state.runtime, state.deliveries, self._files, server_name)
-            state.ready.set()
+            await self._runtime.until_log_is_read()
+            await takeover.abort_lost_calls(self._runtime, self._deliveries, legacy_journal, self._read_body)
+            await import_undelivered_calls(self._runtime, self._deliveries, self._files, server_name)
+            self._ready.set()
             self.apply_config(self.config)  # it may have changed during recovery
             log.info("the fence is held", server=server_name)  # that is, connected and serving
             if any(tool.key is not None for tool in self.config.tools.values()):
                 # A deduplication key works only for as long as the log retains its call.
-                await state.runtime.say_how_long_keys_last()
-            cleanup_tasks.spawn(self._housekeeper.run_body_cleanup(state.body_store))
+                await self._runtime.say_how_long_keys_last()
+            cleanup_tasks.spawn(self._housekeeper.run_body_cleanup(self._body_store))
             await self._housekeeper.write_status_until_stopped(self._files.pending_calls, self._stopping)
         finally:
-            state.ready.clear()
-            state.recipients.requeue_unconfirmed_notices()
+            self._ready.clear()
+            self._recipients.requeue_unconfirmed_notices()
             await cancel_and_wait(list(cleanup_tasks))
 
     def stop(self) -> None:
@@ -166,84 +202,195 @@ class ProxyFence(SessionFence):
         self._stopping.set()
 
     async def wait_until_ready(self) -> None:
-        await self._state.ready.wait()
+        await self._ready.wait()
 
     @property
     def is_idle(self) -> bool:
         """Whether this daemon has no open calls and no undos in progress."""
-        if self._state.tasks:
+        if self._tasks:
             return False
-        if not self._state.ready.is_set():
+        if not self._ready.is_set():
             return True
-        runtime = self._state.runtime
+        runtime = self._runtime
         return runtime.is_idle and not any(map(self._housekeeper.has_active_undo, runtime.unfinished))
 
     async def drain_session(self, session: Session, timeout_s: float) -> None:
         """Wait up to `timeout_s` for a disconnected client's running tools, or longer while a repeat awaits one."""
-        in_flight = self._state.in_flight
-        while calls := [call for call in in_flight if call.session is session and call.request_state.is_awaited]:
+        while calls := [call for call in self._in_flight if call.session is session and call.request_state.is_awaited]:
             await asyncio.wait([call.server_wait_done for call in calls], timeout=timeout_s)
-            if not any(isinstance(call, ForwardRecoveryCall) and call.repeats for call in calls):
+            if not any(isinstance(call, FinishingCall) and call.repeats for call in calls):
                 return
             timeout_s = max(timeout_s, 1)  # avoids a busy loop
 
     def apply_config(self, config: Config) -> None:
         """Switch to this config. Its undo settings also apply to calls that are already open."""
-        self._state.config = config
+        self.config = config
         self._alert.command = config.server.on_attention
         self._all_clear.command = config.server.on_attention if config.server.all_clear else None
-        if self._state.ready.is_set():
+        if self._ready.is_set():
             self._tools.update(config)
             for tool in self._tools.by_name.values():
-                self._state.runtime.register(tool)
+                self._runtime.register(tool)
 
     # ---- SessionFence interface --------------------------------------------------------------------------------------
 
     def is_fenced(self, session: Session, tool: str) -> bool:
         """Whether the session must pass calls of this tool to `call`, instead of straight to the server."""
-        return tool in self.config.tools or self._handler.must_intercept_unconfigured(session, tool)
+        if tool in self.config.tools:
+            return True
+        if self._order.has_unsent_calls(session):
+            return True  # it must not overtake them
+        if not self.config.finishes:
+            return False  # no tool finishes its calls, so there are no repeats to detect
+        if session not in self._prepared_sessions:
+            return True  # the first call runs `_prepare_session`
+        if self.config.server.other_tools == "pass":
+            # The tool is not logged, but `_record_write` must see it while a running or pending call may be repeated.
+            return self._supervisor.has_repeatable_calls
+        return unconfigured_tools.may_have_effect(session, tool)
 
     async def call(self, session: Session, request: RpcMessage, line: bytes) -> bytes | None:
         """Run a call and return the encoded response. The call may keep running afterwards."""
-        call = self._handler.create_call(session, request, line)
-        self._state.recipients.record_new_request(session, request["id"])
-        self._state.awaiting_reply[session, request["id"]] = call
-        handler_task = self._state.tasks.spawn(self._handler.handle(call))
+        call = self._create_call(session, request, line)
+        self._recipients.record_new_request(session, request["id"])
+        self._awaiting_reply[session, request["id"]] = call
+        handler_task = self._tasks.spawn(self._handle_call(call))
         self._start_timeouts.schedule(call, handler_task)
         try:
             return await call.reply
         finally:
-            del self._state.awaiting_reply[session, request["id"]]
+            del self._awaiting_reply[session, request["id"]]
             if not call.is_sent and call.is_cancelled:
                 handler_task.cancel()
 
     def cancel(self, session: Session, request_id: object, cancellation: RpcMessage | None) -> None:
         """Handle the client's cancellation message, or its disconnect if `cancellation` is None."""
-        self._state.recipients.on_stream_dropped(session, request_id)
+        self._recipients.on_stream_dropped(session, request_id)
         # After a disconnect, the model sees no result of its current batch of calls, nor their notices.
         if cancellation is None:
-            self._state.recipients.requeue_unconfirmed_notices(session)
-        call = self._state.awaiting_reply.get((session, request_id))
+            self._recipients.requeue_unconfirmed_notices(session)
+        call = self._awaiting_reply.get((session, request_id))
         if call is not None:
             call.cancel(cancellation)
-        if isinstance(call, ForwardRecoveryCall):
-            self._handler.supervisor.record_abandoned(call)
+        if isinstance(call, FinishingCall):
+            self._supervisor.record_abandoned(call)
 
     def set_reading(self, session: Session, request_id: object, *, is_reading: bool) -> None:
         """Record that the client resumed or dropped the HTTP stream that carries a response."""
         if is_reading:
-            self._state.recipients.on_stream_resumed(session, request_id)
+            self._recipients.on_stream_resumed(session, request_id)
         else:
-            self._state.recipients.on_stream_dropped(session, request_id)
+            self._recipients.on_stream_dropped(session, request_id)
 
     def add_notices(self, session: Session, request_id: object, line: bytes) -> bytes:
         """Return the response line with notices about outcomes that the model has not seen."""
-        return outcome_notices.add_notices(self._state, session, request_id, line)
+        return self._recipients.add_notices(session, request_id, line)
 
     async def find_untracked_task(self, session: Session, task_id: str) -> RecoveredTask | None:
         """Recover an MCP task of a previous daemon or token from the log. None lets the server respond."""
         if all(tool_config.in_doubt == "finish" for tool_config in self.config.tools.values()):
             return None  # nothing is undone on a timeout, so the server's own answer is right
         async with timeout(DECISION_TIMEOUT_S):
-            await self._state.ready.wait()
-            return await recover_task(self._state.runtime, self.config.server, session, task_id, self._state.read_body)
+            await self._ready.wait()
+            return await recover_task(self._runtime, self.config.server, session, task_id, self._read_body)
+
+    # ---- handling a call ---------------------------------------------------------------------------------------------
+
+    def _create_call(self, session: Session, request: RpcMessage, line: bytes) -> ProxiedCall:
+        tool_config = self.config.tools.get(request["params"]["name"], self.config.default_tool_config)
+        if tool_config.in_doubt == "undo":
+            return UndoableCall(session, request, line, tool_config, self.config.server, lambda: self._runtime)
+        ticket = self._order.enqueue(session)  # the session's later calls wait until this is released
+        if tool_config.resource or tool_config.before or tool_config.has_undo:
+            # Such a call takes locks, so it may be blocked for a long time. It must not delay the session's later ones.
+            ticket.release()
+        return FinishingCall(session, request, line, tool_config, self.config.server, self._is_blocking, ticket)
+
+    async def _handle_call(self, call: ProxiedCall) -> None:
+        """Run a call and reply to its client, converting exceptions into messages for the model."""
+        try:
+            if self.config.finishes:
+                await self._prepare_session(call.session, call.name)
+            if (reason := find_key_problem(call)) is not None:
+                call.send_reply(model_messages.format_not_started(call.name, reason))
+            elif isinstance(call, FinishingCall):
+                await self._handle_finishing_call(call)
+            elif "task" in call.request["params"]:
+                reason = "it is fenced, and a fenced tool cannot run as a task"
+                call.send_reply(model_messages.format_not_started(call.name, reason))
+            else:
+                self._record_write(call)
+                call.send_reply(build_reply(call, await self._run_in_runtime(call), self._read_body))
+        except KeyConflictError as error:  # the deduplication key was already used with other arguments
+            call.send_reply(f"{call.name} was not started: {error}")
+        except PerhapsRepeatedError as error:  # an earlier call with this key may or may not be this user's
+            call.send_reply(model_messages.format_ambiguous_account(call.name, str(error)))
+        except Exception as error:  # noqa: BLE001 - such as a full disk
+            log.warning("a call was not decided", tool=call.name, kind=type(error).__name__)
+            reason = str(error) if isinstance(error, EpochfenceError | OSError) else type(error).__name__
+            message = model_messages.format_undecided(call.name) if call.is_sent else describe_not_started(call, reason)
+            call.send_reply(message)
+        finally:
+            if isinstance(call, FinishingCall):
+                call.ticket.release()
+            if not call.is_sent:
+                self._in_flight.discard(call)
+
+    async def _prepare_session(self, session: Session, tool: str) -> None:
+        """Load the server's tools and undelivered outcomes once per session. The lock keeps calls in order."""
+        async with self._prepare_locks.setdefault(session, asyncio.Lock()):
+            if session in self._prepared_sessions:
+                return
+            if self.config.server.other_tools == "finish" and tool not in session.tools:
+                await unconfigured_tools.list_tools(session)
+            with suppress(TimeoutError, EpochfenceError):
+                async with timeout(_CATCH_UP_TIMEOUT_S):
+                    await self._ready.wait()
+                    await self._deliveries.refresh()
+            self._prepared_sessions.add(session)
+
+    def _record_write(self, call: ProxiedCall) -> None:
+        """Report a write to the detection of repeats: in create, delete, create, the last call is a new request."""
+        if call.name in self.config.tools or unconfigured_tools.may_have_effect(call.session, call.name):
+            # The empty digest matches no call, so this write differs from all of them.
+            self._supervisor.record_write(call.session, digest="")
+
+    async def _handle_finishing_call(self, call: FinishingCall) -> None:
+        may_write = unconfigured_tools.may_have_effect(call.session, call.name)
+        needs_logging = call.name in self.config.tools or (self.config.server.other_tools != "pass" and may_write)
+        if not needs_logging:
+            self._record_write(call)
+            await call.pass_through()
+            return
+        await self._ready.wait()
+        await self._supervisor.repeat_handler.reply_if_repeat(call)
+        if not call.is_client_waiting:  # it was answered as a repeat, or cancelled
+            return
+        runtime_task = self._tasks.spawn(self._run_in_runtime(call))
+        try:
+            await self._supervisor.supervise(call, runtime_task)  # also records the write
+        finally:
+            if not call.is_sent:
+                runtime_task.cancel()
+
+    async def _run_in_runtime(self, call: ProxiedCall) -> CallResult:
+        """Log the call, send it to the server, and return the log's decision."""
+        await self._ready.wait()
+        self._in_flight.add(call)
+        tool = self._tools.register_if_new(self.config, call)
+        return await self._opener.run(call, tool, self.config.server)
+
+    def _on_tool_done(self, call: ProxiedCall) -> None:
+        """If a late response proves success or failure, correct the outcome already set, such as "unknown"."""
+        self._in_flight.discard(call)
+        if not isinstance(call, FinishingCall):
+            return
+        if call.delivery.outcome_ready.done() and call.proven_status is not None:
+            self._deliveries.watcher.resolve(call.delivery, call.proven_status, call.payload)
+
+    def _is_blocking(self, call: ProxiedCall) -> bool:
+        """Whether a local client is waiting for another call that cannot start until this one finishes."""
+        return any(not other.is_sent and other.conflicts_with(call) for other in self._awaiting_reply.values())
+
+    def _read_body(self, body: bytes | None) -> dict[str, Any]:
+        return self._body_store.decode(body)

@@ -1,4 +1,4 @@
-"""Tracks whether the outcome of an MCP tool call has reached the model, once the proxy has sent it.
+"""Decides which client is owed the outcome of an MCP tool call, and tracks whether it has reached the model.
 
 `send_email` times out, but the email goes out. Until the model learns that, the outcome (a `Delivery`) is *pending*,
 and an identical call may be a retry that must not send a second email. The proxy sends the outcome as the reply to such
@@ -10,22 +10,69 @@ a retry, or as a *notice*: text appended to another tool's result.
 
 An unconfirmed notice leaves the outcome pending: a model sees no results until all calls in its message have finished,
 and one of those may still be the retry.
+
+MCP has no client ids, so a client that has reconnected is recognized by hashes of its credentials.
 """
 
 import asyncio
+from collections.abc import Iterable
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.delivery import Delivery
-from epochfence.mcp_proxy.fence.client_matching import is_recipient, may_be_same_client
+from epochfence.calls.finishing.delivery import DELIVERY_RETENTION_S, Delivery
+from epochfence.mcp_proxy.fence import model_messages, result_notices
+from epochfence.mcp_proxy.fence.fenced_call import ReadBody
+from epochfence.mcp_proxy.fence.runtime_mapping import strip_server_name
 from epochfence.mcp_proxy.transport.client_presence import TURN_WINDOW_S
-from epochfence.mcp_proxy.transport.messages import normalize_id
+from epochfence.mcp_proxy.transport.messages import normalize_id, parse_message, to_line
 from epochfence.mcp_proxy.transport.session import Session
 
+_MAX_NOTICES_PER_RESPONSE = 5
 _CANCEL_RACE_WINDOW_S = 5.0
 """A cancellation this soon after a response is assumed to have raced with it, so the client discarded the response."""
+
+
+def may_be_same_client(session: Session, delivery: Delivery) -> bool:
+    """Whether an identical call from this session could be a retry. A wrong "no" would repeat the effect."""
+    if delivery.age_s > DELIVERY_RETENTION_S:
+        return False
+    if session.account.account_digest in delivery.rejected_accounts:
+        return False  # the proxy has rejected this call once as a possible duplicate, so the client means it
+    if delivery.has_client:  # the original client is still connected
+        return delivery.client() is session
+    return _is_same_account(session, delivery) or _may_have_rotated_token(session, delivery)
+
+
+def _is_recipient(session: Session, delivery: Delivery) -> bool:
+    """Whether this is the original client, perhaps reconnected. A wrong "yes" would reveal another user's outcome."""
+    if delivery.client() is session:
+        return True
+    may_have_reconnected = not delivery.has_client and session.started_at_s > delivery.requested_at_s
+    return may_have_reconnected and _is_same_account(session, delivery)
+
+
+def _is_same_account(session: Session, delivery: Delivery) -> bool:
+    """Compare a hash of the client's credentials and settings. A match is certain."""
+    return session.account.owns(delivery.account_digest)
+
+
+def _may_have_rotated_token(session: Session, delivery: Delivery) -> bool:
+    """Compare by `identity_digest`, which omits secrets. Version 0.4.0 stored None."""
+    return delivery.identity_digest in (session.account.identity_digest, None)
+
+
+def describe_outcome(delivery: Delivery, session: Session, read_body: ReadBody) -> str:
+    if delivery.status is EffectStatus.SUCCEEDED:
+        return model_messages.format_success_outcome(read_body(delivery.payload))
+    if delivery.status is EffectStatus.FAILED:
+        return model_messages.format_failure_outcome(delivery.payload)
+    if delivery.status is EffectStatus.RUNNING:
+        return model_messages.RUNNING_OUTCOME
+    listed_tool = session.tools.get(strip_server_name(delivery.tool))
+    is_idempotent = listed_tool is not None and listed_tool.is_idempotent
+    return model_messages.format_in_doubt_outcome(is_idempotent=is_idempotent)
 
 
 @dataclass
@@ -40,7 +87,8 @@ class _UnconfirmedNotice:
 class RecipientTracker:
     """One per daemon. `deliveries` stores which outcomes are pending."""
 
-    def __init__(self, deliveries: DeliveryTracker) -> None:
+    def __init__(self, deliveries: DeliveryTracker, read_body: ReadBody) -> None:
+        self._read_body = read_body
         self._deliveries = deliveries
         self._unconfirmed_notices: dict[Delivery, _UnconfirmedNotice] = {}
 
@@ -49,11 +97,28 @@ class RecipientTracker:
         self._dropped_response_ids: WeakKeyDictionary[Delivery, str] = WeakKeyDictionary()
         self._sent_as_notice: WeakSet[Delivery] = WeakSet()
 
-    def needs_notice(self, session: Session, delivery: Delivery) -> bool:
+    def add_notices(self, session: Session, request_id: object, line: bytes) -> bytes:
+        """Return a tool's response line with notices about the pending calls that have finished."""
+        pending = self._deliveries.pending.values()
+        if not pending or not session.has_client or not session.presence.is_reading(request_id):
+            return line
+        due_deliveries = [other for other in pending if self._needs_notice(session, other)]
+        response = parse_message(line) if due_deliveries else None
+        if response is None or not result_notices.can_append_notices(response):
+            return line
+        notices = []
+        for delivery in due_deliveries[:_MAX_NOTICES_PER_RESPONSE]:
+            arguments = self._read_body(delivery.arguments).get("arguments")
+            outcome = describe_outcome(delivery, session, self._read_body)
+            notices.append(model_messages.format_outcome_notice(strip_server_name(delivery.tool), arguments, outcome))
+            self.record_sent(delivery, session, request_id, as_notice=True)
+        return to_line(result_notices.append_notices(response, notices))
+
+    def _needs_notice(self, session: Session, delivery: Delivery) -> bool:
         """Whether the call has ended, this session is its client, and no notice of this status is on its way."""
         notice = self._unconfirmed_notices.get(delivery)
         is_status_sent = notice is not None and notice.status is delivery.status
-        return delivery.status is not EffectStatus.RUNNING and not is_status_sent and is_recipient(session, delivery)
+        return delivery.status is not EffectStatus.RUNNING and not is_status_sent and _is_recipient(session, delivery)
 
     def record_sent(self, delivery: Delivery, session: Session, request_id: object, *, as_notice: bool = False) -> None:
         """Record that the response to `request_id` carries this outcome."""
@@ -126,3 +191,26 @@ class RecipientTracker:
         delivery.client = ref(session)
         self._dropped_response_ids[delivery] = normalize_id(request_id)
         self._deliveries.mark_pending(delivery)
+
+
+class WriteHistory:
+    """Tells whether a client made another write between two identical calls, which have the same `digest`."""
+
+    def __init__(self, deliveries: DeliveryTracker) -> None:
+        self._deliveries = deliveries
+        self._last_write: WeakKeyDictionary[Session, tuple[str, float]] = WeakKeyDictionary()
+        """The call digest and event loop time of each session's latest write."""
+
+    def record_write(self, session: Session, digest: str, running: Iterable[Delivery]) -> None:
+        """Record a write, so that in `set(1)`, `set(2)`, `set(1)` the third call is not taken for a retry."""
+        self._last_write[session] = digest, asyncio.get_running_loop().time()
+        self._deliveries.record_account_call(session.account.account_digest, digest)
+        for delivery in [*self._deliveries.pending.values(), *running]:
+            if not delivery.has_write_after and delivery.digest != digest and _is_recipient(session, delivery):
+                delivery.has_write_after = True
+                self._deliveries.save_if_pending(delivery)
+
+    def has_written_since(self, session: Session, delivery: Delivery) -> bool:
+        """Whether the original client or this session has made a different write since the call."""
+        digest, written_at_s = self._last_write.get(session, (delivery.digest, 0))
+        return delivery.has_write_after or (digest != delivery.digest and written_at_s > delivery.requested_at_s)

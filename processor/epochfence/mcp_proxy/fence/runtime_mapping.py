@@ -18,9 +18,9 @@ from epochfence.mcp_proxy.json_paths import MISSING, fill_template, uses_root
 from epochfence.mcp_proxy.transport.session import USER_INPUT_TIMEOUT_S
 
 _INPUT_PAUSE_MS = USER_INPUT_TIMEOUT_S * 1000
-FORWARD_RECOVERY_TIMEOUT_S = 24 * 3600
+FINISH_TIMEOUT_S = 24 * 3600
 """How long to wait for a call that should complete, not be undone (`in_doubt = "finish"`). A later result is kept."""
-_FINISH_PAUSE_MS = FORWARD_RECOVERY_TIMEOUT_S * 1000
+_FINISH_PAUSE_MS = FINISH_TIMEOUT_S * 1000
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,32 +5,40 @@ those waits. `handler_task` is the task that is trying to start the call.
 """
 
 import asyncio
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
 
 from epochfence.calls.advice.texts import RETRY_WHEN_FREE
+from epochfence.calls.runtime import CallRuntime
 from epochfence.calls.targets import hash_target
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.fence import resources
 from epochfence.mcp_proxy.fence.call_replies import describe_not_started
-from epochfence.mcp_proxy.fence.fence_state import FenceState
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
-from epochfence.mcp_proxy.fence.forward_recovery_call import ForwardRecoveryCall
+from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
 from epochfence.mcp_proxy.fence.tool_registry import ToolRegistry
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import RunningTasks
 
 _BLOCKER_QUERY_TIMEOUT_S = 2.0
 
 
+@dataclass(frozen=True)
 class StartTimeouts:
-    def __init__(self, state: FenceState, tools: ToolRegistry) -> None:
-        self._state = state
-        self._tools = tools
+    tools: ToolRegistry
+    tasks: RunningTasks
+    in_flight: Collection[ProxiedCall]
+    get_runtime: Callable[[], CallRuntime]
+    get_server_name: Callable[[], str]
+    get_not_ready_reason: Callable[[], str | None]
+    """Returns None while the log is available."""
 
     def schedule(self, call: ProxiedCall, handler_task: asyncio.Task[None]) -> None:
         """Reject the call unless it is sent within `timeout_s`."""
 
         def on_timeout() -> None:
             if not call.is_sent and call.is_client_waiting:
-                self._state.tasks.spawn(self._reject_if_blocked(call, handler_task))
+                self.tasks.spawn(self._reject_if_blocked(call, handler_task))
 
         timer = asyncio.get_running_loop().call_later(call.tool_config.timeout_s, on_timeout)
         handler_task.add_done_callback(lambda _: timer.cancel())
@@ -46,16 +54,19 @@ class StartTimeouts:
 
     def _deserves_more_time(self, call: ProxiedCall) -> bool:
         """A call that is meant to complete however long it takes may also wait for other slow calls."""
-        if not isinstance(call, ForwardRecoveryCall):
+        if not isinstance(call, FinishingCall):
             return False
         if call.is_repeat:  # it is waiting for the result of an identical call
             return True
         # A blocker whose own client is still waiting for it is presumed to be slow, not hung.
-        return any(blocker.is_client_waiting for blocker in self._state.find_running_conflicts(call))
+        return any(blocker.is_client_waiting for blocker in self._find_running_conflicts(call))
+
+    def _find_running_conflicts(self, call: ProxiedCall) -> list[ProxiedCall]:
+        return [other for other in self.in_flight if other.is_sent and other.conflicts_with(call)]
 
     async def _explain_delay(self, call: ProxiedCall) -> str:
-        if not self._state.ready.is_set():
-            return f"the fence cannot be reached: {self._state.not_ready_reason}"
+        if (reason := self.get_not_ready_reason()) is not None:
+            return f"the fence cannot be reached: {reason}"
         if call.is_reading_old_state:  # with the tool that `before` names, for the undo
             return f"{call.tool_config.before} did not answer in time"
         runtime_call = call.runtime_call
@@ -64,21 +75,21 @@ class StartTimeouts:
             return "the log is slow"
         try:
             async with timeout(_BLOCKER_QUERY_TIMEOUT_S):
-                return await resources.explain_blocker(self._state.runtime, await self._find_possible_blockers(call))
+                return await resources.explain_blocker(self.get_runtime(), await self._find_possible_blockers(call))
         except (TimeoutError, EpochfenceError):
             return resources.UNKNOWN_BLOCKER
 
     async def _find_possible_blockers(self, call: ProxiedCall) -> list[str]:
         """Return the ids of calls that share this call's deduplication key, resources (locks) or undo request."""
         call_ids = [
-            other.execution.call_id for other in self._state.find_running_conflicts(call) if other.execution is not None
+            other.execution.call_id for other in self._find_running_conflicts(call) if other.execution is not None
         ]
         if call.runtime_call is not None and call.runtime_call.call_id is not None:
             call_ids.append(call.runtime_call.call_id)
-        call_ids += await resources.fetch_last_lock_holders(self._state.runtime, call.resources)
-        tool = self._tools.by_name[f"{self._state.config.server.name}/{call.name}"]
+        call_ids += await resources.fetch_last_lock_holders(self.get_runtime(), call.resources)
+        tool = self.tools.by_name[f"{self.get_server_name()}/{call.name}"]
         # A target is a hash of the undo request or, failing that, of the call itself.
         for target in [*call.undo_digests, tool.target(call.logged_arguments)]:
             if target is not None:
-                call_ids += self._state.runtime.unfinished.targets.find_calls(hash_target(tool, target))
+                call_ids += self.get_runtime().unfinished.targets.find_calls(hash_target(tool, target))
         return call_ids

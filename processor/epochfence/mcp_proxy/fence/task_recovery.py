@@ -47,7 +47,7 @@ async def record_task(call_log: CallLog, server: ServerConfig, run: ToolExecutio
     account = task.session.account
     state = {name: task.state[name] for name in _STORED_TASK_FIELDS if name in task.state}
     call_ref = CallRef(run.call_id, run.incarnation)
-    entry = TaskEntry(call_ref, run.tool.name, state, account.environment_digest, account.identity_digest)
+    entry = TaskEntry(call_ref, run.tool.name, state, account.account_digest, account.identity_digest)
     ledger = call_log.ledger(task_ledger(server.name, short_digest(task.task_id)))
     with suppress(ClusterError, TimeoutError):
         async with timeout(_RECORD_TIMEOUT_S):

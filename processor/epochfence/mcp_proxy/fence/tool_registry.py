@@ -11,10 +11,8 @@ from typing import Any
 from epochfence.calls.runtime import CallRuntime
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.fence import runtime_mapping, unconfigured_tools
-from epochfence.mcp_proxy.fence.effect_lookup import look_up_effect
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.runtime_mapping import PausingTool
-from epochfence.mcp_proxy.fence.undo_readiness import poll_undo_readiness
 from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 
@@ -48,10 +46,10 @@ class ToolRegistry:
         return PausingTool(
             f"{config.server.name}/{name}",
             partial(undoer.undo, tool_config) if tool_config.has_undo else None,
-            lookup=partial(look_up_effect, undoer, config.server, tool_config) if tool_config.lookup else None,
+            lookup=partial(undoer.look_up_effect, config.server, tool_config) if tool_config.lookup else None,
             target=lambda arguments: runtime_mapping.compute_target(name, tool_config, self._read_body(arguments)),
-            can_undo=lambda effect, call_id: poll_undo_readiness(
-                undoer, self._get_runtime(), config.server, effect, call_id
+            can_undo=lambda effect, call_id: undoer.poll_undo_readiness(
+                self._get_runtime(), config.server, effect, call_id
             ),
             target_scope=config.server.name,
             **runtime_mapping.build_tool_options(config.server, tool_config),

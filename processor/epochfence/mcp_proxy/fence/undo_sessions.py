@@ -144,5 +144,5 @@ class UndoSessionPool:
 
     def _legacy_find_only_account(self) -> str | None:
         """Guess the digest for a call from release 0.2.0, which logged none: that of the only known account."""
-        digests = {client.original_session.account.environment_digest for client in self._client_by_digest.values()}
+        digests = {client.original_session.account.account_digest for client in self._client_by_digest.values()}
         return digests.pop() if len(digests) == 1 else None

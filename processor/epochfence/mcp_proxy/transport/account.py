@@ -14,20 +14,20 @@ class Account(NamedTuple):
     |-------------|--------------------------|--------------|--------------------------------------------------|
     | identity    | non-secret identifiers   | GITHUB_ORG   | equal: perhaps one account, with a rotated token |
     | credentials | also secrets             | GITHUB_TOKEN | different: two accounts                          |
-    | environment | also whatever may matter | PWD, TZ      | equal: one account, so results may be shared     |
+    | account     | also whatever may matter | PWD, TZ      | equal: one account, so results may be shared     |
     | exact       | also terminal details    | SHLVL        | equal: the same environment, best for an undo    |
 
     A digest is empty if the client has none of the values that it covers.
     """
 
     credentials_digest: str = ""
-    environment_digest: str = ""
+    account_digest: str = ""
     identity_digest: str = ""
     exact_digest: str = ""
     """Set only if the proxy has to guess which variables matter. Never stored."""
     legacy_digest: str | None = None
-    """The `environment_digest` that releases up to 0.4.0 stored for this client."""
+    """The `account_digest` that releases up to 0.4.0 stored for this client."""
 
-    def owns(self, environment_digest: str) -> bool:
+    def owns(self, account_digest: str) -> bool:
         """Return whether a call stored with this digest belongs to this account."""
-        return environment_digest in (self.environment_digest, self.legacy_digest)
+        return account_digest in (self.account_digest, self.legacy_digest)

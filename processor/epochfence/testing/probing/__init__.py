@@ -7,7 +7,7 @@ example, it books a seat, discards the result, runs the undo, and checks that th
 - `network`: the network fault scenario. `exchanges` decides when to inject a fault, `sockets` patches Python's sockets,
   and `state_changes` compares the effects of different calls.
 - `session`: the steps that scenarios are built from.
-- `calls`: one simulated fenced call. `invoking` and `interception` call a tool through its agent framework.
+- `calls`: one simulated fenced call. `invoking` calls a tool through its agent framework.
 - `states`: copies and formats the values that `observe` returns.
 - `workers`: runs user functions that may hang.
 """

@@ -24,8 +24,7 @@ from epochfence.system.backoff import backoff_delays
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import Traffic
-from epochfence.testing.probing.interception import invoke_and_intercept
-from epochfence.testing.probing.invoking import Arguments, ToolInvoker
+from epochfence.testing.probing.invoking import Arguments, ToolInvoker, invoke_and_intercept
 from epochfence.testing.probing.sockets import patch_sockets
 from epochfence.testing.probing.states import format_difference, snapshot, truncate
 from epochfence.testing.probing.workers import call_detached

@@ -1,4 +1,4 @@
-"""A proxied MCP tool call that runs to completion even if its client stops waiting (*forward recovery*).
+"""A proxied MCP tool call that runs to completion even if its client stops waiting (`in_doubt = "finish"`).
 
 A client times out on `create_issue`, cancels it, and sends an identical call, a *repeat*. Forwarding both could create
 two issues. Instead:
@@ -26,13 +26,13 @@ from epochfence.mcp_proxy.fence.call_order import SendTicket
 from epochfence.mcp_proxy.fence.call_replies import describe_not_started
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.held_cancellation import HeldCancellation
-from epochfence.mcp_proxy.fence.runtime_mapping import FORWARD_RECOVERY_TIMEOUT_S, get_settle_s, hash_call
+from epochfence.mcp_proxy.fence.runtime_mapping import FINISH_TIMEOUT_S, get_settle_s, hash_call
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, is_valid_id, to_line
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tasks import ServerTask, is_task_handle
 
 
-class ForwardRecoveryCall(ProxiedCall):
+class FinishingCall(ProxiedCall):
     """`is_blocking` checks whether another call is waiting to change the same data. Inherited state:
 
     - `runtime_call`: the call runtime's handle on this request.
@@ -57,13 +57,13 @@ class ForwardRecoveryCall(ProxiedCall):
         self.received_at_s = asyncio.get_running_loop().time()
 
         # Set while `_call_server` runs.
-        self.sent: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.server_wait_started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.has_task_handle = False  # the client polls the server for the result itself
 
         # Set by the code that detects repeats.
         self.before_sending: Callable[[str], Awaitable[None]] | None = None
         """Takes the call id, and looks for an identical call on other proxies. If it replies, nothing is sent."""
-        self.repeats: list[ForwardRecoveryCall] = []
+        self.repeats: list[FinishingCall] = []
         self.is_repeat = False
         self.was_reported_running = False  # the model was told that this call is still running or in doubt
 
@@ -85,7 +85,7 @@ class ForwardRecoveryCall(ProxiedCall):
             f"{self.server_config.name}/{self.name}",
             self.received_at_s,
             digest=self.digests[0],
-            account_digest=self.session.account.environment_digest,  # decides who may receive the outcome
+            account_digest=self.session.account.account_digest,  # decides who may receive the outcome
             identity_digest=self.session.account.identity_digest,  # identifies the account across token rotation
             timeout_ms=int(self.tool_config.timeout_s * 1000),
             client=ref(self.session),
@@ -102,7 +102,7 @@ class ForwardRecoveryCall(ProxiedCall):
     async def execute(self, body_store: BodyStore, context: ExecutionContext) -> bytes:
         """Run the tool once the client's earlier calls have been sent."""
         if _legacy_undoes_on_timeout(context.run):
-            context.run.deadline.extend(FORWARD_RECOVERY_TIMEOUT_S)  # a day, to hold off the undo
+            context.run.deadline.extend(FINISH_TIMEOUT_S)  # a day, to hold off the undo
         try:
             if self.before_sending is not None:
                 await self.before_sending(context.call_id)
@@ -114,11 +114,11 @@ class ForwardRecoveryCall(ProxiedCall):
 
     async def _call_server(self, execution: ToolExecution) -> ServerResponse:
         assert self.runtime_call is not None
-        # The runtime has its own form of forward recovery, which retries. Here only the model may resend a request.
+        # The runtime has its own way to finish a call, which retries. Here only the model may resend a request.
         self.runtime_call.detach_forward_recovery()
         self.delivery.call_id = execution.call_id
         self.delivery.arguments = self.logged_arguments
-        self.sent.set_result(None)
+        self.server_wait_started.set_result(None)
         token = self.meta.get("progressToken")
         if is_valid_id(token):
             self.session.on_progress[token] = self._forward_progress_to_repeats
@@ -184,7 +184,7 @@ class ForwardRecoveryCall(ProxiedCall):
         self.cancellation.hold(self, cancellation)
 
     @contextmanager
-    def waiting_as_repeat(self, original: "ForwardRecoveryCall | None") -> Iterator[None]:
+    def waiting_as_repeat(self, original: "FinishingCall | None") -> Iterator[None]:
         """Mark this call as waiting for an identical one. Pass `original` to hold back its cancellation meanwhile."""
         self.is_repeat = True
         self.ticket.release()
@@ -200,5 +200,5 @@ class ForwardRecoveryCall(ProxiedCall):
 
 
 def _legacy_undoes_on_timeout(execution: ToolExecution) -> bool:
-    """During an upgrade, the log may not support forward recovery yet, and has calls undone at their deadline."""
+    """During an upgrade, the log may not support finishing yet, and has calls undone at their deadline."""
     return not execution.tool.finishes
