@@ -53,7 +53,6 @@ HOT = (
     "log/kafka/reader.py",
     "log/sealed_range.py",
     "audit/verification/verifier.py",
-    "audit/verification/counting.py",
     "audit/verification/inputs.py",
     "audit/verification/checkpoints.py",
     "audit/verification/replay.py",

@@ -24,7 +24,7 @@ from epochfence.audit.archive import Extent
 from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
 from epochfence.audit.export_source import ExportSource
-from epochfence.audit.verification.verifier import create_report, prove, verify_in_parallel
+from epochfence.audit.verification.verifier import create_proof, prove, verify_in_parallel
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, LogRecord
 from epochfence.protocol.admission import Parameters
@@ -668,7 +668,7 @@ def test_partitions_that_the_topics_had_and_the_files_have_not_are_named(audit: 
 def test_many_partitions_that_are_not_there_are_told_in_few_words() -> None:
     archive = MemoryArchive(partition_count=1_000)
     archive.partitions = {number: Extent() for number in (1, 4)}
-    assert create_report(archive).unverified[0].endswith("these are missing: 0, 2, 3, 5 to 999")
+    assert create_proof(archive).unverified[0].endswith("these are missing: 0, 2, 3, 5 to 999")
 
 
 def _no_partition(manifest: dict[str, Any]) -> None:

@@ -30,12 +30,10 @@ from epochfence.audit.render.timeline import page as timeline_page
 from epochfence.audit.report import Report
 from epochfence.audit.report_builder import make_report
 from epochfence.audit.time_ranges import TimeRange, parse_time_ms
-from epochfence.audit.timeline import Moment, Timeline
-from epochfence.audit.timeline_reader import read_timeline
+from epochfence.audit.timeline import Moment, Timeline, read_timeline
 from epochfence.audit.verification.findings import Finding, FindingKind, Proof
 from epochfence.audit.verification.verifier import prove
-from epochfence.audit.what_if import Change, Move, Position, WhatIf, parse_move, parse_position
-from epochfence.audit.what_if_replay import what_if
+from epochfence.audit.what_if import Change, Move, Position, WhatIf, parse_move, parse_position, what_if
 
 __all__ = [
     "Archive",

@@ -26,7 +26,7 @@ from epochfence.protocol.conventions.relations import UNDO_PREFIX, is_undo, to_u
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status, Verdict
 from epochfence.stories.call_view import CallView
-from epochfence.stories.group_reasons import format_group_reason
+from epochfence.stories.causes import format_group_reason
 from epochfence.stories.sentences import matches_tool_name
 from epochfence.stories.states import State
 

@@ -1,20 +1,32 @@
-"""The input and output of a what-if replay: a hypothetical `Change`, and the differences that it makes (`WhatIf`).
+"""Replays a log with one hypothetical change, and reports which decisions would differ.
 
-For example: what if this result had arrived before that timeout? `what_if_replay` decides the log's events again with
-that change. *Logged* values are what the processor really decided, and *computed* values are what it would have.
+For example: what if this result had arrived before that timeout? The log holds every input event and the processor's
+decision on it. Each partition gets two copies of the processor's state machine (`Partition`). For each decision:
 
-An *epoch* is one attempt at a tool or its undo. An *orphaned effect* is a side effect whose result was rejected, such
-as a booking that went through after its timeout.
+1. `_find_input` reads the event. A call whose events are not all available is counted and skipped.
+2. `_replay_unchanged` decides it on the first copy. That must reproduce the log, or a difference would prove nothing.
+3. `_replay_with_change` decides it on the second copy.
+4. `_compare` records any difference between the `logged` decision and the one `computed` in step 3.
+
+An *orphaned effect* is a side effect whose result was rejected, such as a booking that went through after its timeout.
 """
 
 from collections import Counter
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterator
+from dataclasses import dataclass, field, fields, replace
+from itertools import chain
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import LogSource
-from epochfence.errors import UsageError
+from epochfence.audit.archive import LogSource, read_decisions
+from epochfence.audit.erasure import is_marked_erased
+from epochfence.audit.missing_data import describe_missing_data
+from epochfence.audit.verification.findings import find_first_difference
+from epochfence.errors import LogError, UsageError
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.events import MAX_MAX_EPOCHS, MIN_MAX_EPOCHS, ToolCall
+from epochfence.protocol.decisions import Checkpoint, Decision
+from epochfence.protocol.events import MAX_MAX_EPOCHS, MIN_MAX_EPOCHS, Input, ToolCall
+from epochfence.protocol.ledgers import is_ledger_decision
+from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import (
     Action,
@@ -28,6 +40,9 @@ from epochfence.protocol.vocabulary import (
     Status,
     Verdict,
 )
+from epochfence.replay.input_matching import FoldInput, InputCursors, InputMatcher, InputStatus, describe_unknown_schema
+from epochfence.wire.codec import build_event_decoders
+from epochfence.wire.routing import partition_for_key
 
 # ---- the change -------------------------------------------------------------------------------------------------
 
@@ -298,3 +313,310 @@ def _call_to_json(call: CallDifference) -> dict[str, Any]:
         "logged_end": None if call.logged_end is None else call.logged_end._asdict(),
         "computed_end": None if call.computed_end is None else call.computed_end._asdict(),
     }
+
+
+# ---- the replay -------------------------------------------------------------------------------------------------
+
+
+_DECISION_FIELDS = tuple(field.name for field in fields(Decision))
+
+
+def what_if(archive: LogSource, change: Change) -> WhatIf:
+    """Replay the partitions that `change` affects, and return the differences.
+
+    Raises UsageError if the change is invalid or refers to an undecided record, LogError if the unchanged replay does
+    not reproduce the log, and ClusterError if the cluster is unreachable.
+    """
+    change.checked()
+    affected = {position.partition for position in change.positions}
+    if change.call_id is not None:
+        affected.add(partition_for_key(change.call_id.encode(), archive.facts.partition_count))
+    partition_ids = tuple(sorted(affected or archive.partitions))
+    result = WhatIf(archive.prefix, change, partition_ids, describe_missing_data(archive, partition_ids))
+    for partition in result.partitions:
+        _PartitionComparison(archive, partition, change, result).run()
+    result.differing.sort(key=lambda call: (call.first_seq, call.partition))
+    return result
+
+
+class _LoggedTransaction(NamedTuple):
+    """One transaction. Its `checkpoint` has the processor's clock, settings and offsets, or is None if cut short."""
+
+    decisions: list[Decision]
+    checkpoint: Checkpoint | None
+
+
+def _read_transactions(log: LogSource, partition: int) -> Iterator[_LoggedTransaction]:
+    decisions: list[Decision] = []
+    for record in read_decisions(log, partition):
+        decision = record.decision
+        checkpoint = decision.checkpoint
+        # Clear the fields that a replay does not set, so that decisions can be compared with ==.
+        decision.decided_at_ms = 0
+        decision.checkpoint = None
+        decisions.append(decision)
+        if checkpoint is not None:
+            yield _LoggedTransaction(decisions, checkpoint)
+            decisions = []
+    if decisions:
+        yield _LoggedTransaction(decisions, None)
+
+
+def _partition_from_checkpoint(checkpoint: Checkpoint) -> Partition:
+    parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
+    return Partition(parameters, checkpoint.seq, checkpoint.stream_time_ms)
+
+
+class _PartitionComparison:
+    """Runs both replays of one partition in lockstep.
+
+    An event that is moved later waits in `_postponed_event` until the replay reaches its new position. An event that is
+    moved earlier is read ahead and decided, and the outcome waits in `_early_decision` for the logged one.
+    """
+
+    def __init__(self, log: LogSource, partition: int, change: Change, result: WhatIf) -> None:
+        self._partition = partition
+        self._change = change
+        self._result = result
+        self._log = log
+        self._logged_state = Partition(Parameters())
+        self._computed_state = Partition(Parameters())
+        self._differences: dict[str, CallDifference] = {}
+        self._skipped_calls: set[str] = set()
+        self._calls_missing_input: set[str] = set()
+        """Skipped calls whose state is now wrong. Removed from both replays at the end of the current transaction."""
+        self._starts_mid_log = False
+        self._unseen_positions = {position for position in change.positions if position.partition == partition}
+        self._postponed_event: tuple[Decision, FoldInput] | None = None
+        self._early_decision: Decision | None = None
+
+    def run(self) -> None:
+        transactions = _read_transactions(self._log, self._partition)
+        first = next(transactions, None)
+        history = self._log.partition(self._partition)
+        topics = self._log.facts.input_topics
+        inputs = InputCursors(history, topics, [history.bounds(topic) for topic in topics])
+        self._matcher = InputMatcher(self._partition, self._log.facts, inputs, build_event_decoders(self._log.lookup))
+        start_checkpoint = self._log.partitions[self._partition].begins_after
+        if start_checkpoint is None and first is not None and first.decisions[0].seq > 1:
+            # The log is truncated. Skip the first transaction, whose inputs and parameters are only partly known.
+            start_checkpoint = first.checkpoint
+            first = next(transactions, None)
+        if start_checkpoint is not None:
+            self._start_from(start_checkpoint, inputs)
+        if first is not None:
+            for transaction in chain((first,), transactions):
+                self._replay_transaction(transaction)
+        if self._unseen_positions:
+            positions = ", ".join(map(str, sorted(self._unseen_positions)))
+            raise UsageError(
+                f"the log has no decision for {positions}: `epochfence audit timeline CALL_ID` shows the positions of "
+                "a call's events"
+            )
+        self._result.differing += self._differences.values()
+        self._result.not_folded += len(self._skipped_calls)
+
+    def _start_from(self, checkpoint: Checkpoint, inputs: InputCursors) -> None:
+        self._starts_mid_log = True
+        self._logged_state = _partition_from_checkpoint(checkpoint)
+        self._computed_state = _partition_from_checkpoint(checkpoint)
+        self._computed_state.parameters = self._change.of_parameters(self._computed_state.parameters)
+        inputs.seek([position.next_offset for position in checkpoint.inputs])
+
+    def _replay_transaction(self, transaction: _LoggedTransaction) -> None:
+        checkpoint = transaction.checkpoint
+        if checkpoint is None:
+            for decision in transaction.decisions:
+                self._replay_decision(decision)
+            return
+        logged_parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
+        changed_parameters = self._change.of_parameters(logged_parameters)
+        # A checkpoint's parameters apply from the next transaction on, except in the very first one.
+        if self._logged_state.seq == 0:
+            self._logged_state.parameters = logged_parameters
+            self._computed_state.parameters = changed_parameters
+        for decision in transaction.decisions:
+            self._replay_decision(decision)
+        for partition, parameters in (
+            (self._logged_state, logged_parameters),
+            (self._computed_state, changed_parameters),
+        ):
+            # Use the logged clock, so that skipped or dropped events do not change when calls expire.
+            partition.stream_time_ms = checkpoint.stream_time_ms
+            partition.end_transaction(checkpoint.stream_time_ms, parameters)
+            partition.commit()
+            for call_id in self._calls_missing_input:
+                partition.calls.pop(call_id, None)
+        self._calls_missing_input = set()
+
+    def _find_input(self, decision: Decision) -> FoldInput | None:
+        """Return the decision's decoded input record, or None if it was deleted or erased, or its schema is lost."""
+        if decision.reason is Reason.REPAIRED:
+            # This decision only records that an operator skipped deleted inputs.
+            return None
+        status, decoded, _ = self._matcher.match(decision)
+        if status is InputStatus.MISSING:
+            # The input may have been written after the end offsets were fetched.
+            self._matcher.inputs.refresh_end_offsets()
+            status, decoded, _ = self._matcher.match(decision)
+        if decoded is None and status is not InputStatus.DELETED:
+            raise self._build_mismatch_error(decision, "it refers to a record that does not exist")
+        if is_marked_erased(decision) or decoded is None:
+            return None
+        is_no_longer_decodable = decoded.event is None and decision.reason is not Reason.UNDECODABLE
+        if is_no_longer_decodable and describe_unknown_schema(decoded.record.value, self._log.lookup) is not None:
+            return None
+        return decoded
+
+    def _replay_decision(self, decision: Decision) -> None:
+        decoded = self._find_input(decision)
+        position = Position(decision.input.topic, decision.input.partition, decision.input.offset)
+        self._unseen_positions.discard(position)
+        if is_ledger_decision(decision):
+            return  # the clients' own bookkeeping, not a tool call
+        if self._change.call_id not in (None, decision.call_id):
+            return
+        if decoded is None:
+            self._skip_call_without_input(decision)
+            return
+        if decision.call_id in self._calls_missing_input:
+            return
+        # `call_seq` numbers a call's decisions from 1.
+        if decision.call_seq > 1 and decision.call_id not in self._logged_state.calls:
+            self._skip_call_without_start(decision)
+            return
+        self._replay_both(decision, decoded, position)
+
+    def _replay_both(self, decision: Decision, decoded: FoldInput, position: Position) -> None:
+        move = self._change.move
+        if move is not None and position == move.before:
+            self._replay_moved_event(move.what)
+        self._replay_unchanged(decision, decoded)
+        is_moved = move is not None and position == move.what
+        if position in self._change.without:
+            self._compare(decision, computed=None)
+        elif not is_moved:
+            self._compare(decision, self._replay_with_change(decoded, decision))
+        elif self._early_decision is None:  # moved later
+            self._postponed_event = (decision, decoded)
+        else:  # moved earlier
+            self._compare(decision, self._early_decision)
+
+    def _skip_call_without_input(self, decision: Decision) -> None:
+        if decision.call_seq:  # 0 if the decision belongs to no call
+            self._calls_missing_input.add(decision.call_id)
+            self._skipped_calls.add(decision.call_id)
+
+    def _skip_call_without_start(self, decision: Decision) -> None:
+        is_gap_expected = self._starts_mid_log or decision.call_id in self._skipped_calls
+        if not is_gap_expected:
+            raise self._build_mismatch_error(decision, f"call_seq {decision.call_seq} of a call that never opened")
+        self._skipped_calls.add(decision.call_id)
+
+    def _replay_unchanged(self, decision: Decision, decoded: FoldInput) -> None:
+        self._logged_state.seq = decision.seq - 1
+        replayed = decoded.replay(self._logged_state, decision)
+        if replayed != decision:
+            diff = find_first_difference(_DECISION_FIELDS, decision, replayed)
+            mismatch = f"{diff.field}: the log says {diff.logged}, the fold {diff.computed}"
+            raise self._build_mismatch_error(decision, f"{mismatch}, so the change cannot be calculated")
+        self._result.decisions += 1
+        self._result.calls += decision.call_seq == 1
+        _add_to_totals(self._result.logged, decision)
+
+    def _replay_with_change(self, decoded: FoldInput, logged: Decision | None) -> Decision:
+        """Replay the event with the change. `logged` is None for an event moved ahead of its logged decision."""
+        event = decoded.event
+        record = decoded.record
+        event_id = "" if event is None else event.event_id
+        topic = self._log.facts.input_topics[decoded.topic_index]
+        input_ref = Input(topic, self._partition, record.offset, record.timestamp_ms, event_id)
+        if isinstance(event, ToolCall):
+            event = self._change.of_call(event, record.offset, self._computed_state.calls.get(event.call_id))
+        args = event, record.key, decoded.call_id, decoded.is_routed_correctly, input_ref
+        decision = (
+            self._computed_state.decide(*args)
+            if logged is None
+            else self._computed_state.replay_decision(logged, *args)
+        )
+        _add_to_totals(self._result.computed, decision)
+        return decision
+
+    def _replay_moved_event(self, moved: Position) -> None:
+        if self._postponed_event is not None:
+            decision, decoded = self._postponed_event
+            self._postponed_event = None
+            self._compare(decision, self._replay_with_change(decoded, decision))
+        elif moved in self._unseen_positions:
+            moved_input = self._matcher.fetch_input(moved.topic, moved.offset)
+            if moved_input is None:
+                raise UsageError(f"there is no record at {moved}")
+            self._early_decision = self._replay_with_change(moved_input, logged=None)
+
+    def _compare(self, logged: Decision, computed: Decision | None) -> None:
+        logged_fields = _to_compared_fields(logged)
+        computed_fields = None if computed is None else _to_compared_fields(computed)
+        call = self._differences.get(logged.call_id)
+        if logged_fields != computed_fields:
+            if call is None:
+                call = self._differences[logged.call_id] = CallDifference(self._partition, logged.call_id, logged.seq)
+            call.count += 1
+            if len(call.differing) < MAX_DIFFERENCES_PER_CALL:
+                call.differing.append(_build_difference(logged, logged_fields, computed_fields))
+        if call is not None:
+            call.logged_end = _to_final_state(self._logged_state.calls.get(logged.call_id))
+            call.computed_end = _to_final_state(self._computed_state.calls.get(logged.call_id))
+
+    def _build_mismatch_error(self, decision: Decision, reason: str) -> LogError:
+        ref = decision.input
+        topic = self._log.facts.decisions_topic
+        return LogError(
+            f"{topic}[{self._partition}] seq {decision.seq} (input {ref.topic}@{ref.offset}, "
+            f"call {decision.call_id!r}): {reason}. `epochfence audit verify` shows more"
+        )
+
+
+def _build_difference(logged: Decision, logged_fields: Judgement, computed_fields: Judgement | None) -> Differing:
+    position = Position(logged.input.topic, logged.input.partition, logged.input.offset)
+    outcome_or_cause = logged.outcome or logged.cause
+    return Differing(logged.seq, position, logged.event, logged.epoch, outcome_or_cause, logged_fields, computed_fields)
+
+
+def _to_compared_fields(decision: Decision) -> Judgement:
+    dispatch = decision.dispatch
+    return Judgement(
+        decision.verdict,
+        decision.reason,
+        decision.live_epoch,
+        decision.status,
+        decision.committed_epoch,
+        decision.committed_by,
+        decision.committed_outcome,
+        decision.unsettled,
+        decision.orphaned_effect,
+        None if dispatch is None else dispatch.action,
+        None if dispatch is None else dispatch.epoch,
+    )
+
+
+def _to_final_state(record: CallRecord | None) -> LoggedEnd | None:
+    if record is None:
+        return None
+    return LoggedEnd(
+        record.status,
+        record.live_epoch,
+        record.committed_epoch,
+        record.committed_by,
+        record.committed_outcome,
+        record.unsettled,
+    )
+
+
+def _add_to_totals(totals: Totals, decision: Decision) -> None:
+    totals[str(decision.verdict)] += 1
+    if decision.dispatch is not None:
+        totals[f"DISPATCH {decision.dispatch.action}"] += 1
+    if decision.orphaned_effect:
+        totals["orphaned effects"] += 1
+    if decision.reason is Reason.DOUBLE_COMPENSATION:
+        totals["double compensations"] += 1

@@ -1,6 +1,6 @@
 """Terminal rendering for `epochfence audit timeline`.
 
-A `Timeline` is a call's history, in which each *entry* pairs an event with the processor's decision on it. The content
+A `Timeline` is a call's history, in which each *moment* pairs an event with the processor's decision on it. The content
 comes from `audit/render/timeline_sections.py`, which also feeds the HTML page.
 """
 
@@ -12,7 +12,7 @@ from rich.cells import cell_len
 from rich.text import Text
 
 from epochfence.audit.render.messages import format_dispatch
-from epochfence.audit.render.timeline_sections import EntryRow, build_entry_rows, describe_timeline_range
+from epochfence.audit.render.timeline_sections import MomentRow, build_moment_rows, describe_timeline_range
 from epochfence.audit.timeline import Timeline
 from epochfence.cli._line_printer import format_utc_time, get_output_width, truncate
 from epochfence.cli._print_summaries import render_fields, render_suggested_commands
@@ -43,13 +43,13 @@ def render_timeline(timeline: Timeline) -> Iterator[Text]:
     yield from map(Text, [f"{call_label}, {details}"] if fits_one_line else [call_label, details])
     for limitation in filter(None, (describe_timeline_range(timeline), timeline.lacks)):
         yield Text(f"in part: {limitation}")
-    for row in build_entry_rows(timeline):
+    for row in build_moment_rows(timeline):
         yield from _render_event(row)
 
 
-def _render_event(row: EntryRow) -> Iterator[Text]:
-    event = row.entry
-    decision = row.entry.decision
+def _render_event(row: MomentRow) -> Iterator[Text]:
+    event = row.moment
+    decision = row.moment.decision
     yield Text("")
     yield Text(f"seq {decision.seq}  {format_utc_time(decision.input.timestamp_ms)}  {row.elapsed_ms:+,} ms", "bold")
     missing_text = "" if event.lost is None else f"; its record is not shown: {event.lost}"
@@ -72,8 +72,8 @@ def _render_event(row: EntryRow) -> Iterator[Text]:
         yield from _render_field("then", f"{decision.status}, epoch {decision.live_epoch} live{suffix}", style)
 
 
-def _describe_sender(row: EntryRow) -> str:
-    event = row.entry
+def _describe_sender(row: MomentRow) -> str:
+    event = row.moment
     source = truncate(event.source or "", _MAX_SENDER_WIDTH)
     if not sys.stdout.isatty():  # scripts may parse this form
         return f"by the {event.speaker}{source and f', calls itself {source}'}, token {event.token}"

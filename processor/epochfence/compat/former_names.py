@@ -59,14 +59,12 @@ FORMER_NAMES = {
     "audit.verification.inputs": "Answers=InputChecker Repairs=RepairChecker",
     "audit.verification.final_checks": """End=ReplayEnd compare_end=check_export_head
         end_of_table=check_table_position tell_unverified=record_unverified""",
-    "audit.verification.verifier": """begin_proof=create_report prove_in=verify_in_parallel
+    "audit.verification.verifier": """begin_proof=create_proof prove_in=verify_in_parallel
         prove_into=verify_partitions""",
     "audit.verification.checkpoints": "Checkpoints=CheckpointChecker",
-    "audit.verification.counting": "Counting=DecisionCounter",
-    "audit.verification.partition": "Progress=ProgressCallback",
-    "audit.verification.differences": """difference=describe_difference first_difference=find_first_difference
-        shown=format_field_value Notes=PartitionFindings""",
-    "audit.verification.findings": """COUNTED=COUNTER_NAMES NEED_INPUTS=CHECKS_NEEDING_INPUTS
+    "audit.verification.partition": "Counting=DecisionCounter Progress=ProgressCallback",
+    "audit.verification.findings": """difference=describe_difference first_difference=find_first_difference
+        shown=format_field_value Notes=PartitionFindings COUNTED=COUNTER_NAMES NEED_INPUTS=CHECKS_NEEDING_INPUTS
         OF_SENDERS=CLIENT_FAULTS""",
     "audit.verification.on_disk": "FoldedCalls=ReplayedCalls new_dict=create_mapping",
     "audit.verification.table": "Report=MismatchCallback has_lost_its_end=is_table_truncated",

@@ -13,8 +13,7 @@ from rich.cells import cell_len
 from epochfence.audit.render.mermaid import render_mermaid
 from epochfence.audit.render.messages import DECISION_TEMPLATES, explain_decision
 from epochfence.audit.render.timeline import page
-from epochfence.audit.timeline import Timeline
-from epochfence.audit.timeline_reader import read_timeline, read_timelines
+from epochfence.audit.timeline import Timeline, read_timeline, read_timelines
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Orphans, Reason, Verdict

@@ -11,8 +11,7 @@ import pytest
 from rich.cells import cell_len
 
 from epochfence.audit.last_writer import last_writer_wins
-from epochfence.audit.what_if import Change, Move, Position, WhatIf, parse_move, parse_position
-from epochfence.audit.what_if_replay import what_if
+from epochfence.audit.what_if import Change, Move, Position, WhatIf, parse_move, parse_position, what_if
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.admission import Parameters

@@ -7,8 +7,7 @@ import pytest
 from epochfence.audit.last_writer import last_writer_wins
 from epochfence.audit.verification.findings import FindingKind
 from epochfence.audit.verification.verifier import prove
-from epochfence.audit.what_if import Change
-from epochfence.audit.what_if_replay import what_if
+from epochfence.audit.what_if import Change, what_if
 from epochfence.engine.closed_calls_on_disk import StoredTable, write_to_store
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input

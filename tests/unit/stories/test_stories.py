@@ -13,8 +13,8 @@ from epochfence.protocol.conventions.relations import get_conversation, get_pare
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.stories import State, Story, state_of_record
 from epochfence.stories.bodies import decode_body
+from epochfence.stories.causes import format_group_reason
 from epochfence.stories.commands import format_command, suggest_commands
-from epochfence.stories.group_reasons import format_group_reason
 from epochfence.stories.states import parse_state
 from epochfence.text.secret_masking import mask_credentials
 from tests.support.logs.builders import Log, call, compensation, result, timeout

@@ -20,7 +20,7 @@ from epochfence.audit.render.pages import render_page
 from epochfence.audit.search import find_calls
 from epochfence.audit.summaries import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, parse_time_ms
-from epochfence.audit.timeline_reader import read_timeline
+from epochfence.audit.timeline import read_timeline
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.stories.causes import has_cause
 from epochfence.stories.commands import SuggestedCommand, format_resolve_by_cause

@@ -18,7 +18,7 @@ from epochfence.audit.render.report_sections import build_report_sections
 from epochfence.audit.render.timeline import page
 from epochfence.audit.report import Report
 from epochfence.audit.time_ranges import TimeRange
-from epochfence.audit.timeline_reader import read_timelines
+from epochfence.audit.timeline import read_timelines
 from epochfence.errors import UsageError
 from epochfence.wire.routing import partition_for_key
 

@@ -1,7 +1,7 @@
 """Renders a call's timeline as an HTML page with an SVG sequence diagram.
 
 This module computes the geometry, and timeline.html draws it. Each participant has a vertical lane, each
-entry (an event and its decision) a row, and each epoch a background band. Rejected events are red arrows that end in
+moment (an event and its decision) a row, and each epoch a background band. Rejected events are red arrows that end in
 a cross.
 """
 
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from epochfence.audit.render.mermaid import get_dispatch_receiver, list_participants
 from epochfence.audit.render.messages import truncate
 from epochfence.audit.render.pages import render_page
-from epochfence.audit.render.timeline_sections import EntryRow, build_entry_rows, describe_timeline_range
+from epochfence.audit.render.timeline_sections import MomentRow, build_moment_rows, describe_timeline_range
 from epochfence.audit.timeline import Moment, Speaker, Timeline
 from epochfence.protocol.vocabulary import Action, Status, Verdict
 from epochfence.wire.jsonl import to_json
@@ -108,7 +108,7 @@ class _DecisionBox(NamedTuple):
 
 
 class _RowLayout(NamedTuple):
-    content: EntryRow
+    content: MomentRow
     top: int
     height: int
     arrow: _Arrow
@@ -126,24 +126,24 @@ class _Band(NamedTuple):
 def _layout_rows(timeline: Timeline, x_by_lane: dict[str, int]) -> Iterator[_RowLayout]:
     top = _HEADER_HEIGHT
     processor_x = x_by_lane["processor"]
-    for entry_row in build_entry_rows(timeline):
-        entry = entry_row.entry
+    for moment_row in build_moment_rows(timeline):
+        moment = moment_row.moment
         y = top + 26
-        text = entry.said if entry.token == "none" else f"{entry.said} {entry.token}"
-        style = "rejected" if entry_row.is_rejected else "said"
-        arrow = _layout_arrow(style, x_by_lane[entry.speaker], processor_x, y, text, crossed=entry_row.is_rejected)
-        box_style = _BOX_STYLES.get(entry.decision.verdict, "box")
+        text = moment.said if moment.token == "none" else f"{moment.said} {moment.token}"
+        style = "rejected" if moment_row.is_rejected else "said"
+        arrow = _layout_arrow(style, x_by_lane[moment.speaker], processor_x, y, text, crossed=moment_row.is_rejected)
+        box_style = _BOX_STYLES.get(moment.decision.verdict, "box")
         box = _DecisionBox(box_style, processor_x - _BOX_WIDTH // 2, y + 10, _BOX_WIDTH, _BOX_HEIGHT, processor_x)
-        dispatch = entry.decision.dispatch
+        dispatch = moment.decision.dispatch
         dispatch_arrow = None
         height = _ROW_HEIGHT
         if dispatch is not None:
             label = f"{dispatch.action} {truncate(dispatch.tool, _MAX_TOOL_CHARS)} (epoch {dispatch.epoch})"
-            receiver_x = x_by_lane[get_dispatch_receiver(entry)]
+            receiver_x = x_by_lane[get_dispatch_receiver(moment)]
             dispatch_y = top + _ROW_HEIGHT + 14
             dispatch_arrow = _layout_arrow("released", processor_x, receiver_x, dispatch_y, label, crossed=False)
             height += _DISPATCH_HEIGHT
-        yield _RowLayout(entry_row, top, height, arrow, box, dispatch_arrow)
+        yield _RowLayout(moment_row, top, height, arrow, box, dispatch_arrow)
         top += height
 
 
@@ -160,7 +160,7 @@ def _layout_arrow(style: str, start: int, end: int, y: int, text: str, *, crosse
 
 
 def _format_sources(timeline: Timeline, lane: str) -> str:
-    sources = {entry.source for entry in timeline.moments if entry.speaker == lane and entry.source}
+    sources = {moment.source for moment in timeline.moments if moment.speaker == lane and moment.source}
     return truncate(", ".join(sorted(sources)), _MAX_SOURCE_CHARS)
 
 
@@ -174,15 +174,15 @@ def _layout_lanes(timeline: Timeline) -> dict[str, int]:
 def _layout_bands(rows: Sequence[_RowLayout]) -> Iterator[_Band]:
     """A band for each series of decisions with the same live epoch. A new epoch begins at the decision's box."""
     current: _Band | None = None
-    incarnations = {row.content.entry.decision.incarnation for row in rows} - {None}
+    incarnations = {row.content.moment.decision.incarnation for row in rows} - {None}
     for row in rows:
-        decision = row.content.entry.decision
+        decision = row.content.moment.decision
         middle_y = row.top + _ROW_HEIGHT // 2
         if decision.status is None:  # the decision carries no state of the call
             name = ""
             style = "none"
         else:
-            style = _choose_band_style(row.content.entry, current)
+            style = _choose_band_style(row.content.moment, current)
             suffix = f", incarnation {decision.incarnation}" if len(incarnations) > 1 else ""
             name = f"epoch {decision.live_epoch}{suffix}"
         if current is None:
@@ -195,8 +195,8 @@ def _layout_bands(rows: Sequence[_RowLayout]) -> Iterator[_Band]:
         yield current
 
 
-def _choose_band_style(entry: Moment, previous: _Band | None) -> str:
-    decision = entry.decision
+def _choose_band_style(moment: Moment, previous: _Band | None) -> str:
+    decision = moment.decision
     if decision.dispatch is not None:
         return "call" if decision.dispatch.action is Action.CALL else "compensation"
     if decision.status is Status.CANCELLED or previous is None:

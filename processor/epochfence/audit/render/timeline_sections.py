@@ -10,10 +10,10 @@ from epochfence.audit.timeline import Moment, Timeline
 from epochfence.protocol.vocabulary import Verdict
 
 
-class EntryRow(NamedTuple):
+class MomentRow(NamedTuple):
     """The display text for a `Moment`: one event and the processor's decision on it."""
 
-    entry: Moment
+    moment: Moment
     elapsed_ms: int
     """Time elapsed since the timeline's first event."""
     event: str
@@ -24,17 +24,17 @@ class EntryRow(NamedTuple):
     is_rejected: bool
 
 
-def build_entry_rows(timeline: Timeline) -> list[EntryRow]:
+def build_moment_rows(timeline: Timeline) -> list[MomentRow]:
     start_ms = timeline.moments[0].decision.input.timestamp_ms
-    return [_build_row(entry, start_ms) for entry in timeline.moments]
+    return [_build_row(moment, start_ms) for moment in timeline.moments]
 
 
-def _build_row(entry: Moment, start_ms: int) -> EntryRow:
-    decision = entry.decision
-    return EntryRow(
-        entry,
+def _build_row(moment: Moment, start_ms: int) -> MomentRow:
+    decision = moment.decision
+    return MomentRow(
+        moment,
         elapsed_ms=decision.input.timestamp_ms - start_ms,
-        event=entry.said if entry.token == "none" else f"{entry.said} under {entry.token}",
+        event=moment.said if moment.token == "none" else f"{moment.said} under {moment.token}",
         verdict=format_verdict(decision.verdict, decision.reason),
         sentence=explain_decision(decision),
         is_rejected=decision.verdict is Verdict.REJECT,

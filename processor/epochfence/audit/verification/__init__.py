@@ -3,7 +3,7 @@
 - The *fold* is the pure function with which the processor decides each event. Replaying it must reproduce the log.
 - A *checkpoint* ends each transaction. It holds the input offsets and a hash *chain* over all decisions and inputs.
 - A `Finding` is one fault, such as an edited decision or a call that committed twice.
-- The report `holds` if there are no findings, and is `complete` if no data was missing for a check.
+- A `Proof` is the report. It `holds` if there are no findings, and is `complete` if no data was missing for a check.
 
 Example:
 

@@ -9,8 +9,7 @@ from hashlib import sha256
 
 from epochfence.audit.archive import LogSource
 from epochfence.audit.erasure import is_marked_erased
-from epochfence.audit.verification.differences import PartitionFindings, describe_difference
-from epochfence.audit.verification.findings import FindingKind
+from epochfence.audit.verification.findings import FindingKind, PartitionFindings, describe_difference
 from epochfence.log.interface import TopicFacts
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.decisions import Checkpoint, Decision

@@ -2,7 +2,7 @@
 
 Decisions are numbered by `seq`. If the newest ones were lost, the rest still looks valid. So the last seq is compared
 with an export's manifest, and with the *epoch table*, the compacted topic that stores each call's state. Whatever
-missing data left unchecked is listed in the report as `unverified`, and is not a finding.
+missing data left unchecked is listed in the proof as `unverified`, and is not a finding.
 
 In the messages, "folded again" (REFOLD) means replayed, and a "sealed" decision is one with a valid checkpoint.
 """
@@ -13,8 +13,14 @@ from typing import Final, NamedTuple
 from epochfence.audit.archive import Extent
 from epochfence.audit.erasure import NOT_RECOMPUTED
 from epochfence.audit.unreplayable_calls import UnreplayableCalls
-from epochfence.audit.verification.differences import PartitionFindings, describe_difference
-from epochfence.audit.verification.findings import CHECKS_NEEDING_INPUTS, ChainHead, FindingKind, Proof
+from epochfence.audit.verification.findings import (
+    CHECKS_NEEDING_INPUTS,
+    ChainHead,
+    FindingKind,
+    PartitionFindings,
+    Proof,
+    describe_difference,
+)
 from epochfence.audit.verification.table import TableChecker
 from epochfence.protocol.decisions import Chain
 
@@ -58,7 +64,7 @@ def check_export_head(end: ReplayEnd, extent: Extent, findings: PartitionFinding
 
 
 def check_table_position(
-    end: ReplayEnd, table: TableChecker, topic: str, report: Proof, findings: PartitionFindings
+    end: ReplayEnd, table: TableChecker, topic: str, proof: Proof, findings: PartitionFindings
 ) -> None:
     """Report an epoch table that is ahead of or behind the decisions, or that could not be compared.
 
@@ -70,10 +76,10 @@ def check_table_position(
     is_before_verified_part = table_seq is not None and 0 < table_seq <= end.start_seq
     is_inexplicably_skipped = not table.compared and end.is_consistent and not is_before_verified_part
     if table_seq is None:
-        _report_table_without_checkpoint(end, table, topic, report, findings)
+        _report_table_without_checkpoint(end, table, topic, proof, findings)
     elif table_seq > end.seq and end.has_void_tail:
-        report.partly.add(FindingKind.TABLE)
-        report.unverified.append(f"{position}, which no sealed decision has: the next start builds it again")
+        proof.partly.add(FindingKind.TABLE)
+        proof.unverified.append(f"{position}, which no sealed decision has: the next start builds it again")
     elif table_seq > end.seq:
         detail = "it is ahead of the last decision: decisions were lost"
         findings.add_for_table(call_id=None, detail=detail, field="seq", logged=table_seq, computed=end.seq)
@@ -84,27 +90,27 @@ def check_table_position(
         detail = "it is behind the last decision: its newest records were lost"
         findings.add_for_table(call_id=None, detail=detail, field="seq", logged=table_seq, computed=end.seq)
     elif not table.compared and end.is_consistent and is_before_verified_part:
-        report.unverified.append(f"{position}, before the verified part: it was not compared")
+        proof.unverified.append(f"{position}, before the verified part: it was not compared")
     elif not table.compared:  # a fault that is already reported may be the reason
-        report.partly.add(FindingKind.TABLE)
+        proof.partly.add(FindingKind.TABLE)
 
 
 def _report_table_without_checkpoint(
-    end: ReplayEnd, table: TableChecker, topic: str, report: Proof, findings: PartitionFindings
+    end: ReplayEnd, table: TableChecker, topic: str, proof: Proof, findings: PartitionFindings
 ) -> None:
     if not table.readable:
         return  # already reported
     if end.seq:
         reason = "has no checkpoint" if table.exists else "was not exported, since the range ends before the log"
-        report.unverified.append(f"{topic}[{end.partition}] {reason}: it was not compared")
-        report.partly.add(FindingKind.TABLE)
+        proof.unverified.append(f"{topic}[{end.partition}] {reason}: it was not compared")
+        proof.partly.add(FindingKind.TABLE)
     elif table.record_count:
         detail = "it has calls, but there is no decision: decisions were lost"
         findings.add_for_table(call_id=None, detail=detail, field="calls", logged=table.record_count, computed=0)
 
 
 def record_unverified(
-    report: Proof,
+    proof: Proof,
     end: ReplayEnd,
     topic: str,
     calls: UnreplayableCalls,
@@ -112,32 +118,32 @@ def record_unverified(
     unknown_schemas: Counter[str],
 ) -> None:
     if end.start_seq:
-        report.partly |= set(FindingKind)
-        report.unverified.append(
+        proof.partly |= set(FindingKind)
+        proof.unverified.append(
             f"{topic}[{end.partition}] is verified after seq {end.start_seq} only: the decisions before are missing, "
             f"and {calls.opened_before_count} calls that opened before were not folded again"
         )
     if not end.seq and end.log_start:
-        report.partly |= set(FindingKind)
-        report.unverified.append(
+        proof.partly |= set(FindingKind)
+        proof.unverified.append(
             f"{topic}[{end.partition}] has no decision left: all before offset {end.log_start} were deleted"
         )
     if deleted_inputs:
-        report.partly |= CHECKS_NEEDING_INPUTS
-        report.unverified.append(
+        proof.partly |= CHECKS_NEEDING_INPUTS
+        proof.unverified.append(
             f"{end.partition}: the inputs of {deleted_inputs} decisions were deleted, so {calls.missing_input_count} "
             "calls were not folded again; seq, call_seq and the chain over the decisions were checked"
         )
     if unknown_schemas:
-        report.partly |= CHECKS_NEEDING_INPUTS
+        proof.partly |= CHECKS_NEEDING_INPUTS
         schema_names = ", ".join(list(unknown_schemas)[:_MAX_SCHEMAS_SHOWN])
-        report.unverified.append(
+        proof.unverified.append(
             f"{end.partition}: the schemas of {unknown_schemas.total()} inputs cannot be found any more "
             f"({schema_names}), so their calls were not folded again"
         )
 
 
-def record_erased(report: Proof, partition: int, erased_count: int) -> None:
+def record_erased(proof: Proof, partition: int, erased_count: int) -> None:
     if erased_count:
-        report.partly |= _CHECKS_NEEDING_BODIES
-        report.unverified.append(f"{partition}: {erased_count:,} decisions {NOT_RECOMPUTED}")
+        proof.partly |= _CHECKS_NEEDING_BODIES
+        proof.unverified.append(f"{partition}: {erased_count:,} decisions {NOT_RECOMPUTED}")

@@ -1,23 +1,27 @@
-"""The report of `epochfence audit verify`, which replays a log to check the processor's decision on each input event.
+"""The result of `epochfence audit verify`, which replays a log to check the processor's decision on each input event.
 
-The report collects a `Finding` for each fault, and derives from them whether each guarantee in `CLAIMS` holds. Several
+A `Proof` collects a `Finding` for each fault, and derives from them whether each guarantee in `CLAIMS` holds. Several
 checks concern the checkpoint that ends each transaction. It stores a hash chain over all decisions and inputs so far.
 """
 
 from collections import Counter
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass, field, fields
 from enum import StrEnum
 from typing import Any, Literal, NamedTuple
 
 from epochfence.audit.verification.undo_order import UndoCall
+from epochfence.log.interface import TopicFacts
+from epochfence.protocol.decisions import Chain, Decision, Dispatch
+from epochfence.protocol.events import Input
+from epochfence.text.formatting import ellipsize
 
-
-class FieldDifference(NamedTuple):
-    field: str
-    logged: str
-    computed: str
-
-
+_MAX_VALUE_CHARS = 200
+_NESTED_FIELDS: dict[type, tuple[str, ...]] = {
+    Dispatch: tuple(field.name for field in fields(Dispatch)),
+    Input: tuple(field.name for field in fields(Input)),
+    Chain: Chain._fields,
+}
 MAX_FINDINGS = 1_000
 """Further findings are only counted, so that a badly corrupted log does not exhaust memory."""
 
@@ -197,7 +201,7 @@ COUNTER_NAMES = (
 
 @dataclass
 class Proof:
-    """The report of a verification. `findings`, `parameter_changes` and `void` are capped at MAX_FINDINGS."""
+    """The result of a verification. `findings`, `parameter_changes` and `void` are capped at MAX_FINDINGS."""
 
     prefix: str
     counts: Counter[str] = field(default_factory=lambda: Counter(dict.fromkeys(COUNTER_NAMES, 0)))
@@ -261,7 +265,7 @@ class Proof:
             self.void.append(void)
 
     def add_all(self, other: "Proof") -> None:
-        """Merge in the report for other partitions."""
+        """Merge in the proof for other partitions."""
         self.counts.update(other.counts)
         self.findings_by_kind.update(other.findings_by_kind)
         self.findings += other.findings[: MAX_FINDINGS - len(self.findings)]
@@ -291,7 +295,7 @@ class Proof:
         return "yes"
 
     def to_json(self) -> dict[str, Any]:
-        """The report as JSON data."""
+        """The proof as JSON data."""
         return {
             "prefix": self.prefix,
             "holds": self.holds,
@@ -313,3 +317,73 @@ class Proof:
             "findings_by_kind": {str(kind): count for kind, count in self.findings_by_kind.items()},
             "chain": [head._asdict() for head in self.heads],
         }
+
+
+class FieldDifference(NamedTuple):
+    field: str
+    logged: str
+    computed: str
+
+
+def find_first_difference(names: Sequence[str], logged: object, computed: object) -> FieldDifference:
+    """Return the first field that differs, descending into nested records. At least one must differ."""
+    name = next(name for name in names if getattr(logged, name) != getattr(computed, name))
+    logged_value = getattr(logged, name)
+    computed_value = getattr(computed, name)
+    for nested_type, nested_names in _NESTED_FIELDS.items():
+        if isinstance(logged_value, nested_type) and isinstance(computed_value, nested_type):
+            nested = find_first_difference(nested_names, logged_value, computed_value)
+            return nested._replace(field=f"{name}.{nested.field}")
+    return describe_difference(name, logged_value, computed_value)
+
+
+def describe_difference(name: str, logged: object, computed: object) -> FieldDifference:
+    """Format two unequal values. If they print alike, such as payloads of equal length, prefix one with "other"."""
+    logged_text = format_field_value(name, logged)
+    computed_text = format_field_value(name, computed)
+    prefix = "other " if logged_text == computed_text else ""
+    return FieldDifference(name, logged_text, prefix + computed_text)
+
+
+def format_field_value(name: str, value: Any) -> str:
+    """Format a value briefly. Payloads are shown only by their length."""
+    if value is None:
+        return "null"
+    if isinstance(value, bytes):
+        is_hash = "digest" in name or "chain" in name or name == "first_ok_execution"
+        return value.hex() if is_hash else f"{len(value)} bytes"
+    if isinstance(value, Dispatch):
+        return f"{value.action} of epoch {value.epoch}"
+    return ellipsize(str(value), _MAX_VALUE_CHARS)
+
+
+class PartitionFindings:
+    """Adds the findings of one partition to a proof."""
+
+    def __init__(self, proof: Proof, topic_metadata: TopicFacts, partition: int) -> None:
+        self._proof = proof
+        self._topic_metadata = topic_metadata
+        self._partition = partition
+
+    def add(
+        self,
+        kind: FindingKind,
+        offset: int | None,
+        decision: Decision | None,
+        detail: str,
+        field: str | None = None,
+        logged: str | None = None,
+        computed: str | None = None,
+    ) -> None:
+        """Report a fault in a record of `decisions`, or in the whole topic."""
+        topic = self._topic_metadata.decisions_topic
+        call_id = None if decision is None else decision.call_id
+        seq = None if decision is None else decision.seq
+        self._proof.add(Finding(kind, topic, self._partition, offset, call_id, detail, seq, field, logged, computed))
+
+    def add_for_table(
+        self, call_id: str | None, detail: str, field: str | None, logged: object, computed: object
+    ) -> None:
+        topic = self._topic_metadata.table_topic
+        diff = {} if field is None else describe_difference(field, logged, computed)._asdict()
+        self._proof.add(Finding(FindingKind.TABLE, topic, self._partition, None, call_id, detail, **diff))

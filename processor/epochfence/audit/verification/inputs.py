@@ -4,8 +4,7 @@ Each decision names the topic and offset of the record that it answers. Within a
 in offset order. The checkpoint at the end of each transaction stores the next offset of every input topic.
 """
 
-from epochfence.audit.verification.differences import PartitionFindings, describe_difference
-from epochfence.audit.verification.findings import Finding, FindingKind, Proof
+from epochfence.audit.verification.findings import Finding, FindingKind, PartitionFindings, Proof, describe_difference
 from epochfence.log.interface import TopicFacts
 from epochfence.protocol.decisions import Decision
 from epochfence.replay.input_matching import FoldInput, InputMatcher, InputStatus, SkippedRecords
@@ -21,13 +20,13 @@ class InputChecker:
         metadata: TopicFacts,
         matcher: InputMatcher,
         findings: PartitionFindings,
-        report: Proof,
+        proof: Proof,
     ) -> None:
         self._partition = partition
         self._topics = metadata.input_topics
         self._matcher = matcher
         self._findings = findings
-        self._report = report
+        self._proof = proof
         self.deleted_count = 0
 
     def find(self, logged: LoggedDecision, decision: Decision) -> tuple[FoldInput | None, bool]:
@@ -72,8 +71,8 @@ class InputChecker:
         for topic_index, checkpoint_offset in enumerate(checkpoint_offsets):
             self.report_undecided(cursors.skip_until(topic_index, None if at_rest else checkpoint_offset))
             if (lag := cursors.skip_until(topic_index, None)) is not None:
-                self._report.undecided += lag.record_count
-        self._report.counts["inputs"] += cursors.consumed_count
+                self._proof.undecided += lag.record_count
+        self._proof.counts["inputs"] += cursors.consumed_count
 
     def report_undecided(self, skipped: SkippedRecords | None) -> None:
         if skipped is None:
@@ -86,7 +85,7 @@ class InputChecker:
             self._add_undecided_finding(skipped.topic, skipped.last_offset, detail)
 
     def _add_undecided_finding(self, topic: str, offset: int, detail: str) -> None:
-        self._report.add(Finding(FindingKind.UNDECIDED_INPUT, topic, self._partition, offset, None, detail))
+        self._proof.add(Finding(FindingKind.UNDECIDED_INPUT, topic, self._partition, offset, None, detail))
 
 
 class RepairChecker:
@@ -98,13 +97,13 @@ class RepairChecker:
         matcher: InputMatcher,
         input_checker: InputChecker,
         findings: PartitionFindings,
-        report: Proof,
+        proof: Proof,
     ) -> None:
         self._partition = partition
         self._matcher = matcher
         self._input_checker = input_checker
         self._findings = findings
-        self._report = report
+        self._proof = proof
         self._pending: list[tuple[LoggedDecision, Decision]] = []
         """The current transaction's repairs. Only its checkpoint shows how far they skip."""
 
@@ -131,8 +130,8 @@ class RepairChecker:
             self._findings.add(FindingKind.DOUBLE_DECISION, logged.offset, decision, detail)
         self._input_checker.report_undecided(inputs.skip_until(topic_index, end))  # records that still exist
         inputs.skip_deleted(topic_index, end - 1)
-        self._report.partly |= {FindingKind.UNDECIDED_INPUT, FindingKind.MISSING_INPUT}
-        self._report.unverified.append(
+        self._proof.partly |= {FindingKind.UNDECIDED_INPUT, FindingKind.MISSING_INPUT}
+        self._proof.unverified.append(
             f"{self._partition}: a repair at seq {decision.seq} skipped {ref.topic} from offset {ref.offset} to "
             f"{end - 1}: these records were deleted before their decision, and their content is unknown"
         )

@@ -2,13 +2,7 @@
 
 The processor writes one decision per input event, numbered by `seq`. The last decision of each transaction carries a
 checkpoint, which *seals* it. Decisions without a valid checkpoint are *void*: readers ignore them, so they are only
-listed in the report.
-
-- Each decision must refer to the next input record, equal the replay of that input, and keep its call's invariants.
-- Each checkpoint must match the recomputed hash chain and input offsets.
-- The table (the stored state of each call) must equal the replayed state at the checkpoint where it was written.
-
-After a mismatch, a checker adopts the logged value or stops comparing that call, so each fault is reported once.
+listed in the proof. The docstring of verifier.py lists the seven checks.
 """
 
 from collections.abc import Callable
@@ -18,8 +12,6 @@ from typing import Final
 from epochfence.audit.archive import LogSource, create_decision_reader
 from epochfence.audit.verification.call_rules import CallInvariantChecker
 from epochfence.audit.verification.checkpoints import ChainChecker, CheckpointChecker
-from epochfence.audit.verification.counting import DecisionCounter
-from epochfence.audit.verification.differences import PartitionFindings, describe_difference
 from epochfence.audit.verification.final_checks import (
     ReplayEnd,
     check_export_head,
@@ -27,7 +19,14 @@ from epochfence.audit.verification.final_checks import (
     record_erased,
     record_unverified,
 )
-from epochfence.audit.verification.findings import FindingKind, ParametersStated, Proof, VoidDecisions
+from epochfence.audit.verification.findings import (
+    FindingKind,
+    ParametersStated,
+    PartitionFindings,
+    Proof,
+    VoidDecisions,
+    describe_difference,
+)
 from epochfence.audit.verification.inputs import InputChecker, RepairChecker
 from epochfence.audit.verification.replay import ReplayChecker
 from epochfence.audit.verification.snapshots import SnapshotChecker
@@ -38,15 +37,50 @@ from epochfence.log.archive_marks import is_archive_query
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
+from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.seal import SealHead
-from epochfence.protocol.vocabulary import RULES_VERSION, Reason
+from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
 from epochfence.replay.input_matching import InputCursors, InputMatcher
 from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.wire.codec import EventDecoder
 
+_COUNTER_BY_VERDICT: Final = {Verdict.OPEN: "calls", Verdict.COMMIT: "commits", Verdict.REJECT: "rejections"}
 ProgressCallback = Callable[[int, int, int], None]
 """Called periodically with (partition, offsets read, total offsets) of `decisions`."""
 _PROGRESS_INTERVAL_DECISIONS: Final = 2_000
+
+
+class DecisionCounter:
+    def __init__(self, proof: Proof) -> None:
+        self._proof = proof
+        self.newest_ms = 0
+        self._out_of_order_count = 0
+        self._max_out_of_order_ms = 0
+
+    def count(self, decision: Decision) -> None:
+        counts = self._proof.counts
+        counts["decisions"] += 1
+        counter_name = _COUNTER_BY_VERDICT.get(decision.verdict)
+        is_about_call = decision.call_seq != 0  # a call's decisions are numbered from 1
+        if counter_name is not None and (is_about_call or not is_ledger_decision(decision)):
+            counts[counter_name] += 1
+        if decision.orphaned_effect:
+            counts["orphaned_effects"] += 1
+        if decision.dispatch is not None:
+            counts["dispatches"] += 1
+        timestamp_ms = decision.input.timestamp_ms
+        if decision.reason is Reason.REPAIRED:
+            # A repair has no input record, and so no timestamp.
+            return
+        if timestamp_ms < self.newest_ms:
+            self._out_of_order_count += 1
+            self._max_out_of_order_ms = max(self._max_out_of_order_ms, self.newest_ms - timestamp_ms)
+        else:
+            self.newest_ms = timestamp_ms
+
+    def finish(self) -> None:
+        self._proof.departures += self._out_of_order_count
+        self._proof.largest_departure_ms = max(self._proof.largest_departure_ms, self._max_out_of_order_ms)
 
 
 class PartitionVerifier:
@@ -55,22 +89,22 @@ class PartitionVerifier:
         log: LogSource,
         partition: int,
         decoders: tuple[EventDecoder, ...],
-        report: Proof,
+        proof: Proof,
         on_disk: bool,
     ) -> None:
         self._log = log
         self._partition = partition
-        self._report = report
-        findings = self._findings = PartitionFindings(report, log.facts, partition)
-        self._contradictions_before = report.contradictions
+        self._proof = proof
+        findings = self._findings = PartitionFindings(proof, log.facts, partition)
+        self._contradictions_before = proof.contradictions
 
-        self._counter = DecisionCounter(report)
+        self._counter = DecisionCounter(proof)
         self._checkpoints = CheckpointChecker(log.facts, findings)
         self._chain = ChainChecker(log, findings)
         self._replay = ReplayChecker(log, findings, on_disk)
         self._invariants = CallInvariantChecker(on_disk)
         self._snapshots = SnapshotChecker()  # some checkpoints also list the unfinished calls
-        self._undos = UndoCallCollector(partition, report.undos)
+        self._undos = UndoCallCollector(partition, proof.undos)
 
         # A processor may be running. Read the table, then the end offset of the decisions, then those of the inputs, so
         # that whatever one refers to is present in the next.
@@ -80,8 +114,8 @@ class PartitionVerifier:
         topics = log.facts.input_topics
         self._cursors = InputCursors(history, topics, [history.bounds(topic) for topic in topics])
         matcher = InputMatcher(partition, log.facts, self._cursors, decoders, recheck_undecodable=True)
-        self._inputs = InputChecker(partition, log.facts, matcher, findings, report)
-        self._repairs = RepairChecker(partition, matcher, self._inputs, findings, report)
+        self._inputs = InputChecker(partition, log.facts, matcher, findings, proof)
+        self._repairs = RepairChecker(partition, matcher, self._inputs, findings, proof)
         self._encoded_topics = tuple(topic.encode() for topic in topics)
         self._checkpoint_offsets = [0] * len(topics)
 
@@ -149,21 +183,21 @@ class PartitionVerifier:
         if continues_log and last.checkpoint is not None:  # it looks complete, so its checkpoint may be corrupt
             self._chain.check_void_run(run, last.checkpoint)
         void = VoidDecisions(self._partition, run[0].offset, run[-1].offset, first.seq, last.seq, len(run))
-        self._report.note_void(void)
+        self._proof.note_void(void)
 
     def _check_transaction(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> None:
         last = transaction[-1]
         if (detail := self._snapshots.check_transaction(transaction, checkpoint)) is not None:
             self._findings.add(FindingKind.SNAPSHOT, last.offset, last.decision, detail)
-        checkpoint_faults_before = self._report.findings_by_kind[FindingKind.CHECKPOINT]
+        checkpoint_faults_before = self._proof.findings_by_kind[FindingKind.CHECKPOINT]
         self._checkpoints.check_topics(last, checkpoint)
         self._checkpoint_offsets = self._checkpoints.get_next_offsets(checkpoint)
         self._replay_transaction(transaction, checkpoint)
         self._checkpoints.check_position(last, checkpoint, self._replay.state.seq, self._cursors.next_offsets)
-        self._report.counts["transactions"] += 1
+        self._proof.counts["transactions"] += 1
         if self._replay.state.seq == self._table.checkpoint_seq:
-            is_checkpoint_valid = self._report.findings_by_kind[FindingKind.CHECKPOINT] == checkpoint_faults_before
-            self._report.table_calls += self._replay.compare_table(
+            is_checkpoint_valid = self._proof.findings_by_kind[FindingKind.CHECKPOINT] == checkpoint_faults_before
+            self._proof.table_calls += self._replay.compare_table(
                 self._table, checkpoint if is_checkpoint_valid else None
             )
 
@@ -176,7 +210,7 @@ class PartitionVerifier:
         parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         replay.begin_transaction(parameters)
         if _is_configuration_change(transaction, replay.state.parameters, parameters):
-            self._report.note_parameters(
+            self._proof.note_parameters(
                 ParametersStated(self._partition, checkpoint.seq, parameters.retention_ms, parameters.max_body_bytes)
             )
         self._chain.detect_erasure(transaction, checkpoint)
@@ -229,32 +263,30 @@ class PartitionVerifier:
         )
         self._undos.add(decision, event, logged.offset)
         if is_late_result:
-            self._report.counts["late_answers"] += 1
+            self._proof.counts["late_answers"] += 1
 
     def _finish(self, has_void_tail: bool) -> None:
-        report = self._report
+        proof = self._proof
         replay = self._replay
         self._counter.finish()
-        report.refolded += replay.replayed_count
+        proof.refolded += replay.replayed_count
         end = ReplayEnd(
             partition=self._partition,
             seq=replay.state.seq,
             chain=self._chain.running.head,
             start_seq=replay.start_seq,
             has_void_tail=has_void_tail,
-            is_consistent=report.contradictions == self._contradictions_before,
+            is_consistent=proof.contradictions == self._contradictions_before,
             log_start=self._bounds.earliest,
         )
         if end.seq:
-            report.heads.append(end.head)
+            proof.heads.append(end.head)
         check_export_head(end, self._log.partitions[self._partition], self._findings)
-        check_table_position(end, self._table, self._log.facts.table_topic, report, self._findings)
+        check_table_position(end, self._table, self._log.facts.table_topic, proof, self._findings)
         topic = self._log.facts.decisions_topic
         deleted_inputs = self._inputs.deleted_count
-        record_unverified(
-            report, end, topic, replay.unreplayable_calls, deleted_inputs, replay.inputs_by_unknown_schema
-        )
-        record_erased(report, self._partition, self._chain.erased_count)
+        record_unverified(proof, end, topic, replay.unreplayable_calls, deleted_inputs, replay.inputs_by_unknown_schema)
+        record_erased(proof, self._partition, self._chain.erased_count)
 
 
 def _is_configuration_change(transaction: list[LoggedDecision], old: Parameters, new: Parameters) -> bool:

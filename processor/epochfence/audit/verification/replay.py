@@ -15,8 +15,12 @@ from typing import Final
 
 from epochfence.audit.archive import LogSource
 from epochfence.audit.unreplayable_calls import UnreplayableCalls, UnreplayableLedgers
-from epochfence.audit.verification.differences import PartitionFindings, describe_difference, find_first_difference
-from epochfence.audit.verification.findings import FindingKind
+from epochfence.audit.verification.findings import (
+    FindingKind,
+    PartitionFindings,
+    describe_difference,
+    find_first_difference,
+)
 from epochfence.audit.verification.on_disk import ReplayedCalls
 from epochfence.audit.verification.table import TableChecker
 from epochfence.protocol.admission import Parameters

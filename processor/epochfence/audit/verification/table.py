@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, MutableMapping
 from dataclasses import fields
 
 from epochfence.audit.archive import LogSource
-from epochfence.audit.verification.differences import find_first_difference
+from epochfence.audit.verification.findings import find_first_difference
 from epochfence.audit.verification.on_disk import create_mapping
 from epochfence.log.archive_marks import is_reconstructed
 from epochfence.log.interface import TABLE_MAX_LAG, PartitionHistory

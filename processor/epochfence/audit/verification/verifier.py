@@ -1,9 +1,32 @@
 """Implements `epochfence audit verify`: replays a log in one pass and reports every inconsistency.
 
-The processor writes one decision per input event, computed by a pure function. So if a bug or an edit made the log
-accept a late result, running that function over the same inputs exposes it. Partitions are verified independently.
+The processor writes one decision per input event, computed by a pure function (the *fold*). So if a bug or an edit
+made the log accept a late result, running that function over the same inputs exposes it. Each transaction ends with a
+checkpoint, which holds the input offsets and a hash chain over all decisions and inputs. A torn transaction has no
+valid checkpoint. All readers ignore its decisions as *void*, and they are only listed here.
 
-An incomplete log is verified as far as possible, and the report lists what was left `unverified`.
+Start reading at `prove`, which runs a `PartitionVerifier` per partition. Its `_check_decision` checks that:
+
+1. The decision's `seq` is the partition's next one.
+2. It refers to the next record of its input topic (`InputChecker`).
+3. Replaying that input gives the same decision (`ReplayChecker`).
+4. It satisfies the per-call invariants (`CallInvariantChecker`).
+
+At each checkpoint, `_check_transaction` checks that:
+
+5. The recomputed hash chain (`ChainChecker`) and input offsets (`CheckpointChecker`) match.
+6. The epoch table (the stored state of each call) equals the replayed state, if it was written at this checkpoint.
+7. The snapshot (a list of unfinished calls for clients to start from), if any, is correct (`SnapshotChecker`).
+
+Finally `_check_undos` checks the order of undos across partitions. After a mismatch, a checker adopts the logged value
+or stops comparing that call, so that each fault is reported once.
+
+An incomplete log is verified as far as possible. The `Proof` lists the gaps in `unverified`, and the affected
+checks in `partly`:
+
+    inputs were deleted                                  check 1 and parts of 4 and 5 still run
+    payloads were *erased* (`archive --without-bodies`)  checks 1, 2 and 4 still run
+    the oldest decisions were deleted                    starts after a checkpoint, and replays only newer calls
 """
 
 import sqlite3
@@ -43,40 +66,40 @@ def prove(
     Raises ClusterError if the cluster is unreachable, LogError if records are deleted while reading or an export file
     was modified, and UsageError for a newer rules version.
     """
-    report = create_report(archive)
+    proof = create_proof(archive)
     partition_ids = archive.partitions if partitions is None else partitions
     try:
-        verify_partitions(report, archive, partition_ids, at_rest, progress, on_disk)
+        verify_partitions(proof, archive, partition_ids, at_rest, progress, on_disk)
     except sqlite3.Error as error:
         raise UsageError(
             f"cannot write a temporary file ({error}): set TMPDIR to a directory with free space"
         ) from None
-    _check_undos(report, archive.facts.decisions_topic)
-    return report
+    _check_undos(proof, archive.facts.decisions_topic)
+    return proof
 
 
-def create_report(log: LogSource) -> Proof:
-    """Start a report, with any missing partitions listed as unverified. Raises LogError for a modified export."""
-    report = Proof(log.prefix)
+def create_proof(log: LogSource) -> Proof:
+    """Start a proof, with any missing partitions listed as unverified. Raises LogError for a modified export."""
+    proof = Proof(log.prefix)
     if isinstance(log, ExportSource):
         log.check_files()
     if missing := format_missing_partitions(log):
-        report.partly |= set(FindingKind)
+        proof.partly |= set(FindingKind)
         count = log.facts.partition_count
-        report.unverified.append(
+        proof.unverified.append(
             f"of the {count} partitions of {log.facts.decisions_topic} these are missing: {missing}"
         )
-    return report
+    return proof
 
 
-def _check_undos(report: Proof, topic: str) -> None:
+def _check_undos(proof: Proof, topic: str) -> None:
     """Check that calls were undone newest first, and only once. This comes last, as a rollback spans partitions."""
 
     def add_finding(kind: FindingKind, undo: UndoCall, detail: str) -> None:
-        report.add(Finding(kind, topic, undo.partition, undo.offset, undo.call_id, detail, undo.seq))
+        proof.add(Finding(kind, topic, undo.partition, undo.offset, undo.call_id, detail, undo.seq))
 
-    undos = report.undos
-    report.undos = []
+    undos = proof.undos
+    proof.undos = []
     for undo, earlier in find_duplicate_undos(undos):
         add_finding(FindingKind.UNDONE_TWICE, undo, f"the same success was taken back at seq {earlier.seq}")
     for undo, later in find_premature_undos(undos):
@@ -85,7 +108,7 @@ def _check_undos(report: Proof, topic: str) -> None:
 
 
 def verify_partitions(
-    report: Proof,
+    proof: Proof,
     log: LogSource,
     partitions: Iterable[int],
     at_rest: bool,
@@ -94,7 +117,7 @@ def verify_partitions(
 ) -> None:
     decoders = build_event_decoders(log.lookup)
     for partition in partitions:
-        PartitionVerifier(log, partition, decoders, report, on_disk).verify(at_rest, progress)
+        PartitionVerifier(log, partition, decoders, proof, on_disk).verify(at_rest, progress)
 
 
 def verify_in_parallel(
@@ -109,26 +132,26 @@ def verify_in_parallel(
     Each worker calls `open_log`, which must be picklable, and needs enough memory for one partition. Raises the same
     errors as `prove`, and EpochfenceError if a worker is killed.
     """
-    report = create_report(log)
+    proof = create_proof(log)
     processes = min(workers, max(len(partitions), 1))
     try:
         # Use spawn, because librdkafka's threads do not survive a fork.
         with ProcessPoolExecutor(processes, get_context("spawn")) as pool:
-            for count, partial_report in enumerate(pool.map(partial(_verify_in_worker, open_log), partitions)):
+            for count, partial_proof in enumerate(pool.map(partial(_verify_in_worker, open_log), partitions)):
                 progress(partitions[count], count + 1, len(partitions))
-                report.add_all(partial_report)
+                proof.add_all(partial_proof)
     except BrokenProcessPool:
         raise EpochfenceError(
             f"one of {processes} worker processes was killed, so nothing is verified. The usual reason is too little "
             "memory, because each process needs its own: use fewer --workers, or more memory"
         ) from None
-    _check_undos(report, log.facts.decisions_topic)
-    return report
+    _check_undos(proof, log.facts.decisions_topic)
+    return proof
 
 
 def _verify_in_worker(open_log: Callable[[], LogSource], partition: int) -> Proof:
     reduce_gc_frequency()
     log = open_log()
-    report = Proof(log.prefix)
-    verify_partitions(report, log, [partition], at_rest=False)
-    return report
+    proof = Proof(log.prefix)
+    verify_partitions(proof, log, [partition], at_rest=False)
+    return proof

@@ -8,7 +8,7 @@ import typer
 from epochfence.audit.render.mermaid import render_mermaid
 from epochfence.audit.render.timeline import page
 from epochfence.audit.time_ranges import ALL_TIME
-from epochfence.audit.timeline_reader import covers_full_history, read_timeline
+from epochfence.audit.timeline import covers_full_history, read_timeline
 from epochfence.cli import _log_options
 from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
