@@ -86,7 +86,7 @@ def test_reused_ids_merge_no_requests(seed):
     [
         ("used_keys.has_earlier_effect", False, "undo of another call's effect", 12),
         ("opening_event._choose_idempotency_key", "", "undo of another call's effect", 228),
-        ("key_conflict_check.find_conflict", None, "dropped untold", 5),
+        ("lifecycle.find_conflict", None, "dropped untold", 5),
     ],
 )
 def test_each_rule_for_reused_ids_is_needed(rule, answer, kind, first_seed):

@@ -7,6 +7,7 @@ lost in a connection reset.
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.calls.tools import Effect, Tool
@@ -81,7 +82,7 @@ def build_lookup_effect(call: ToolRun, before: bytes | None, labels: Mapping[str
     )
     effect = Effect(call.call_id, arguments, key, answer=None, before=before, labels=labels, is_last=False, run=run)
     if isinstance(call, ExecutionContext):
-        return effect.with_pre_start_check(call.run.raise_if_too_late)
+        return replace(effect, check_last=call.run.raise_if_too_late)
     return effect
 
 

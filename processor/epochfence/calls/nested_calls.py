@@ -9,8 +9,8 @@ from collections.abc import Container, Iterator
 from contextlib import aclosing, contextmanager
 
 from epochfence.calls.request import Request, RunOutcome, Services
-from epochfence.calls.request_wait import is_settled_or_escalated
 from epochfence.calls.rollback.wait_limits import RollbackParent
+from epochfence.calls.run_opener import is_settled_or_escalated
 from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS, ToolExecution
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Compensating, Running

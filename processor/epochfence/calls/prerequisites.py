@@ -8,12 +8,12 @@ lists in the log. If a write is rejected, the tool does not start.
 from epochfence.calls import used_keys
 from epochfence.calls.admission import Admission
 from epochfence.calls.legacy.undo_barrier import set_undo_barrier
+from epochfence.calls.open_calls import compute_target
 from epochfence.calls.registration import Registration
 from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.calls.run_state import ExecutionEvent, ExecutionPhase, ToolExecution
-from epochfence.calls.targets import compute_target
 from epochfence.clients.function_runner import NoEffect
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import EqualCall, StartEntry
@@ -55,10 +55,9 @@ class Prerequisites:
             execution.apply(ExecutionEvent.PREPARED)
         if start_entry is not None and execution.phase is ExecutionPhase.RUNNING:
             return start_entry.before
-        redirect = self.registration.redirect
-        if redirect.original_id is not None:
+        if self.registration.original_id is not None:
             # A duplicate. This NoEffect closes it and names the original call, whose result the request then fetches.
-            raise redirect.build_error()
+            raise self.registration.build_redirect()
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
     async def prepare_retry(self, execution: ToolExecution) -> bool:
@@ -118,7 +117,7 @@ class Prerequisites:
         *target*, a digest of what the undo acts on. The undo finds the entry and escalates to an operator instead.
         """
         arguments = self._request.arguments
-        follows_undo = self.admission.conflicts.has_waited_for_undo or self._runs.undone_run_id is not None
+        follows_undo = self.admission.has_waited_for_undo or self._runs.undone_run_id is not None
         if not follows_undo and not self._services.open_calls.targets.may_get_late_result(self._tool, arguments):
             return
         target = compute_target(self._tool, arguments)

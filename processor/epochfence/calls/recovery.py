@@ -19,10 +19,9 @@ from epochfence.calls.alert_deduplication import AlertDeduplicator
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.legacy.replicas import LegacyReplicaMonitor
-from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.open_calls import OpenCalls, Target
 from epochfence.calls.skipped_calls import SkippedCalls
 from epochfence.calls.sweeper import CallSweeper
-from epochfence.calls.targets import Target
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.calls.undoing.shutdown import SHUTDOWN_GRACE_MS, UndoShutdown
 from epochfence.calls.unfinished_call import UnfinishedCall

@@ -9,26 +9,27 @@ Registering also reveals whether the tool must not start, because:
 - a newer agent turn has taken over the conversation (SupersededError);
 - the call repeats an earlier one, and is redirected to that one's result;
 - the call was already made again, under the call_id of a later *run*.
+
+With forward recovery, a `book(12)` that times out is still completed in the background. If the model repeats it under a
+new call_id, the seat would be booked twice. So the new call is *redirected*: it fails with a NoEffect error that names
+the original, and its request then waits for that call.
 """
 
 import asyncio
+import json
 from collections.abc import Awaitable
 from typing import Any
 
-from epochfence.calls.duplicate_redirect import DuplicateRedirect
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, SupersededError
+from epochfence.calls.finishing.duplicate_calls import target_digest
 from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.calls.run_state import ToolExecution
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import (
-    CallRequested,
-    CallWaiting,
-    NestedCallEntry,
-    RollbackStarted,
-)
+from epochfence.protocol.conventions.ledgers import CallRequested, CallWaiting, NestedCallEntry, RollbackStarted
+from epochfence.protocol.conventions.no_effect import SAME_AS_FIELD
 
 
 class Registration:
@@ -45,7 +46,8 @@ class Registration:
         self._request = request
         self._tool = request.tool
         self._runs = runs
-        self.redirect = DuplicateRedirect(services, request, runs)
+        self.original_id: str | None = None
+        """The earlier call to which this one is redirected."""
         self._task: asyncio.Task[bool] | None = None
         self._has_started_early = False
         self._entry_sent_s = 0.0
@@ -54,7 +56,7 @@ class Registration:
     def reset(self) -> None:
         """Prepare to register the request's next run."""
         self._task = None
-        self.redirect.original_id = None
+        self.original_id = None
 
     async def record_waiting(self) -> None:
         """Mark in the conversation's ledger where this request started to wait, once.
@@ -75,8 +77,8 @@ class Registration:
         request_entry = self._build_request_entry(call_id)
         if self._request.conversation is not None and request_entry.request_digest is not None:
             head = await self._call_log.ledger(ledgers.conversation(self._request.conversation)).fetch_head()
-            await self.redirect.find_original(request_entry, head)
-        return self.redirect.original_id is not None
+            await self._find_original(request_entry, head)
+        return self.original_id is not None
 
     def start_early(self, call_id: str) -> None:
         """Register in the background while the call is being opened, which saves a round trip.
@@ -124,12 +126,12 @@ class Registration:
         if conversation is None or was_redirected or self._runs.number > 0:
             return None
         may_start = await self.try_register(call_id)
-        if may_start or self.redirect.original_id is None:
+        if may_start or self.original_id is None:
             return None
         entry = self._build_request_entry(call_id)
-        if not self._services.duplicate_calls.was_always_duplicate(conversation, entry, self.redirect.original_id):
+        if not self._services.duplicate_calls.was_always_duplicate(conversation, entry, self.original_id):
             return None
-        return self.redirect.build_error()
+        return self.build_redirect()
 
     async def _register_and_check(self, call_id: str) -> bool:
         """Register the call, and return whether the tool may start."""
@@ -146,7 +148,7 @@ class Registration:
         elif round_trips:
             await asyncio.gather(*round_trips)
         has_newer_run = self._runs.newest_stored_number > self._runs.number
-        return not has_newer_run and self.redirect.original_id is None
+        return not has_newer_run and self.original_id is None
 
     async def _register_with_parent(self, call_id: str, parent: ToolExecution) -> None:
         # A tool that asks for user input resumes as a new call. Both share a `lineage`, and so this ledger.
@@ -167,8 +169,8 @@ class Registration:
             for record in await conversation.read_records(head, self._wait_entry_number):
                 if isinstance(record.entry, RollbackStarted) and record.entry.agent == self._services.agent:
                     raise OuterCallEndedError("its conversation was rolled back while it waited")
-        if request_entry.request_digest is not None and self.redirect.original_id is None:
-            await self.redirect.find_original(request_entry, head)
+        if request_entry.request_digest is not None and self.original_id is None:
+            await self._find_original(request_entry, head)
 
     async def _raise_if_superseded(self, head: LedgerHead | None) -> None:
         """Raise SupersededError if a newer turn or rollback took over the conversation. A missing head is fetched."""
@@ -185,5 +187,27 @@ class Registration:
             step=identity.step or None,
             rerun_of=identity.first_id if self._runs.number else None,
             metadata=request.note,
-            request_digest=self.redirect.compute_digest(),
+            request_digest=self._compute_digest(),
         )
+
+    def _compute_digest(self) -> str | None:
+        """Return the value that identical requests share, or None if an undo or a key already prevents duplicates."""
+        request = self._request
+        if not request.tool.finishes or self._runs.identity.is_key:
+            return None
+        return target_digest(request.target or request.tool.target(request.arguments))
+
+    async def _find_original(self, entry: CallRequested, head: LedgerHead | None) -> None:
+        """Set `original_id` by searching the conversation's list of calls, which ends at `head`."""
+        conversation = self._request.conversation
+        if conversation is None or head is None:
+            return
+        original_id = await self._services.duplicate_calls.find_original(
+            conversation, head, entry, self._request.tool, self._runs.undone_run_id
+        )
+        # The request may have moved on to another call_id during the search.
+        if entry.base_id == self._runs.identity.first_id:
+            self.original_id = original_id
+
+    def build_redirect(self) -> NoEffect:
+        return NoEffect(json.dumps({SAME_AS_FIELD: self.original_id}))

@@ -9,10 +9,10 @@ the log, which triggers its undo.
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 
 from epochfence.calls.call_states import require_known
 from epochfence.calls.cancellation import abort_call
-from epochfence.calls.key_expiry import KeyExpiryWarning
 from epochfence.calls.labels import MAX_USER_LABELS, validate_labels
 from epochfence.calls.lifecycle import Call
 from epochfence.calls.monitoring.measurement import RECORDERS, Stopwatch
@@ -20,21 +20,26 @@ from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.run_state import ExecutionEvent
 from epochfence.clients import tracing
 from epochfence.clients.connections.interface import (
+    Connection,
     ConnectionClosedError,
+    KnowsRetention,
     require_write_access,
 )
 from epochfence.clients.outcomes import Committed, Compensating, Escalated, outcome_to_state
-from epochfence.errors import ClusterError, UsageError
+from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.attempts import attempts_ledger
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.relations import ROLLBACK, TRANSACTION
 from epochfence.protocol.events import Result
 from epochfence.stories import State
+from epochfence.system.asyncio_compat import timeout
 
 log = Logger()
 
 _CANCEL_RETRY_DELAY_S = 1.0
+_RETENTION_QUERY_TIMEOUT_S = 3.0
+_WEEK_MS = 7 * 24 * 3600 * 1000
 
 
 class RequestTasks:
@@ -43,7 +48,7 @@ class RequestTasks:
         self._services = services
         self._call_log = services.call_log
         self.task_by_call: dict[Call, asyncio.Task[CallResult]] = {}
-        self.key_expiry_warning = KeyExpiryWarning()
+        self.key_expiry_warning = _KeyExpiryWarning()
         self.is_closing = False
         self._has_checked_ledgers = False
 
@@ -181,3 +186,25 @@ async def _run_in_span(call: Call) -> CallResult:
         state = outcome_to_state(result.outcome)
         tracing.annotate_span(call_id=result.outcome.call_id, outcome=state.value, is_error=state is not State.DONE)
     return result
+
+
+class _KeyExpiryWarning:
+    """Warn once if the log retains calls for under a week, since a key prevents duplicates only for that long."""
+
+    def __init__(self) -> None:
+        self._has_warned = False
+
+    async def fetch_and_check(self, connection: Connection) -> None:
+        if isinstance(connection, KnowsRetention):
+            with suppress(EpochfenceError, TimeoutError):
+                async with timeout(_RETENTION_QUERY_TIMEOUT_S):
+                    self.check(await connection.retention_ms())
+
+    def check(self, retention_ms: int | None) -> None:
+        if not self._has_warned and retention_ms is not None and retention_ms < _WEEK_MS:
+            self._has_warned = True
+            log.warning(
+                "the log forgets a key after this many hours. Its tool then runs again, with the same idempotency key",
+                hours=round(retention_ms / 3_600_000, 3),
+                what_to_do="set the processor's retention_ms to the longest time after which a key may be repeated",
+            )

@@ -16,26 +16,39 @@ state of the *holders*. These are the claimant and, if it was called by tools wi
 
 import asyncio
 import math
-from collections.abc import Collection, Sequence
-from contextlib import aclosing
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Coroutine, Sequence
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from typing import NamedTuple
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from epochfence.calls import undo_refusals
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, has_no_effect, is_settled
-from epochfence.calls.resource_waiters import ResourceWaiters
+from epochfence.calls.resource_queue import Ticket, is_foreign_ticket, watch_queue
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.clients.cluster_retries import retry_delays_s
+from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensated, Escalated
+from epochfence.clients.planner_call import poll_decision
+from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
+from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.bounded_dict import BoundedDict
 
 _CACHE_SIZE = 10_000
+_QueueKey = tuple[str, str]
+"""(name, scope) of a local queue. The scope is "" for a resource's main queue, the only one that takes tickets."""
+
+_CONTENTION_WINDOW_S = 5.0
+"""How long calls keep using the cross-process queue after contention was last seen."""
+NO_WAIT: Final = None
+"""Pass as `deadline_s` for a non-blocking check."""
 
 
 class BusyError(EpochfenceError):
@@ -105,7 +118,7 @@ class Resources:
     def __init__(self, call_log: CallLog) -> None:
         self._call_log = call_log
         self._succeeded: BoundedDict[tuple[str, int], None] = BoundedDict(_CACHE_SIZE)
-        self.waiters = ResourceWaiters(call_log)
+        self.queues = _WaitQueues(call_log)
 
     def record_success(self, state: Committed) -> None:
         """Cache a success, saving the next call on the resource a state query."""
@@ -209,7 +222,7 @@ class Resources:
             position = positions[resource.name] = ClaimPosition(resource.last_writer, tuple(parent_holders))
             claim = Claim(execution.ref, position, free_after_ms=free_after_ms)
             if not await self.append_claim(resource, claim, execution.tool.quiet_ms):
-                self.waiters.record_contention(resource.name)
+                self.queues.record_contention(resource.name)
                 return None
         return positions
 
@@ -223,3 +236,149 @@ class Resources:
 def get_writer(claim: Claim) -> CallRef:
     """Return the call whose effect the claim stands for. Until an undo succeeds, that is the call which it undoes."""
     return claim.undoes or claim.call
+
+
+class _WaitQueues:
+    """Orders this process's waiters. The lock is safe without that, but all would race whenever it becomes free.
+
+    Local calls form a FIFO queue, whose first takes a *ticket* in a cross-process queue in the log. A ticket costs log
+    writes, so a call takes none for a resource that is free and uncontended.
+    """
+
+    def __init__(self, call_log: CallLog) -> None:
+        self._call_log = call_log
+        self._queues: dict[_QueueKey, OrderedDict[asyncio.Event, None]] = {}
+        self._waiter_id = new_id()[:12]
+        self._contended_until_s: OrderedDict[str, float] = OrderedDict()
+        self._queue_watches: dict[str, Watch] = {}
+        """Subscriptions that reveal other processes' tickets for the resources that local calls wait for."""
+
+    def join_queue(self, queue_key: _QueueKey) -> asyncio.Event:
+        """Join a local queue. Return an event that is set on reaching the front."""
+        is_first = asyncio.Event()
+        queue = self._queues.setdefault(queue_key, OrderedDict())
+        if not queue:
+            is_first.set()
+        queue[is_first] = None
+        return is_first
+
+    def leave_queue(self, queue_key: _QueueKey, is_first: asyncio.Event) -> None:
+        queue = self._queues[queue_key]
+        del queue[is_first]
+        if queue:
+            next(iter(queue)).set()
+            return
+        del self._queues[queue_key]
+        name, scope = queue_key
+        if not scope and name in self._queue_watches:
+            self.poll_contention(name)  # drain the subscription before closing it
+            self._queue_watches.pop(name).__exit__(None, None, None)
+
+    def record_contention(self, name: str) -> None:
+        self._contended_until_s[name] = asyncio.get_running_loop().time() + _CONTENTION_WINDOW_S
+        self._contended_until_s.move_to_end(name)
+        if len(self._contended_until_s) > _CACHE_SIZE:
+            self._contended_until_s.popitem(last=False)
+
+    def poll_contention(self, name: str) -> bool:
+        """Poll for other processes' tickets, and return whether there is contention. Only the first waiter may call."""
+        if name not in self._queue_watches:
+            self._queue_watches[name] = watch_queue(self._call_log, name).__enter__()
+        # Contention is only a hint. If the log has failed, the next request to it raises the error.
+        with suppress(EpochfenceError):
+            while (committed := poll_decision(self._queue_watches[name])) is not None:
+                if is_foreign_ticket(committed, self._waiter_id):
+                    self.record_contention(name)
+        return asyncio.get_running_loop().time() < self._contended_until_s.get(name, -math.inf)
+
+    def create_ticket(self, name: str, is_running: Callable[[str], bool]) -> Ticket:
+        return Ticket(self._call_log, name, self._waiter_id, is_running)
+
+
+class ResourceWait:
+    """One call's wait for its resources. Call `leave_queues` once it has locked them or ended.
+
+    It waits in the local queue, then in the ticket queue, and then for the lock itself, which it does not acquire.
+    A nested call shares the locks of its parents. Deadlines use the event loop's clock.
+    """
+
+    def __init__(
+        self,
+        resources: Resources,
+        names: Collection[str],
+        parent: ToolExecution | None,
+        is_running: Callable[[str], bool],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+    ) -> None:
+        self._is_running = is_running
+        self._spawn = spawn
+        self._tickets: dict[str, Ticket] = {}
+        self._resources = resources
+        self._queues = resources.queues
+        self._names = sorted(names)
+        ancestors = [] if parent is None else parent.chain
+        self._ancestor_ids = {ancestor.call_id for ancestor in ancestors}
+        # Nested calls get a separate queue. Queuing behind a call that waits for their parent would deadlock.
+        self._holding_parent_id = next((ancestor.call_id for ancestor in ancestors if ancestor.resources), "")
+        self._joined_queues: dict[_QueueKey, asyncio.Event] = {}
+
+    async def join(self, queue_key: _QueueKey, deadline_s: float | None) -> bool:
+        """Wait to reach the front of a local queue. Raise BusyError at the deadline.
+
+        With NO_WAIT, return whether the call is at the front. It keeps its position either way.
+        """
+        if queue_key not in self._joined_queues:
+            self._joined_queues[queue_key] = self._queues.join_queue(queue_key)
+        is_first = self._joined_queues[queue_key]
+        if deadline_s is not NO_WAIT:
+            try:
+                async with timeout_at(deadline_s):
+                    await is_first.wait()
+            except TimeoutError:
+                raise BusyError(earlier=None) from None
+        return is_first.is_set()
+
+    async def wait_for_all(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
+        """Return the resources once all are free. Raise BusyError at the deadline, or return None with NO_WAIT."""
+        for name in self._names:
+            if not await self.join((name, self._holding_parent_id), deadline_s):
+                return None
+        resources_to_lock = []
+        for name in self._names:
+            if deadline_s is NO_WAIT:
+                resource = await self._check_resource(name)
+            else:
+                resource = await self._wait_for_resource(name, call_id, deadline_s)
+            if resource is None:
+                return None
+            resources_to_lock.append(resource)
+        return resources_to_lock
+
+    def _can_skip_ticket_queue(self, name: str) -> bool:
+        """Whether the call must not queue behind others because a parent holds a lock, or has queued already."""
+        return bool(self._holding_parent_id) or name in self._tickets
+
+    async def _check_resource(self, name: str) -> FreeResource | None:
+        """Return the resource if it is free and taking it would not jump the queue."""
+        if not self._can_skip_ticket_queue(name) and self._queues.poll_contention(name):
+            return None
+        return await self._resources.fetch_if_free(name, self._ancestor_ids)
+
+    async def _wait_for_resource(self, name: str, call_id: str, deadline_s: float) -> FreeResource:
+        wait_until_free = partial(self._resources.wait_until_free, name, self._ancestor_ids, deadline_s)
+        if self._can_skip_ticket_queue(name):
+            return await wait_until_free()
+        if (resource := await self._check_resource(name)) is not None:
+            return resource
+        ticket = self._tickets[name] = self._queues.create_ticket(name, self._is_running)
+        await ticket.wait(call_id, wait_until_free, deadline_s)
+        if ticket.has_waited:
+            self._queues.record_contention(name)
+        return await wait_until_free()
+
+    def leave_queues(self) -> None:
+        while self._tickets:
+            _, ticket = self._tickets.popitem()
+            self._spawn(ticket.leave())
+        while self._joined_queues:
+            self._queues.leave_queue(*self._joined_queues.popitem())

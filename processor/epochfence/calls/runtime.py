@@ -29,7 +29,7 @@ from epochfence.calls import conversation_calls, conversation_updates, conversat
 from epochfence.calls.advice.inputs import load_call_inputs
 from epochfence.calls.advice.rules import AbortedState
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.conversation_scan import IsMissing
+from epochfence.calls.conversation_updates import IsMissing
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.finishing.duplicate_calls import DuplicateDetector
 from epochfence.calls.lifecycle import Call

@@ -7,30 +7,38 @@ not simply book again, because A's request may have reached the backend. Each ha
 2. B calls `join`, which waits for the same outcome. Meanwhile it tries steps 3 and 4 concurrently.
 3. If the tool has a `lookup`, a user function that searches the backend for the result, B polls it.
 4. If the tool is `idempotent`, B takes over and executes it again, once A stops renewing its lease in the log.
+
+A booking may exist although its response was lost, or its process died. If the lookup finds it before the deadline, the
+call succeeds and needs no undo. `prior_state` is what the call's data looked like before the tool started.
 """
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 
+from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, require_known, to_call_ref
+from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.finishing.lease import AttemptLease, lease_duration_ms
 from epochfence.calls.large_results import replace_if_oversized
+from epochfence.calls.lookup_polling import build_lookup_effect, poll_lookup
 from epochfence.calls.nested_calls import roll_back_nested_calls
+from epochfence.calls.open_calls import compute_target
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
-from epochfence.calls.result_lookup import complete_by_lookup, execute_with_lookup, record_first_attempt_no_effect
 from epochfence.calls.run_state import ExecutionContext, ExecutionEvent, ExecutionPhase, ToolExecution
 from epochfence.calls.takeover import Takeover
-from epochfence.calls.targets import compute_target
 from epochfence.clients import tracing
+from epochfence.clients.attempt_verdict import classify_attempt, may_appear_later
 from epochfence.clients.call_state import CallHistory
+from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Committed, Failed, Running
 from epochfence.clients.round_trip import build_state_query, cancel_and_wait
 from epochfence.errors import EpochfenceError
+from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.protocol.conventions.relations import CLAIMS_LABEL
 from epochfence.protocol.events import ToolCall
@@ -129,7 +137,7 @@ class SingleAttempt:
             return []  # the tool is running in this very process
         tasks = []
         if self.execution.tool.lookup is not None:
-            lookup = complete_by_lookup(self._call_log, self._request, open_state, self._attempt_ledger)
+            lookup = _complete_by_lookup(self._call_log, self._request, open_state, self._attempt_ledger)
             tasks.append(asyncio.create_task(lookup))
         if self._attempt_ledger is not None and self._tool_call.arguments == self._request.arguments:
             tasks.append(asyncio.create_task(self._take_over(self._attempt_ledger)))
@@ -202,9 +210,9 @@ class SingleAttempt:
         """
         try:
             prior_state = await self._prerequisites.complete(self.execution, resources_to_lock)
-            result = await execute_with_lookup(self._request, context, prior_state)
+            result = await _execute_with_lookup(self._request, context, prior_state)
         except NoEffect as no_effect:
-            is_only_attempt = context.attempt <= 1 and await record_first_attempt_no_effect(self._attempt_ledger)
+            is_only_attempt = context.attempt <= 1 and await _record_first_attempt_no_effect(self._attempt_ledger)
             if not is_only_attempt:
                 self.execution.apply(ExecutionEvent.RAISED)
                 raise OtherTryInDoubtError from no_effect
@@ -216,3 +224,67 @@ class SingleAttempt:
             raise
         self.execution.apply(ExecutionEvent.RETURNED)
         return await replace_if_oversized(self._call_log, self.execution.tool, result)
+
+
+async def _execute_with_lookup(request: Request, context: ExecutionContext, prior_state: bytes | None) -> bytes:
+    """Run the tool. After an ambiguous error, poll `lookup` for the result, and re-raise if none is found."""
+    execution = context.run
+    is_retry = context.attempt > 1
+    try:
+        return await request.execute(context)
+    except Exception as error:
+        verdict = classify_attempt(error, is_declared_no_effect=isinstance(error, NoEffect), earlier_in_doubt=is_retry)
+        if not verdict.needs_lookup or request.tool.lookup is None or execution.is_late:
+            raise
+        execution.apply(ExecutionEvent.RESULT_LOST)
+        result = await poll_lookup(
+            request.tool,
+            build_lookup_effect(context, prior_state, request.labels),
+            deadline_s=execution.deadline_s,
+            may_appear_later=may_appear_later(error, earlier_in_doubt=is_retry),
+            should_continue=lambda: not execution.is_late,
+        )
+        if result is None:
+            raise
+        return result
+
+
+async def _complete_by_lookup(
+    call_log: CallLog, request: Request, open_state: Running, ledger: AttemptLedger | None
+) -> None:
+    """Complete another process's open call with what `lookup` finds before the deadline. Ignore log errors."""
+    with suppress(EpochfenceError):
+        tool_call = await call_log.fetch_tool_call(open_state.call_id, open_state.incarnation)
+        start = await call_log.ledger(ledgers.tool_start(to_call_ref(open_state))).fetch_newest_entry()
+        remaining_ms = tool_call.occurred_at_ms + request.tool.timeout_ms - call_log.now_ms()
+        if remaining_ms <= 0:
+            return
+        deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
+        key = open_state.idempotency_key
+        # A stand-in for attempt 1, whose execution id is unknown here.
+        attempt_info = ToolRun(
+            tool_call.call_id, tool_call.tool, tool_call.arguments, open_state.token, key, "", deadline_s, 1
+        )
+        prior_state = None if start is None else start.before
+        effect = build_lookup_effect(attempt_info, prior_state, request.labels)
+        try:
+            result = await poll_lookup(
+                request.tool, effect, deadline_s=deadline_s, may_appear_later=True, should_continue=lambda: True
+            )
+        except NoEffect as no_effect:
+            if await _record_first_attempt_no_effect(ledger):
+                await call_log.planner.fail(open_state, no_effect.payload)
+            return
+        if result is not None:
+            await call_log.planner.complete(open_state, await replace_if_oversized(call_log, request.tool, result))
+
+
+async def _record_first_attempt_no_effect(ledger: AttemptLedger | None) -> bool:
+    """Record that attempt 1 had no effect, so that no process starts attempt 2. Return False if one already has.
+
+    `ledger` counts the attempts of all processes. It is None for a call that cannot have a second attempt.
+    """
+    if ledger is None:
+        return True
+    attempts = await retry(partial(ledger.update, partial(attempt_state.mark_no_effect, attempt_number=1)))
+    return attempts.started_count == 1

@@ -13,7 +13,7 @@ Arguments and results are bytes at this layer.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal, get_args
 
@@ -73,10 +73,6 @@ class Effect:
     """The undo's own deadline, attempt number and idempotency key."""
     check_last: PreStartCheck = field(default=_noop_check, repr=False, compare=False)
     """A last-moment check, to await just before contacting the backend. Raises NoAnswer if that is no longer needed."""
-
-    def with_pre_start_check(self, check: PreStartCheck) -> "Effect":
-        """Return a copy whose `check_last` is `check`."""
-        return replace(self, check_last=check)
 
 
 @dataclass(frozen=True)

@@ -73,7 +73,7 @@ FORMER_NAMES = {
     "audit.what_if": "LIMIT=CAVEAT",
     "stories.states": "state_named=parse_state taken_back=state_after_rollback",
     "calls.lifecycle": "Ended=CallResult Outcome=RunOutcome",
-    "calls.targets": "as_target=hash_target target_of=compute_target",
+    "calls.open_calls": "as_target=hash_target target_of=compute_target",
     "calls.recovery": "CLOSING_MS=SHUTDOWN_GRACE_MS",
     "calls.rollback": "Success=SuccessfulCall",
     "calls.rollback.operator_rollback": "Line=UndoStatusLine",

@@ -302,9 +302,6 @@ ELSEWHERE = {
     "calls.call.OuterCallEndedError": "calls.request",
     "calls.core.log": "calls.request_tasks",
     "calls.runs.effect_of": "calls.lookup_polling",
-    "calls.unfinished.Target": "calls.targets",
-    "calls.unfinished.as_target": "calls.targets",
-    "calls.unfinished.target_of": "calls.targets",
     "agents.calls.stored_answer": "agents.values.answers",
     "agents.calls.value_of": "agents.result_conversion",
     "stories.remarks.without_credentials": "text.secret_masking",
@@ -495,7 +492,6 @@ SPLIT_OFF = {
         "iter_secrets": "agents.values.redaction",
     },
     "audit.report": {"make_report": "audit.report_builder"},
-    "calls.resources": {"ResourceWait": "calls.resource_wait"},
 }
 """Current module -> {released name: the module that now defines it}, where a re-export would be an import cycle."""
 

@@ -37,8 +37,8 @@ async def test_ten_thousand_contended_resources_are_remembered(fleet, others, ta
     replica = await fleet.replica()
     resources = replica.calls._services.resources
     for name in ["row", *map(str, range(others))]:
-        resources.waiters.record_contention(name)
-    assert resources.waiters.poll_contention("row") == takes_ticket
+        resources.queues.record_contention(name)
+    assert resources.queues.poll_contention("row") == takes_ticket
     assert (type(await replica.book("a", resources=["row"])), fleet.seats) == (Committed, ["a"])
 
 

@@ -8,8 +8,8 @@ from epochfence.calls import Key, undo_refusals, used_keys
 from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, find_differing_keys
 from epochfence.calls.labels import belongs_to_agent
+from epochfence.calls.open_calls import compute_target
 from epochfence.calls.run_numbers import advance_newest_run, build_run_id
-from epochfence.calls.targets import compute_target
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import (
     Committed,

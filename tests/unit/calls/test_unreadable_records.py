@@ -8,8 +8,8 @@ import pytest
 
 from epochfence.calls import Key
 from epochfence.calls.monitoring.monitor import Monitor
+from epochfence.calls.open_calls import compute_target
 from epochfence.calls.skipped_calls import SkippedCalls
-from epochfence.calls.targets import compute_target
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.outcomes import Committed, Compensated
 from epochfence.errors import ClusterError, LogError

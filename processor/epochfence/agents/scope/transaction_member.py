@@ -14,8 +14,7 @@ from functools import partial
 from epochfence.agents.scope.awaiters import WaiterTracker, get_running_future, get_thread_future, is_waiter_cancelled
 from epochfence.calls.request import CallResult
 from epochfence.calls.runtime import CallRuntime, Started
-from epochfence.calls.transaction_calls import NestedCall
-from epochfence.calls.transactions import Transaction
+from epochfence.calls.transactions import NestedCall, Transaction
 from epochfence.clients.outcomes import Compensating
 
 

@@ -8,9 +8,8 @@ The replica that ran the tool notices this, and has the processor order (*dispat
 import asyncio
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.open_calls import OpenCalls, compute_target
 from epochfence.calls.run_state import ExecutionPhase, ToolExecution
-from epochfence.calls.targets import compute_target
 from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.round_trip import new_id

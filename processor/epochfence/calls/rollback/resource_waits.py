@@ -8,7 +8,11 @@ from collections.abc import Collection, Sequence
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
-from epochfence.calls.resource_holders import fetch_claim_positions, fetch_own_and_ancestor_resources, wait_for_parents
+from epochfence.calls.resource_conflicts import (
+    fetch_claim_positions,
+    fetch_own_and_ancestor_resources,
+    wait_for_parents,
+)
 from epochfence.calls.rollback.batches import run_in_batches
 from epochfence.calls.rollback.plan_types import UndoStep, select_calls_to_undo
 from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_limits_s, find_possibly_older_calls

@@ -62,7 +62,7 @@ class CompensationAttempt:
         """The processor's order to undo. It names an aborted target, or the dummy call that rolls back a success."""
         self._tool = tool
         self._target = target
-        self._effect = target.effect.with_pre_start_check(guard.catch_up_and_require_live_call)
+        self._effect = replace(target.effect, check_last=guard.catch_up_and_require_live_call)
         """The argument for the tool's undo function."""
         self._start_entry: StartEntry | None = None
         """What a tool that locks resources logs as it starts: its locks (`claims`) and the old value (`before`)."""

@@ -4,7 +4,7 @@
 triggers another undo, which would cancel the new booking. An operator has to decide instead.
 """
 
-from epochfence.calls.targets import compute_target
+from epochfence.calls.open_calls import compute_target
 from epochfence.calls.tools import PersonNeeded, Tool
 from epochfence.calls.undoing.guard import UndoGuard
 from epochfence.protocol.conventions import ledgers

@@ -107,7 +107,7 @@ class StageRunner:
             await confirm_lease()  # the lookup may have outlasted this replica's exclusive right to run the stage
             try:
                 # The undo may have to wait before it starts, so it gets the check to repeat then.
-                await tool.undo(effect.with_pre_start_check(confirm_lease))
+                await tool.undo(replace(effect, check_last=confirm_lease))
             except PersonNeeded:
                 if is_last:  # otherwise the final stage may still succeed
                     raise
