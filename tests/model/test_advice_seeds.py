@@ -20,7 +20,7 @@ def test_following_the_advice_neither_doubles_nor_loses_an_effect():
     [
         ("texts.choose_advice", Advice.RETRY, 0),
         ("texts.choose_advice", Advice.REPEAT_UNCHANGED, 0),
-        ("undoability._can_undo_nested_calls", True, 133),
+        ("inputs._can_undo_nested_calls", True, 133),
         ("texts._format_duration", "0 s", 375),
     ],
 )

@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.calls import undo_refusals
 from epochfence.calls.rollback import plan
-from epochfence.calls.rollback.holds_ledger import HoldsLedger
+from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.pointers import PointerStore
 from epochfence.protocol.conventions import holds
@@ -42,7 +42,7 @@ def each_release_is_the_last():
 
 
 def an_inner_call_goes_alone():
-    return mock.patch.object(plan, "check_keyed_ancestor", return_value=plan.AncestorCheck.UNBLOCKED)
+    return mock.patch.object(plan, "_check_keyed_ancestor", return_value=plan._AncestorCheck.UNBLOCKED)
 
 
 def a_plan_acts_before_it_has_decided():

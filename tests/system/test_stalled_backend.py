@@ -1,13 +1,13 @@
 """The chaos scenario of a stalled backend, with 20 conversations and four threads for each tool."""
 
-from epochfence.calls.undoing import runner
+from epochfence.calls.undoing import compensation
 from epochfence.system import bulkhead
 from tests.support.chaos.conversations.stall import play
 
 
 def test_other_tools_and_their_rollbacks_go_on(tmp_path, monkeypatch):
     monkeypatch.setattr(bulkhead, "MAX_THREADS_PER_TOOL", 4)
-    monkeypatch.setattr(runner, "_MAX_CONCURRENT_UNDOS_PER_TOOL", 2)
+    monkeypatch.setattr(compensation, "_MAX_CONCURRENT_UNDOS_PER_TOOL", 2)
     told = play(tmp_path, 20, timeout_s=10)
     assert told["pay", "done"] + told["pay_async", "done"] == 20
     assert told["ship", "overloaded"]

@@ -27,7 +27,7 @@ from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, ExclusiveRun, r
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.rollback import find_first_requests
-from epochfence.calls.rollback.holds_ledger import record_reuse
+from epochfence.calls.rollback.holding import record_reuse
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import (

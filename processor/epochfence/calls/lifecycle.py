@@ -30,8 +30,8 @@ from epochfence.calls.advice.rules import AbortedState, AdviceInputs
 from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled, parse_call_kind, to_call_ref
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.finishing.opened_call import to_recovery_options
-from epochfence.calls.finishing.rerun_rules import can_rerun
 from epochfence.calls.finishing.retry_loop import RetryLoop
+from epochfence.calls.finishing.rules import can_rerun
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, find_conflict
 from epochfence.calls.nested_calls import wait_for_nested_undo
 from epochfence.calls.outcome_recorder import OutcomeRecorder

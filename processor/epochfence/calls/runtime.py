@@ -40,13 +40,13 @@ from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.request_tasks import RequestTasks
 from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor, Rollbacks
-from epochfence.calls.rollback.range_selection import report_empty_conversation, select_after_call, select_after_turn
 from epochfence.calls.rollback.reports import RollbackReport
+from epochfence.calls.rollback.rollbacks import report_empty_conversation, select_after_call, select_after_turn
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Effect, Tool
 from epochfence.calls.transactions import Transaction
 from epochfence.calls.turn_order import TurnId
-from epochfence.calls.undoing.runner import CompensationRunner
+from epochfence.calls.undoing.compensation import CompensationRunner
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.connections.interface import Connection, ConnectionClosedError, check_acls
 from epochfence.clients.journal.interfaces import Journal

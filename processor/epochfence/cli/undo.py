@@ -14,17 +14,17 @@ import typer
 from rich.text import Text
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback.operator_rollback import OperatorRollback
-from epochfence.calls.rollback.reports import NotUndoneReason, format_complete_since
-from epochfence.calls.rollback.undo_status import (
+from epochfence.calls.rollback.operator_rollback import (
     CANNOT_UNDO,
     ESCALATED,
     NO_PROCESS,
     TO_UNDO,
     UNDONE,
     UNFINISHED,
+    OperatorRollback,
     UndoStatusLine,
 )
+from epochfence.calls.rollback.reports import NotUndoneReason, format_complete_since
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.cli._line_printer import Cell, LinePrinter
 from epochfence.cli._log_options import format_current_options

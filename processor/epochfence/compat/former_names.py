@@ -76,11 +76,10 @@ FORMER_NAMES = {
     "calls.open_calls": "as_target=hash_target target_of=compute_target",
     "calls.recovery": "CLOSING_MS=SHUTDOWN_GRACE_MS",
     "calls.rollback": "Success=SuccessfulCall",
-    "calls.rollback.operator_rollback": "Line=UndoStatusLine",
+    "calls.rollback.operator_rollback": "Line=UndoStatusLine NEEDS_A_PERSON=ESCALATED",
     "calls.rollback.ranges": "first_entries=find_first_requests of_conversation=to_listed_call",
     "calls.rollback.reports": "Obstacle=Blocker WhyNotUndone=NotUndoneReason report_of=build_report",
     "calls.rollback.rollbacks": "rollback_id=new_rollback_id Begun=StoredRollback",
-    "calls.rollback.undo_status": "NEEDS_A_PERSON=ESCALATED",
     "calls.run_state": """HEARTBEATS_APART_MS=HEARTBEAT_INTERVAL_MS Phase=ExecutionPhase RunPhase=ExecutionPhase
         Run=ToolExecution RunEvent=ExecutionEvent""",
     "calls.lookup_polling": "effect_of=build_lookup_effect",

@@ -329,8 +329,6 @@ ELSEWHERE = {
     "audit.reporting.make_report": "audit.report_builder",
     "audit.verify.End": "audit.verification.final_checks",
     "audit.writers.unknown_schema": "replay.input_matching",
-    "calls.by_a_person.LEFT_OUT": "calls.rollback.undo_status",
-    "calls.by_a_person.NEEDS_A_PERSON": "calls.rollback.undo_status",
     "calls.rollbacks.first_entries": "calls.rollback.ranges",
     "calls.rollbacks.of_conversation": "calls.rollback.ranges",
     "calls.taking_back.rollbacks.first_entries": "calls.rollback.ranges",

@@ -7,7 +7,7 @@ from unittest import mock
 
 from epochfence.agents import attempt_runner, fenced_call, runtime_tools, tool_invocation
 from epochfence.calls.request import Services
-from epochfence.calls.undoing import runner
+from epochfence.calls.undoing import compensation
 from epochfence.clients.undo_slots import UndoSlots
 from epochfence.system import bulkhead
 
@@ -20,7 +20,7 @@ def small_pools(size):
         return
     with (
         mock.patch.object(bulkhead, "MAX_THREADS_PER_TOOL", size),
-        mock.patch.object(runner, "_MAX_CONCURRENT_UNDOS_PER_TOOL", size),
+        mock.patch.object(compensation, "_MAX_CONCURRENT_UNDOS_PER_TOOL", size),
         mock.patch.object(fenced_call, "needs_thread", return_value=True),
         mock.patch.object(attempt_runner, "needs_thread", return_value=True),
     ):

@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from epochfence.calls.undoing.runner import CompensationRunner
+from epochfence.calls.undoing.compensation import CompensationRunner
 from epochfence.clients import ledgers
 from epochfence.log import recent_records
 from epochfence.system.bounded_dict import BoundedDict

@@ -6,8 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.delivery import Delivery
+from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
 from epochfence.protocol.events import Timeout
 from tests.support.logs.scripted_calls import (
     FAILS,

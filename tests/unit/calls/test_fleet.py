@@ -9,8 +9,7 @@ import pytest
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
 from epochfence.calls.alert_deduplication import AlertAction, choose_alert_action
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback.operator_rollback import OperatorRollback
-from epochfence.calls.rollback.undo_status import CANNOT_UNDO
+from epochfence.calls.rollback.operator_rollback import CANNOT_UNDO, OperatorRollback
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.ledgers import Ledgers

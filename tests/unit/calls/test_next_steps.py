@@ -3,9 +3,14 @@
 import pytest
 
 from epochfence.calls.finishing import attempt_state, rules
-from epochfence.calls.finishing.rerun_rules import can_rerun, can_rerun_without_operator, effect_may_remain
 from epochfence.calls.finishing.retry_rules import FailedAttempt, choose_failure_action
-from epochfence.calls.finishing.rules import RecoveryInputs, RecoveryOptions
+from epochfence.calls.finishing.rules import (
+    RecoveryInputs,
+    RecoveryOptions,
+    can_rerun,
+    can_rerun_without_operator,
+    effect_may_remain,
+)
 from epochfence.calls.undoing.rules import UndoInputs, UndoStage, next_step, schedule_stages
 from epochfence.clients.attempt_verdict import AttemptVerdict
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts

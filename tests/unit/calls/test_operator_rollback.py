@@ -7,8 +7,7 @@ import pytest
 from epochfence.agents import fenced
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import NotUndoneReason
-from epochfence.calls.rollback.operator_rollback import OperatorRollback
-from epochfence.calls.rollback.undo_status import NO_TOOL, UNFINISHED
+from epochfence.calls.rollback.operator_rollback import NO_TOOL, UNFINISHED, OperatorRollback
 from epochfence.clients.operator import Operator
 from epochfence.protocol.conventions.relations import to_undo_id
 from tests.support.logs.shop import scene

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from epochfence.agents import fenced
-from epochfence.calls.undoing import runner
+from epochfence.calls.undoing import compensation
 from epochfence.clients import Compensator, MemoryJournal, Planner, function_runner
 from epochfence.clients.function_runner import call_function
 from epochfence.clients.operator import Operator
@@ -20,7 +20,7 @@ from tests.support.waiting import eventually
 
 @pytest.fixture(autouse=True)
 def one_slot(monkeypatch):
-    monkeypatch.setattr(runner, "_MAX_CONCURRENT_UNDOS_PER_TOOL", 1)
+    monkeypatch.setattr(compensation, "_MAX_CONCURRENT_UNDOS_PER_TOOL", 1)
 
 
 @pytest.mark.parametrize("waits_for", ["slot", "lookup"])

@@ -4,9 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.calls.rollback.expired_calls import build_reused_id_steps
-from epochfence.calls.rollback.plan import build_plan
-from epochfence.calls.rollback.plan_holds import find_retained_shared_calls
+from epochfence.calls.rollback.plan import build_plan, find_retained_shared_calls
 from epochfence.calls.rollback.plan_types import (
     CallListing,
     LoadedCall,
@@ -18,6 +16,7 @@ from epochfence.calls.rollback.plan_types import (
     UndoStep,
 )
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
+from epochfence.calls.rollback.rollbacks import build_reused_id_steps
 from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_limits_s, find_possibly_older_calls
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Kept
 from epochfence.protocol.conventions.holds import OPENER, Holder, HoldRelease, HoldState

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls import UnknownConversationError
-from epochfence.calls.rollback.range_selection import select_after_call
 from epochfence.calls.rollback.ranges import RollbackRange, find_first_requests, load_scope, to_listed_call
 from epochfence.calls.rollback.reused_ids import find_opening_record
+from epochfence.calls.rollback.rollbacks import select_after_call
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (

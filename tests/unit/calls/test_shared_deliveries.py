@@ -7,8 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.delivery import Delivery
+from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
 from tests.support.logs.scripted_calls import FAILS, HANGS, REFUSES, Reply, about, now, scenario
 
 

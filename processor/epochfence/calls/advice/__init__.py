@@ -6,5 +6,5 @@ The message gives the cause, the status of the side effect, and what is safe to 
     Any partial or late effect is being undone automatically, so do not undo it yourself.
     You may retry it, correct it, or try something else.
 
-`inputs` and `undoability` read the log, `rules` chooses the advice, and `texts` formats it, for agents and MCP alike.
+`inputs` reads the log, `rules` chooses the advice, and `texts` formats it, for agents and MCP alike.
 """

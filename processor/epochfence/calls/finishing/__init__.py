@@ -4,13 +4,13 @@ A call is *in doubt* if it has no result but may have had a side effect. Say `ch
 charge is undone. This package completes it instead: it waits for a late result, searches the backend with the tool's
 `lookup` function, or retries with the same idempotency key.
 
-- `rules`, `retry_rules`, `rerun_rules`: the decision logic, as pure functions.
+- `rules`, `retry_rules`: the decision logic, as pure functions.
 - `success_window`: how much longer a call without a result can still succeed.
 - `attempt_state`, `attempt_ledger`: the attempt state that replicas share through the log.
 - `lease`: the right to run an attempt. Also used by `idempotent` tools that are undone when in doubt.
-- `retry_loop`: runs lookups and retries for a `waiting_caller`, using `call_observer` and `attempt_launcher`.
-- `attempt`: runs one attempt and reports its outcome, using `retry_schedule` and `no_effect`.
+- `retry_loop`: runs lookups and retries for a `waiting_caller`.
+- `attempt`: runs one attempt and reports its outcome.
 - `reconciler`: takes over once the call is fenced. It keeps a late result or lets the undo start.
 - `duplicate_calls`: gives a model that repeats a call the result of the original, using `duplicate_index`.
-- `client_retries`, `delivery`, `deliveries`, `outcome_watcher`, `remote_attempt`: the equivalents for the MCP proxy.
+- `client_retries`, `deliveries`, `remote_attempt`: the equivalents for the MCP proxy.
 """

@@ -22,13 +22,11 @@ from typing import NamedTuple
 
 from epochfence.calls.finishing import attempt_state, rules
 from epochfence.calls.finishing.lease import AttemptLease
-from epochfence.calls.finishing.no_effect import fail_without_effect
-from epochfence.calls.finishing.opened_call import OpenedCall
+from epochfence.calls.finishing.opened_call import OpenedCall, retry_delay_ms
 from epochfence.calls.finishing.retry_rules import FailedAttempt, FailureAction, choose_failure_action
-from epochfence.calls.finishing.retry_schedule import UNSCHEDULED, RetrySchedule, schedule_retry
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
 from epochfence.calls.lookup_polling import build_lookup_effect, poll_lookup
-from epochfence.calls.nested_calls import is_caused_by
+from epochfence.calls.nested_calls import InnerCallsStandError, is_caused_by, roll_back_nested_calls
 from epochfence.calls.request import Services
 from epochfence.calls.run_state import ExecutionContext, ExecutionEvent
 from epochfence.clients import function_runner, tracing
@@ -36,12 +34,15 @@ from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt,
 from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, run_and_capture, warn_unknown_outcome
+from epochfence.clients.tool_errors.classification import classify
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
 
 _SHUTDOWN_REASON = "stopped: its planner was closed"
+
+_UNSCHEDULED = 0
 
 
 class _ToolOutcome(NamedTuple):
@@ -75,7 +76,7 @@ class RecoveryAttempt:
         earlier_invocations = 0 if previous is None else previous._invocation_count
         self._invocation_count: int = max(context.attempt, earlier_invocations + 1)  # over all attempts
         self._is_found_by_lookup = False
-        self.schedule = RetrySchedule()
+        self.schedule = _RetrySchedule()
         self.error_reason = ""
 
     async def run(self) -> FailureAction:
@@ -104,7 +105,7 @@ class RecoveryAttempt:
             result, error = await run_and_capture(self._caller.request.execute, self._context)
             if error is None:
                 return _ToolOutcome(result)
-            self.schedule = schedule_retry(self._call, self._caller, error, self._invocation_count, self.schedule)
+            self.schedule = _schedule_retry(self._call, self._caller, error, self._invocation_count, self.schedule)
             failure = self._describe_failure(error)
             action = choose_failure_action(failure, has_lookup=has_lookup)
             is_last_chance = action in (FailureAction.GIVE_UP, FailureAction.STOP_WAITING)
@@ -214,7 +215,7 @@ class RecoveryAttempt:
         attempt_number = self._context.attempt
         retry_expected_by_ms = rules.reserved_until_ms(self._call.options, self.schedule.backoff_until_ms)
         until_ms = max(effect_possible_until_ms, retry_expected_by_ms)
-        if self.schedule.backoff_until_ms != UNSCHEDULED:
+        if self.schedule.backoff_until_ms != _UNSCHEDULED:
             until_ms = max(until_ms, self.schedule.retry_after_ends_ms)
 
         def transition(attempts: Attempts) -> Attempts:
@@ -222,3 +223,56 @@ class RecoveryAttempt:
             return attempt_state.mark_unknown(updated, attempt_number) if give_up else updated
 
         return await retry(partial(self._call.ledger.update, transition))
+
+
+class _RetrySchedule(NamedTuple):
+    """When the tool may run again after an error, by the log's clock."""
+
+    backoff_until_ms: int = _UNSCHEDULED
+    """_UNSCHEDULED if the backend's `Retry-After` is longer than the caller will wait."""
+    retry_after_ends_ms: int = 0
+    """0 if the backend sent no `Retry-After`."""
+    read_lag_ends_ms: int = 0
+    """Until then, the backend's reads may miss the tool's own write. Counted from the attempt's first error."""
+    can_wait_out_rate_limit: bool = False
+    can_repeat_during_read_lag: bool = False
+
+
+def _schedule_retry(
+    call: OpenedCall, caller: WaitingCaller, error: BaseException, execution_count: int, previous: _RetrySchedule
+) -> _RetrySchedule:
+    now_ms = call.call_log.now_ms()
+    classified = classify(error)
+    retry_after_ms = classified.retry_after_ms(now_ms)
+    delay_ms = retry_delay_ms(call, execution_count, retry_after_ms)
+    can_honor_retry_after = retry_after_ms is not None and caller.can_wait_ms(delay_ms)
+    read_lag_ends_ms = previous.read_lag_ends_ms or now_ms + call.tool.settle_ms
+    return _RetrySchedule(
+        backoff_until_ms=now_ms + delay_ms if retry_after_ms is None or can_honor_retry_after else _UNSCHEDULED,
+        retry_after_ends_ms=0 if retry_after_ms is None else now_ms + retry_after_ms,
+        read_lag_ends_ms=read_lag_ends_ms,
+        can_wait_out_rate_limit=can_honor_retry_after and classified.is_rate_limit,
+        can_repeat_during_read_lag=call.tool.idempotent and now_ms < read_lag_ends_ms and caller.can_wait_ms(delay_ms),
+    )
+
+
+async def fail_without_effect(
+    services: Services, call: OpenedCall, context: ExecutionContext, no_effect: NoEffect
+) -> None:
+    """Fail a call whose current attempt raised NoEffect and whose earlier attempts had no effect.
+
+    Store that outcome first, because another caller may have just started a new attempt.
+    """
+    transition = partial(attempt_state.mark_no_effect, attempt_number=context.attempt)
+    attempts = await retry(partial(call.ledger.update, transition))
+    has_late_result = attempts.outcome is AttemptOutcome.KEPT
+    has_newer_attempt = attempts.started_count != context.attempt
+    if has_late_result or has_newer_attempt:
+        return
+    try:
+        await retry(partial(roll_back_nested_calls, services, context.run, no_effect))
+    except InnerCallsStandError as error:  # a nested call's effect remains
+        await call.send_unknown(warn_unknown_outcome("a tool", context.tool, context.call_id, error))
+        return
+    context.run.apply(ExecutionEvent.REFUSED)
+    await call.send_no_effect(no_effect.payload)

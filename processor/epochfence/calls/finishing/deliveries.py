@@ -23,18 +23,20 @@ A `Delivery` is one call and its outcome. An *account* is the user as whom a cli
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Container
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.delivery import DELIVERY_RETENTION_S, Delivery, parse_delivery
-from epochfence.calls.finishing.outcome_watcher import OutcomeWatcher
+from epochfence.calls.finishing.success_window import fetch_time_to_succeed_ms
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
+from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
@@ -42,10 +44,77 @@ from epochfence.protocol.conventions.ledgers import CallRequested, ConversationE
 from epochfence.protocol.conventions.proxy_entries import DeliveryView, build_delivery_metadata, build_received_metadata
 from epochfence.system.tasks import RunningTasks
 
+DELIVERY_RETENTION_S = 24 * 3600
+
 _READ_WINDOW = 1_000
 """Replicas read only this many recent entries."""
 _MAX_PENDING = _READ_WINDOW // 4
 _FLUSH_TIMEOUT_S = 10.0
+
+
+class _RemoteClient(Protocol):
+    """A client's connection to this replica."""
+
+    @property
+    def is_disconnected(self) -> bool:
+        """Whether the client has disconnected, or appears to have."""
+
+
+@dataclass(eq=False)
+class Delivery:
+    call_id: str
+    tool: str
+    requested_at_s: float
+    """On the event loop's clock."""
+    digest: str
+    """A fingerprint of the call, which is the same for identical calls."""
+    account_digest: str
+    """A fingerprint of the client's credentials. Clients with the same value certainly use the same account."""
+    identity_digest: str | None
+    """A weaker fingerprint that survives token rotation. Clients with the same value may use the same account."""
+    timeout_ms: int = 0
+    has_write_after: bool = False  # the account has made a different call since
+    rejected_accounts: list[str] = field(default_factory=list)
+    """Account digests. A repeat that may or may not be a retry is rejected once per account, and runs the next time."""
+    status: EffectStatus = EffectStatus.RUNNING
+    arguments: bytes | None = None  # None until the call has been read from the log
+    payload: bytes | None = None
+    client: Callable[[], _RemoteClient | None] = lambda: None  # a weak reference
+    was_reported_here: bool = False
+    """This replica reported the call to a client, so it must also deliver any correction."""
+    entry_number: int = 0
+    """The position of the call's latest entry in the list that the replicas share."""
+    outcome_ready: "asyncio.Future[None]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+
+    @property
+    def age_s(self) -> float:
+        return asyncio.get_running_loop().time() - self.requested_at_s
+
+    @property
+    def has_client(self) -> bool:
+        """Whether its client is still connected to this replica."""
+        client = self.client()
+        return client is not None and not client.is_disconnected
+
+    def set_outcome(self, status: EffectStatus, payload: bytes | None = None) -> None:
+        self.status = status
+        self.payload = payload
+        if not self.outcome_ready.done():
+            self.outcome_ready.set_result(None)
+
+
+def _parse_delivery(call_id: str, tool: str, requested_at_s: float, stored: DeliveryView) -> Delivery:
+    return Delivery(
+        call_id,
+        tool,
+        requested_at_s,
+        digest=stored.digest,
+        account_digest=stored.account_digest,
+        identity_digest=stored.identity_digest,
+        timeout_ms=stored.timeout_ms,
+        has_write_after=stored.has_write_after,
+        rejected_accounts=stored.rejected_accounts,
+    )
 
 
 class DeliveryTracker:
@@ -62,7 +131,7 @@ class DeliveryTracker:
         self._read_lock = asyncio.Lock()
         self._append_lock = asyncio.Lock()
         self._append_tasks = RunningTasks()
-        self.watcher = OutcomeWatcher(self.pending, self.mark_pending)
+        self.watcher = _OutcomeWatcher(self.pending, self.mark_pending)
 
     @asynccontextmanager
     async def connected(self, call_log: CallLog, agent: str) -> AsyncIterator[None]:
@@ -191,7 +260,7 @@ class DeliveryTracker:
             self.pending.pop(entry.call_id, None)
             return
         at_s = asyncio.get_running_loop().time() - (self._call_log.now_ms() - stored.requested_at_ms) / 1000
-        delivery = existing or parse_delivery(entry.call_id, entry.tool, at_s, stored)
+        delivery = existing or _parse_delivery(entry.call_id, entry.tool, at_s, stored)
         delivery.entry_number = record.number
         if isinstance(entry, InterimReported):
             delivery.has_write_after = stored.has_write_after  # the account has made a different call since
@@ -243,3 +312,85 @@ class DeliveryTracker:
         await self.refresh()
         if call_id in self._peer_calls:
             await self.mark_pending(self._peer_calls[call_id])
+
+
+class _OutcomeWatcher:
+    """Keeps each delivery's status in step with the log, since its call may run on another replica.
+
+        SUCCEEDED   the log accepted the tool's result
+        FAILED      the call had no effect, or was rolled back
+        UNKNOWN     the call is overdue, has expired from the log, or its rollback is incomplete
+        RUNNING     otherwise
+
+    If a client was told UNKNOWN and the call then succeeds, it becomes pending again, so the client gets a correction.
+    """
+
+    call_log: CallLog  # set by the owner each time it connects
+
+    def __init__(self, pending_call_ids: Container[str], mark_pending: Callable[[Delivery], object]) -> None:
+        self._pending_call_ids = pending_call_ids
+        self._mark_pending = mark_pending
+        self.tasks: dict[Delivery, asyncio.Task[None]] = {}
+
+    async def read_outcome(self, delivery: Delivery) -> None:
+        await self._update_status(delivery, await self.call_log.fetch_state(delivery.call_id))
+
+    def watch(self, delivery: Delivery) -> None:
+        """Watch the call in the background until its outcome is known."""
+        if delivery not in self.tasks and delivery.status in (EffectStatus.RUNNING, EffectStatus.UNKNOWN):
+            self.tasks[delivery] = asyncio.create_task(retry(partial(self._watch, delivery)))
+            self.tasks[delivery].add_done_callback(lambda _: self.tasks.pop(delivery))
+
+    async def _watch(self, delivery: Delivery) -> None:
+        while delivery.age_s < DELIVERY_RETENTION_S - 1:
+            overdue_in_s = await self._update_status(delivery, await self.call_log.fetch_state(delivery.call_id))
+            expires_s = delivery.requested_at_s + DELIVERY_RETENTION_S
+            until_s = expires_s if overdue_in_s is None else asyncio.get_running_loop().time() + overdue_in_s
+            async with aclosing(self.call_log.watch_states(delivery.call_id, until_s)) as states:
+                async for state in states:
+                    await self._update_status(delivery, state)
+                    if is_settled(state):  # neither the tool nor an undo has work left
+                        return
+
+    async def _update_status(self, delivery: Delivery, state: CallState | None) -> float | None:
+        """Derive the status from the call's state. If it stays RUNNING, return the seconds until it is overdue."""
+        if state is None or isinstance(state, Cancelled):  # no record, or cancelled before it opened
+            self._handle_missing_call(delivery)
+            return None
+        tool_call = await self.call_log.fetch_tool_call(state.call_id, state.incarnation)
+        delivery.arguments = tool_call.arguments
+        _, undo = await self.call_log.fetch_with_undo(state)
+        if undo is not None:  # the call succeeded, and its rollback was requested later
+            is_undone = has_no_effect(undo)
+            status = EffectStatus.FAILED if is_undone else EffectStatus.UNKNOWN
+            delivery.set_outcome(status, b"it was rolled back")
+        elif isinstance(state, Committed):  # the tool succeeded
+            self.resolve(delivery, EffectStatus.SUCCEEDED, state.payload)
+        elif has_no_effect(state):
+            self.resolve(delivery, EffectStatus.FAILED, state.payload if isinstance(state, Failed) else None)
+        elif delivery.status is EffectStatus.RUNNING:
+            return await self._time_out_if_overdue(delivery, state, tool_call.occurred_at_ms)
+        return None
+
+    def _handle_missing_call(self, delivery: Delivery) -> None:
+        """A pending call was in the log once, so it has expired from there. Any other counts as never started."""
+        delivery.arguments = delivery.arguments or b""
+        if delivery.status is EffectStatus.RUNNING:
+            has_expired = delivery.call_id in self._pending_call_ids
+            delivery.set_outcome(EffectStatus.UNKNOWN if has_expired else EffectStatus.FAILED)
+
+    async def _time_out_if_overdue(self, delivery: Delivery, state: OpenedState, opened_at_ms: int) -> float | None:
+        """Return the seconds that the call has left. If it has none, its replica may have died: set UNKNOWN."""
+        remaining_ms = await fetch_time_to_succeed_ms(self.call_log, state, opened_at_ms, delivery.timeout_ms)
+        if remaining_ms > 0:
+            return remaining_ms / 1000
+        if delivery.status is EffectStatus.RUNNING:  # another task may have resolved it during the read
+            delivery.set_outcome(EffectStatus.UNKNOWN)
+        return None
+
+    def resolve(self, delivery: Delivery, status: EffectStatus, payload: bytes | None) -> None:
+        """Set the outcome. If this replica already reported a different one, the call becomes pending again."""
+        needs_correction = delivery.status not in (EffectStatus.RUNNING, status) and delivery.was_reported_here
+        delivery.set_outcome(status, payload or delivery.payload)
+        if needs_correction:
+            self._mark_pending(delivery)

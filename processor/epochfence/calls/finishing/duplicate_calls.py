@@ -18,7 +18,7 @@ from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.finishing.attempt_state import LEASE_MARGIN_MS
 from epochfence.calls.finishing.duplicate_index import DuplicateIndex, RequestRecord
 from epochfence.calls.finishing.opened_call import to_recovery_options
-from epochfence.calls.finishing.rerun_rules import effect_may_remain
+from epochfence.calls.finishing.rules import effect_may_remain
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.tools import Tool
 from epochfence.calls.typed_ledger import LedgerRecord

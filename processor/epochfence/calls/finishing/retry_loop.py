@@ -22,35 +22,41 @@ Times in `_s` use the event loop's clock, and those in `_ms` the log's.
 
 import asyncio
 import math
+from collections.abc import Coroutine
+from typing import Any
 
 from epochfence.calls.call_states import CallState, is_settled, require_known
 from epochfence.calls.finishing import attempt_state, rules
-from epochfence.calls.finishing.attempt_launcher import FIRST_EPOCH, AttemptLauncher
+from epochfence.calls.finishing.attempt import RecoveryAttempt, fail_without_effect
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
-from epochfence.calls.finishing.call_observer import CallObserver
-from epochfence.calls.finishing.no_effect import fail_without_effect
+from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.finishing.opened_call import LookupRunner, OpenedCall
-from epochfence.calls.finishing.rerun_rules import can_rerun_without_operator
-from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs
-from epochfence.calls.finishing.waiting_caller import WaitingCaller
+from epochfence.calls.finishing.retry_rules import FailureAction
+from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, can_rerun_without_operator
+from epochfence.calls.finishing.waiting_caller import CallObserver, WaitingCaller
 from epochfence.calls.lookup_polling import build_lookup_effect
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
-from epochfence.calls.run_state import ExecutionPhase, ToolExecution
+from epochfence.calls.run_state import ExecutionContext, ExecutionEvent, ExecutionPhase, ToolExecution
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed, Running, UnderWay
 from epochfence.clients.round_trip import build_state_query, new_id
+from epochfence.clients.token import FenceToken
 from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.finishing import FinishedBy
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.relations import CLAIMS_LABEL
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
+from epochfence.system.bulkhead import ThreadSlot
 
 _GIVE_UP_ACTIONS = (RecoveryAction.CLOSE_NO_EFFECT, RecoveryAction.UNDO, RecoveryAction.ESCALATE)
 _NEVER_MS = 2**62
+
+_FIRST_EPOCH = 1
+"""The fencing epoch of all attempts. Aborting the call starts the next one."""
 
 
 class RetryLoop:
@@ -78,7 +84,7 @@ class RetryLoop:
         self._lookups = LookupRunner(call.call_log, call.tool)
         self._observer = CallObserver(call, history, services.open_calls)
         self.caller = WaitingCaller(services, request, prerequisites, execution, self._observer)
-        self._launcher = AttemptLauncher(services, self.caller, call, opening_event, self._observer, self._lookups)
+        self._launcher = _AttemptLauncher(services, self.caller, call, opening_event, self._observer, self._lookups)
 
     def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
         """Start the tool of a call that this caller opened."""
@@ -237,7 +243,7 @@ class RetryLoop:
             event = build_state_query(state.call_id, call_log.source, now_ms)
         else:
             cause = Cause.CANCELLED if is_rolled_back else Cause.DEADLINE
-            event = Timeout(new_id(), state.call_id, FIRST_EPOCH, state.incarnation, cause, call_log.source, now_ms)
+            event = Timeout(new_id(), state.call_id, _FIRST_EPOCH, state.incarnation, cause, call_log.source, now_ms)
         state = require_known(await self._history.submit(event, call_log.answer_timeout_ms))
         assert not isinstance(state, Running), "an event of the live epoch has ended it"
         return state
@@ -253,3 +259,124 @@ def _as_under_way(state: RunOutcome) -> RunOutcome:
     if isinstance(state, Compensating):
         return UnderWay(state.call_id, state.incarnation, state.epoch, state.reason)
     return state
+
+
+class _AttemptLauncher:
+    """Starts each attempt in its own task, so that it can outlive the caller.
+
+    An attempt needs a *slot*, one of the limited threads for tools (None if the tool needs none), and the call's lease,
+    so that two processes cannot start the same attempt.
+    """
+
+    def __init__(
+        self,
+        services: Services,
+        caller: WaitingCaller,
+        call: OpenedCall,
+        opening_event: ToolCall,
+        observer: CallObserver,
+        lookups: LookupRunner,
+    ) -> None:
+        self._services = services
+        self._caller = caller  # the code that awaits the result
+        self._execution = caller.execution  # the call in this process: its task, thread and deadline
+        self._call = call  # the call in the log, whose `ledger` records the attempts of all processes
+        self._opening_event = opening_event
+        self._cache = observer  # what was last read from the log. Our own writes update it too
+        self._lookups = lookups  # searches the backend for the result of a failed attempt
+        self._overlaps_other_attempt = False
+        self._retry_slot: ThreadSlot | None = None  # requested for a retry that has not started yet
+        self.latest_attempt: RecoveryAttempt | None = None
+        self.backoff_until_ms = 0
+
+    @property
+    def is_attempt_running(self) -> bool:
+        return self._execution.task is not None and not self._execution.task.done()
+
+    @property
+    def is_waiting_for_thread(self) -> bool:
+        return self._retry_slot is not None and not self._retry_slot.is_held
+
+    async def try_start_retry(self, *, is_earlier_attempt_in_doubt: bool) -> None:
+        """Acquire a thread and the lease, and start, unless a rollback or a conflicting later call prevents it."""
+        slot = self._retry_slot = self._retry_slot or self._services.request_slot(self._caller.request, is_retry=True)
+        if slot is not None and not slot.is_held:
+            slot.granted.add_done_callback(self._caller.waiter.wake)  # `RetryLoop` calls again if a retry is still safe
+            return
+        if not await self._caller.prerequisites.prepare_retry(self._execution):
+            self._caller.wants_retries = False
+            return
+        acquired = await self._new_lease().acquire_next(self._cache.snapshot)
+        if acquired is None:
+            return
+        previous_lease_end_ms = attempt_state.lease_end_ms(self._cache.snapshot.attempts)
+        self._overlaps_other_attempt |= self._call.call_log.now_ms() < previous_lease_end_ms
+        self._cache.snapshot = acquired
+        self._execution.apply(ExecutionEvent.PREPARED)
+        self._retry_slot = None  # the attempt owns it from here on
+        attempt_number = acquired.attempts.started_count
+        self.spawn(self._run_attempt(attempt_number, is_earlier_attempt_in_doubt=is_earlier_attempt_in_doubt), slot)
+
+    def _new_lease(self) -> AttemptLease:
+        return AttemptLease(self._call.call_log, self._call.ledger, self._execution)
+
+    def release_retry_slot(self) -> None:
+        if self._retry_slot is not None:
+            self._retry_slot.release()
+            self._retry_slot = None
+
+    def spawn(self, attempt: Coroutine[Any, Any, None], slot: ThreadSlot | None) -> None:
+        async def run_in_slot() -> None:
+            try:
+                await attempt
+            finally:
+                self._execution.release_slot()
+
+        self._execution.assign_slot(slot)
+        self._execution.task = self._services.spawn(attempt if slot is None else run_in_slot())
+        self._services.open_calls.track_attempt(self._execution)
+
+    async def run_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
+        """Lock the resources and execute the tool. Opening a call implies a lease, unless the start `is_delayed`."""
+        if is_delayed and not await self._new_lease().acquire_first():
+            self._execution.apply(ExecutionEvent.ABORTED)
+            return
+        try:
+            # This takes the locks, and returns the backend's old value, which a lookup or an undo may need.
+            self._cache.before_state = await self._caller.prerequisites.complete(self._execution, resources_to_lock)
+        except NoEffect as not_started:
+            await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), not_started)
+        else:
+            await self._run_attempt(1, is_earlier_attempt_in_doubt=False)
+
+    async def _run_attempt(self, attempt_number: int, *, is_earlier_attempt_in_doubt: bool) -> None:
+        context = self.build_context(attempt_number)
+        attempt = RecoveryAttempt(
+            self._services,
+            self._caller,
+            self._call,
+            context,
+            is_earlier_attempt_in_doubt=is_earlier_attempt_in_doubt,
+            before_state=self._cache.before_state,
+            previous=self.latest_attempt,
+        )
+        self.latest_attempt = attempt
+        action = await attempt.run()
+        self._lookups.schedule_at(self._call.call_log.now_ms())
+        self.backoff_until_ms = attempt.schedule.backoff_until_ms
+        if action is not FailureAction.CONTINUE:
+            self._caller.wants_retries = False
+        # After our last attempt, one that another process started earlier may still succeed.
+        awaits_other_attempt = self._overlaps_other_attempt and not self._call.tool.has_attempt_after(attempt_number)
+        if action is FailureAction.STOP_WAITING and not awaits_other_attempt:
+            self._caller.stop_waiting()
+
+    def build_context(self, attempt_number: int) -> ExecutionContext:
+        """Build the argument for the tool. All attempts share one idempotency key."""
+        event, ref = self._opening_event, self._call.ref
+        key = event.idempotency_key or str(ref)
+        token = FenceToken(ref.incarnation, _FIRST_EPOCH)
+        deadline_s = self._execution.deadline_s
+        return ExecutionContext(
+            ref.call_id, event.tool, event.arguments, token, key, new_id(), deadline_s, attempt_number, self._execution
+        )

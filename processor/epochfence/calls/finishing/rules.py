@@ -174,3 +174,25 @@ def reserved_until_ms(options: RecoveryOptions, backoff_until_ms: int) -> int:
     With a lookup they need not, because they then close the call only if it had no effect.
     """
     return backoff_until_ms + LEASE_MARGIN_MS if options.is_idempotent and not options.has_lookup else 0
+
+
+def effect_may_remain(options: RecoveryOptions, outcome: AttemptOutcome | None) -> bool:
+    return outcome in (None, AttemptOutcome.KEPT) or (outcome is AttemptOutcome.UNKNOWN and not options.has_undo)
+
+
+def can_rerun(options: RecoveryOptions, outcome: AttemptOutcome | None) -> bool:
+    """Whether the tool may be called afresh after an aborted call, such as a charge that timed out.
+
+    outcome       meaning                          may a charge remain?       rerun once the call is closed?
+    None          still being determined           yes                        no
+    KEPT          a late result was accepted       yes                        no
+    NO_EFFECT     the card was not charged         no                         yes
+    UNKNOWN       nobody could find out            unless there is an undo    if the tool is idempotent
+    ROLLED_BACK   the charge is no longer wanted   no                         no
+    """
+    return outcome is AttemptOutcome.NO_EFFECT or (outcome is AttemptOutcome.UNKNOWN and options.is_idempotent)
+
+
+def can_rerun_without_operator(options: RecoveryOptions, outcome: AttemptOutcome | None) -> bool:
+    """A call closes without an operator if there is nothing to undo, or if the tool has an undo."""
+    return can_rerun(options, outcome) and (outcome is AttemptOutcome.NO_EFFECT or options.has_undo)

@@ -11,6 +11,7 @@
 The last two cannot be repaired, so every replica that detects one logs an error.
 """
 
+import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
@@ -18,17 +19,20 @@ from typing import Any
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
-from epochfence.calls.legacy.early_undo import is_closed_early, request_another_undo
 from epochfence.calls.legacy.undo_barrier import has_undo_barrier
-from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.open_calls import OpenCalls, compute_target
+from epochfence.calls.run_state import ExecutionPhase, ToolExecution
 from epochfence.calls.unfinished_call import UnfinishedCall
+from epochfence.clients.cluster_retries import retry
+from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import is_undo, to_undo_id
+from epochfence.protocol.conventions.relations import get_block_kind, is_undo, to_undo_id
 from epochfence.protocol.conventions.resolutions import Closer, parse_resolution
-from epochfence.protocol.decisions import Decision
+from epochfence.protocol.decisions import Decision, Dispatch
+from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import EventType, Outcome, Reason, Verdict
 from epochfence.stories.progress import ends_call
 from epochfence.system.bounded_dict import BoundedDict
@@ -40,6 +44,9 @@ FollowUp = Coroutine[Any, Any, None]
 _REPORT_WINDOW_MS = 24 * 3_600_000
 """Only problems this recent are reported, because a process may reread the whole log at startup."""
 _MAX_UNDO_CALLS = 10_000
+
+
+_CLOCK_SKEW_MS = 500
 
 
 class LegacyReplicaMonitor:
@@ -66,8 +73,8 @@ class LegacyReplicaMonitor:
         if call is None:
             return None
         execution = self._open_calls.executions.get(call.call_id)
-        if execution is not None and is_closed_early(call, execution, committed.timestamp_ms):
-            return request_another_undo(self._call_log, self._open_calls, call, execution)
+        if execution is not None and _is_closed_early(call, execution, committed.timestamp_ms):
+            return _request_another_undo(self._call_log, self._open_calls, call, execution)
         is_effect_wanted = call.recovers_forward and not call.is_cancelled
         if is_effect_wanted and self._is_recent(committed):
             return self._report_if_unwanted_undo(call)
@@ -123,3 +130,59 @@ class LegacyReplicaMonitor:
 def _is_closed_by_undo(decision: Decision) -> bool:
     """Whether a completed undo ended the call, as opposed to, say, an operator."""
     return ends_call(decision) and parse_resolution(decision).closed_by is Closer.UNDO
+
+
+def _is_closed_early(call: UnfinishedCall, execution: ToolExecution, closed_at_ms: int) -> bool:
+    """Whether 0.2.0, or a replica with a shorter `settle`, closed the call while its request could still land."""
+    has_ended_without_result = execution.phase is ExecutionPhase.IN_DOUBT
+    if not has_ended_without_result or not _must_wait_for_final_undo(call):
+        return False
+    return closed_at_ms + _CLOCK_SKEW_MS < _final_undo_due_ms(call)
+
+
+async def _request_another_undo(
+    call_log: CallLog, open_calls: OpenCalls, call: UnfinishedCall, execution: ToolExecution
+) -> None:
+    """After the settle time, report a late UNKNOWN result, to which the processor responds with another undo."""
+    log.error(
+        "another replica has closed a call before its requests could land. This replica asks for the undo again",
+        call_id=call.call_id,
+        what_to_do="upgrade or stop the replicas of epochfence 0.2.0, and give all replicas the same settle",
+    )
+    if (undo := _get_undo_dispatch(call)) is not None:
+        # Make new calls that target the same data wait, or the second undo could remove their effect.
+        open_calls.targets.add(call.call_id, compute_target(call.tool, undo.arguments))
+    await asyncio.sleep((_final_undo_due_ms(call) - call_log.now_ms()) / 1000)
+    now_ms = call_log.connection.now_ms()
+    epoch = 1  # a call's tool runs in its first epoch, and its undos in later ones
+    event = Result(
+        new_id(), call.call_id, epoch, execution.incarnation, new_id(), Outcome.UNKNOWN, None, call_log.source, now_ms
+    )
+    await retry(lambda: call_log.connection.append(event))
+
+
+def _get_undo_dispatch(call: UnfinishedCall) -> Dispatch | None:
+    return None if call.undo_decision is None else call.undo_decision.decision.dispatch
+
+
+def _must_wait_for_final_undo(call: UnfinishedCall) -> bool:
+    """Whether `_final_undo_due_ms` is the earliest time at which this version would close the call."""
+    undo = _get_undo_dispatch(call)
+    if undo is None:
+        return False
+    has_late_result = undo.evidence is not None
+    if has_late_result or call.had_no_effect:
+        return False  # a known outcome can end the wait early
+    is_transaction_or_rollback = get_block_kind(call.call_id, call.tool.name) is not None
+    if is_transaction_or_rollback:
+        return False  # it only groups other calls, and sends no request of its own
+    recovers_forward = call.tool.in_doubt == "finish"  # such a tool is retried, with a deadline for each attempt
+    return call.tool.undo is not None and not recovers_forward
+
+
+def _final_undo_due_ms(call: UnfinishedCall) -> int:
+    """Return the settle time after the tool's latest possible deadline, or after its last result if that is later."""
+    # Until the abort, each heartbeat could restart the timeout, up to `longest_ms` in total.
+    timeout_ms, max_duration_ms = call.timeouts_ms
+    deadline_ms = min((call.opened_at_ms or 0) + max_duration_ms, (call.aborted_at_ms or 0) + timeout_ms)
+    return max(deadline_ms, call.last_result_at_ms or 0) + call.tool.settle_ms

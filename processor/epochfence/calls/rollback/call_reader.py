@@ -99,19 +99,19 @@ class CallReader:
 
     async def _read_next_run(self, suspended: LoadedCall) -> LoadedCall | MissingCall:
         """Read the next run with the same key, which may belong to another conversation."""
-        base_id, run_number = suspended.call.labels[KEY_LABEL], int(suspended.call.labels[KEY_RUN_LABEL]) + 1
-        while _failed_before_start(await self._call_log.fetch_state(build_run_id(base_id, run_number))):
+        first_id, run_number = suspended.call.labels[KEY_LABEL], int(suspended.call.labels[KEY_RUN_LABEL]) + 1
+        while _failed_before_start(await self._call_log.fetch_state(build_run_id(first_id, run_number))):
             run_number += 1
-        return await self.read_call(CallListing(build_run_id(base_id, run_number)))
+        return await self.read_call(CallListing(build_run_id(first_id, run_number)))
 
 
 async def fetch_latest_call_id(call_log: CallLog, call_id: str) -> str:
     """Return the call_id of the latest run. A call that failed without an effect may rerun under a derived id."""
-    base_id = call_id
+    first_id = call_id
     run_number = 1
     state = await call_log.fetch_state(call_id)
     while isinstance(state, Failed):
-        state = await call_log.fetch_state(build_run_id(base_id, run_number))
+        state = await call_log.fetch_state(build_run_id(first_id, run_number))
         if state is not None:
             call_id = state.call_id
         run_number += 1

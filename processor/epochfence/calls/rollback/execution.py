@@ -18,12 +18,17 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.cancellation import abort_call
 from epochfence.calls.open_calls import OpenCalls
-from epochfence.calls.resource_conflicts import ResourceConflicts
+from epochfence.calls.resource_conflicts import (
+    ResourceConflicts,
+    fetch_claim_positions,
+    fetch_own_and_ancestor_resources,
+    wait_for_parents,
+)
 from epochfence.calls.rollback.batches import run_in_batches
 from epochfence.calls.rollback.call_reader import fetch_latest_call_id
-from epochfence.calls.rollback.holds_ledger import HoldsLedger, override_holds, record_reuse
+from epochfence.calls.rollback.holding import HoldsLedger, override_holds, record_reuse
 from epochfence.calls.rollback.nested_failures import build_parent_error
-from epochfence.calls.rollback.plan_holds import find_retained_shared_calls
+from epochfence.calls.rollback.plan import find_retained_shared_calls
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.plan_types import (
     CallListing,
@@ -33,13 +38,11 @@ from epochfence.calls.rollback.plan_types import (
     UndoStep,
     select_calls_to_undo,
 )
-from epochfence.calls.rollback.released_calls import preview_nested_calls, wait_for_released_calls
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, RollbackReport, UndoResult, build_report
-from epochfence.calls.rollback.resource_waits import fetch_wait_limits_s, wait_for_running_parents
 from epochfence.calls.rollback.step_executor import StepExecutor, UndoContext
-from epochfence.calls.rollback.undo_progress import wait_for_undo
+from epochfence.calls.rollback.undo_requests import wait_for_undo
 from epochfence.calls.rollback.undo_targets import SuccessfulCall, is_id_reused, read_undo_target
-from epochfence.calls.rollback.wait_limits import RollbackParent
+from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_limits_s, find_possibly_older_calls
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.cluster_retries import retry
@@ -47,6 +50,7 @@ from epochfence.clients.outcomes import Committed, Compensating, Escalated
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.ledgers import CallRef, to_label
+from epochfence.protocol.conventions.relations import PARENT_LABEL, to_undo_id
 
 
 class NestedRollbackResult(NamedTuple):
@@ -99,9 +103,9 @@ class RollbackExecutor:
         wait_limits_s = None
         try:
             if parent is None:  # an undo must not overwrite the writes of a parent that is still running
-                await retry(partial(wait_for_running_parents, self._call_log, steps, loader.scope.requester_ids))
+                await retry(partial(_wait_for_running_parents, self._call_log, steps, loader.scope.requester_ids))
             else:
-                wait_limits_s = await retry(partial(fetch_wait_limits_s, self._call_log, parent, steps))
+                wait_limits_s = await retry(partial(_fetch_wait_limits_s, self._call_log, parent, steps))
             executor = StepExecutor(self._context, loader, parent, wait_limits_s, retry_escalated=retry_escalated)
             return await executor.execute_all(steps)
         finally:
@@ -130,7 +134,7 @@ class RollbackExecutor:
         # A preview, which plans without writing, is enough: the call's own undo rolls back its nested calls.
         loader = PlanLoader(self._call_log, scope, is_preview=True)
         steps = await loader.load_steps()
-        await wait_for_running_parents(self._call_log, steps, requester_ids)
+        await _wait_for_running_parents(self._call_log, steps, requester_ids)
         step = next((step for step in steps if step.call_id == listed.call_id), None)
         if step is None:
             return RollbackReport()
@@ -148,7 +152,7 @@ class RollbackExecutor:
             return RollbackReport()
         if not wait:
             return build_report([result])
-        released = await wait_for_released_calls(self._context, preview_nested_calls(self._call_log, loaded))
+        released = await _wait_for_released_calls(self._context, _preview_nested_calls(self._call_log, loaded))
         return build_report([result, *released])
 
     async def wait_until_undone(self, aborted: Compensating | Escalated) -> RollbackReport:
@@ -159,12 +163,12 @@ class RollbackExecutor:
         call = await self._call_log.fetch_tool_call(aborted.call_id, aborted.incarnation)
         blocker = await wait_for_undo(self._call_log, self._call_log.watch_states(call.call_id), call)
         loaded = LoadedCall(aborted, call)
-        loader = preview_nested_calls(self._call_log, loaded)
+        loader = _preview_nested_calls(self._call_log, loaded)
         # Only a tool, not a transaction, can be suspended for user input and resumed.
         transaction = RollbackParent(to_call_ref(aborted), loaded.nested_ledger_id, is_resumed=False)
         # These undos may need a resource that the enclosing tool has locked, so waiting for them could deadlock.
-        deadlock_prone_ids = set(await fetch_wait_limits_s(self._call_log, transaction, await loader.load_steps()))
-        released = await wait_for_released_calls(self._context, loader, excluded_ids=deadlock_prone_ids)
+        deadlock_prone_ids = set(await _fetch_wait_limits_s(self._call_log, transaction, await loader.load_steps()))
+        released = await _wait_for_released_calls(self._context, loader, excluded_ids=deadlock_prone_ids)
         retained = find_retained_shared_calls(await loader.load_steps(), loader.inputs)  # its reads are cached
         return build_report([UndoResult(call.call_id, call.tool, blocker), *released, *retained])
 
@@ -176,3 +180,67 @@ class RollbackExecutor:
         if await is_id_reused(self._call_log, target):
             return None  # the new call has the same idempotency key, so the undo could remove its effect
         return target
+
+
+async def _wait_for_running_parents(
+    call_log: CallLog, steps: Sequence[UndoStep], requester_ids: Collection[str]
+) -> None:
+    """Wait for the running parents of the calls to undo, if they locked the same resource.
+
+    The undo of a nested call could otherwise overwrite its parent's writes. Parents that requested this rollback
+    (`requester_ids`) or are themselves being undone are exempt.
+    """
+    to_undo = select_calls_to_undo(steps)
+    exempt_ids = {*requester_ids, *(loaded.call.call_id for loaded in to_undo)}
+    nested = [loaded for loaded in to_undo if PARENT_LABEL in loaded.call.labels]
+    if any(loaded.call.labels[PARENT_LABEL] not in exempt_ids for loaded in nested):
+        with_resources = [to_call_ref(loaded.state) for loaded in nested if loaded.locks_resources]
+        await run_in_batches(with_resources, lambda ref: wait_for_parents(call_log, ref, exempt_ids))
+
+
+async def _fetch_wait_limits_s(
+    call_log: CallLog, parent: RollbackParent, steps: Sequence[UndoStep]
+) -> dict[str, float]:
+    """Return timeouts, by call_id, for the undos that could deadlock with `parent`. Most plans need no I/O.
+
+    An undo waits for later calls that locked the same resource. If the plan includes a call older than `parent`,
+    such as one whose result it reused, that undo may wait for `parent`, which must not wait forever in turn.
+    """
+    older = find_possibly_older_calls(parent, steps)
+    if not older:
+        return {}
+    locked_resources = await fetch_own_and_ancestor_resources(call_log, parent.ref)
+    if not locked_resources:
+        return {}
+    refs = [to_call_ref(loaded.state) for loaded in older]
+    claims = {ref.call_id: await fetch_claim_positions(call_log, ref) for ref in refs}
+    return compute_wait_limits_s(parent, steps, locked_resources, claims)
+
+
+def _preview_nested_calls(call_log: CallLog, parent: LoadedCall) -> PlanLoader:
+    """Return a read-only loader of the calls that `parent` made or reused. It yields one `UndoStep` for each."""
+    return PlanLoader(call_log, RollbackScope(ScopeKind.NESTED_CALLS, parent.nested_ledger_id), is_preview=True)
+
+
+async def _wait_for_released_calls(
+    context: UndoContext, nested: PlanLoader, excluded_ids: Collection[str] = ()
+) -> list[UndoResult]:
+    """Report the shared calls that are still held, and retry or await the undos of those that are not."""
+    executor = StepExecutor(context, nested)
+    results = []
+    for step in await nested.load_steps():
+        has_expired = step.loaded is None
+        if has_expired or step.call_id in excluded_ids:
+            continue
+        is_held = step.blocker is not None and step.blocker.reason is NotUndoneReason.HELD
+        if is_held or await _is_undone_separately(context.call_log, step):
+            results.append(await executor.execute(step))
+    return [result for result in results if result is not None]
+
+
+async def _is_undone_separately(call_log: CallLog, step: UndoStep) -> bool:
+    """Whether the call has an undo that the parent's result does not cover."""
+    undo = await call_log.fetch_state(to_undo_id(step.call_id))
+    is_part_of_parent_undo = step.parent_ledger_id is not None  # None if the parent only reused the call
+    is_still_running = isinstance(undo, Compensating)
+    return undo is not None and (is_still_running or not is_part_of_parent_undo)

@@ -1,10 +1,46 @@
-"""The error for a request whose deduplication key belongs to a call that is only partly rolled back.
+"""Count the references to a shared call, so that it is undone only when nobody relies on it any more.
 
-The earlier result can no longer be reused, and the tool cannot run again until the undo is complete.
+Transactions A and B both book a room with the same key. A (the `OPENER`) makes the booking, and B reuses its result.
+If A rolls back, the booking must stay for B. So each has a *hold* on the call, and releasing the last one undoes it.
+
+The call has a *ledger*, an append-only list in the log, from whose entries `holds.fold` computes who still holds it:
+
+    RepeatRequest  adds a hold, for a request that repeats the key
+    HoldRelease    releases one
+    ForcedUndo     ends all holds
+
+A and B may be in different processes, and B must never get a booking that A is about to undo:
+
+    B reuses the result (`record_reuse`)       A releases the last hold (`HoldsLedger.update`)
+    1. Append a hold.                          1. Read the ledger.
+    2. Check the flag.                         2. Set a flag: "the result may be withheld".
+    3. If it is set, read the ledger.          3. Append the release, unless the ledger has grown since step 1.
+
+If B's hold is appended first, A's step 3 fails. A reads again and finds that its hold is no longer the last. If A's
+release is appended first, the flag is already set, so B reads the release and the result is withheld from B. The flag
+only spares B from reading a long ledger in the usual case.
+
+A ledger request returns a `head`: the entry count, and whether the request was accepted. It returns None during an
+upgrade, while the log does not support ledgers yet.
 """
 
+from collections.abc import Callable
+
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.resources import BusyError
+from epochfence.calls.rollback.plan_types import LoadedCall
+from epochfence.calls.rollback.pointers import to_outcome_pointer
+from epochfence.calls.run_state import ToolExecution
+from epochfence.clients.outcomes import Committed
 from epochfence.errors import EpochfenceError
+from epochfence.protocol.conventions import holds, ledgers
+from epochfence.protocol.conventions.holds import OPENER, ForcedUndo, Holder, HoldRelease, HoldsEntry, HoldState
+from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, NestedCallEntry, to_label
+from epochfence.protocol.conventions.relations import PARENT_LABEL
+
+HoldsUpdate = Callable[[HoldState], HoldRelease | ForcedUndo | None]
+"""Given the current holds, returns the entry to append, or None once they reflect the desired change."""
 
 
 class TakenBackInPartError(BusyError):
@@ -16,3 +52,116 @@ class TakenBackInPartError(BusyError):
         if not has_undo:
             hint = "Its tool has no undo, so the key stays taken"
         EpochfenceError.__init__(self, f"{problem}. {hint}")
+
+
+def override_holds(current: HoldState) -> ForcedUndo | None:
+    """Return the entry that ends all holds when a call is undone by id, or None if they have already ended."""
+    return None if current.should_undo else ForcedUndo()
+
+
+async def record_reuse(
+    call_log: CallLog, success: Committed, conversation: str | None, parent: ToolExecution | None
+) -> HoldState:
+    """Record that a request reuses the result of `success`, and find out whether the result is withheld.
+
+    `parent`, the tool or transaction that makes the request, gets a hold. `conversation` gets none, and is recorded so
+    that it can be notified of an undo. Only `is_withheld` and `is_undo_forced` of the returned state are valid.
+    """
+    ledger = call_log.ledger(holds.ledger(to_call_ref(success)))
+    holder = None if parent is None else await _register_with_parent(call_log, success, parent)
+    head = None
+    if conversation is not None or holder is not None:
+        conversation_label = conversation and to_label(conversation)  # the id, in the form in which it is logged
+        head = await ledger.append(holds.RepeatRequest(conversation_label, holder))
+    # The flag is a second, empty ledger, which is set by closing it.
+    may_be_withheld = await call_log.ledger(holds.withheld_flag(to_call_ref(success))).is_closed()
+    if not may_be_withheld:
+        return HoldState()
+    entries = await ledger.read_records(head or await ledger.fetch_head())
+    return holds.fold((record.entry for record in entries), parent_id=None)
+
+
+async def _register_with_parent(call_log: CallLog, success: Committed, parent: ToolExecution) -> Holder | None:
+    """Add the reused call to `parent`'s list of nested calls, and return `parent` as a holder.
+
+    The parent's undo closes that list and releases its hold on each call in it. A hold that is not listed would be
+    missed, so the list is written first. Return None, meaning no hold, if the list is already closed.
+    """
+    parent_ref = parent.lineage  # the parent's call, or its first one if it was resumed after user input
+    list_id = to_label(str(parent_ref))
+    call = await call_log.fetch_tool_call(success.call_id, success.incarnation)
+    entry = NestedCallEntry(success.call_id, call.tool, parent_ref.call_id)
+    # Keep the entry at least as long as the parent's backend requests can still take effect.
+    head = await call_log.ledger(ledgers.nested_calls(list_id)).append(entry, keep_ms=parent.tool.quiet_ms)
+    if head is None or not head.accepted:
+        return None
+    parent.nested_call_ids.append(success.call_id)
+    return Holder(parent_ref.call_id, list_id)
+
+
+class HoldsLedger:
+    """Releases one call's holds for a rollback. With `is_preview` (a dry run), it changes only its in-memory copy."""
+
+    def __init__(self, call_log: CallLog, loaded: LoadedCall, *, is_preview: bool) -> None:
+        self._call_log = call_log
+        self._loaded = loaded
+        self._ledger = call_log.ledger(holds.ledger(to_call_ref(loaded.state)))
+        self._withheld_flag = call_log.ledger(holds.withheld_flag(to_call_ref(loaded.state)))
+        self._parent_id = loaded.call.labels.get(PARENT_LABEL)
+        self._is_preview = is_preview
+        self._entries: list[HoldsEntry] = []
+        self._entry_count: int | None = None
+        """None if the ledger must be read: initially, and after an unacknowledged append."""
+
+    async def update(self, *updates: HoldsUpdate) -> HoldState:
+        """Apply the updates in order, and return the resulting holds.
+
+        Each update is evaluated again after every append. It returns None if its entry is now in the ledger. If another
+        writer got there first, it builds a new entry from the holds as they are now.
+        """
+        if self._entry_count is None:
+            await self._read()
+        for update in updates:
+            while (entry := update(self._fold_holds())) is not None:
+                await self._append_or_reread(entry)
+        return self._fold_holds()
+
+    def _fold_holds(self) -> HoldState:
+        return holds.fold(self._entries, self._parent_id)
+
+    async def _read(self) -> None:
+        head = await self._ledger.fetch_head()
+        self._entries = [record.entry for record in await self._ledger.read_records(head)]
+        self._entry_count = 0 if head is None else head.count
+
+    async def _append_or_reread(self, entry: HoldRelease | ForcedUndo) -> None:
+        if self._is_preview:
+            self._entries.append(entry)
+            return
+        expected_count = self._entry_count
+        assert expected_count is not None, "the ledger has been read"
+        self._entry_count = None  # if a write below raises, the next update must read what was stored
+        if isinstance(entry, HoldRelease) and entry.is_last and entry.holder != OPENER:
+            await self._record_last_release(entry.plan_id)
+        if isinstance(entry, ForcedUndo) or entry.is_last:
+            # Set the flag before the entry, because `record_reuse` reads the entries only if the flag is set.
+            await self._withheld_flag.close(keep_ms=UNDO_KEEP_MS)
+        head = await self._ledger.append(entry, expect=expected_count)
+        # Without ledgers nobody else can have recorded a hold, so there is no conflict.
+        if head is None or head.accepted:
+            self._entries.append(entry)
+            self._entry_count = expected_count + 1
+        else:
+            await self._read()
+
+    async def _record_last_release(self, plan_id: str) -> None:
+        """Add the call to the rollback's to-do list, so that it is still undone after a crash.
+
+        B's rollback finds the booking only among B's nested calls. If it undoes B and then crashes, it does not look
+        there again. A's rollback needs no such entry, since it undoes A's own calls before A.
+        """
+        state, call = self._loaded
+        # The call may expire before its undo runs, so store where in the log its result is.
+        result_seq = to_outcome_pointer(state) if self._call_log.info.expires_by_time else None
+        entry = holds.LastReleased(call.call_id, call.tool, result_seq)
+        await self._call_log.ledger(holds.last_released_ledger(plan_id)).append(entry, keep_ms=UNDO_KEEP_MS)

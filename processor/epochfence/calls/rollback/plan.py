@@ -24,28 +24,54 @@ planning is safe to repeat after a crash or to run in two processes at once.
 """
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from enum import Enum, auto
+from functools import partial
+from itertools import chain, takewhile
 from typing import NamedTuple
 
-from epochfence.calls.rollback.keyed_ancestors import AncestorCheck, check_keyed_ancestor
-from epochfence.calls.rollback.plan_holds import find_hold_blocker, find_permanent_blocker, plan_release
-from epochfence.calls.rollback.plan_reads import DeferredReader
 from epochfence.calls.rollback.plan_types import (
     UNORDERED,
     CallListing,
     LoadedCall,
     MissingCall,
+    PendingIO,
     PlanInputs,
     RollbackScope,
     ScopeKind,
     UndoPlan,
     UndoStep,
 )
-from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
-from epochfence.protocol.conventions.holds import OPENER
+from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
+from epochfence.clients.outcomes import Committed, Kept
+from epochfence.protocol.conventions.failed_undos import has_no_undo
+from epochfence.protocol.conventions.holds import OPENER, Holder, HoldState
+from epochfence.protocol.conventions.relations import PARENT_LABEL
 
 _MATCHES_NO_HOLDER = ""
 """The ledger id to pass in order to release no hold. None would match the holders whose ledger is unknown."""
+
+
+class _DeferredReader:
+    """Looks up what has been read so far. A miss returns None and queues the read in `pending`."""
+
+    def __init__(self, inputs: PlanInputs) -> None:
+        self.inputs = inputs
+        self.pending = PendingIO()
+
+    def get_call(self, listed: CallListing) -> LoadedCall | MissingCall | None:
+        loaded = self.inputs.calls.get(listed.call_id)
+        # Prefer a listing with a timestamp, which lets the loader tell a call in flight from an expired one.
+        if loaded is None and (listed.at_ms is not None or listed.call_id not in self.pending.calls):
+            self.pending.calls[listed.call_id] = listed
+        return loaded
+
+    def has_undo_started(self, nested_ledger_id: str) -> bool | None:
+        """Return whether a call's undo has started, which closes its ledger (list) of nested calls."""
+        has_undo_started = self.inputs.has_undo_started.get(nested_ledger_id)
+        if has_undo_started is None:
+            self.pending.ledgers_to_read[nested_ledger_id] = None
+        return has_undo_started
 
 
 def build_plan(scope: RollbackScope, inputs: PlanInputs) -> UndoPlan:
@@ -91,7 +117,7 @@ class _PlanBuilder:
     def __init__(self, scope: RollbackScope, inputs: PlanInputs) -> None:
         self._scope = scope
         self._inputs = inputs
-        self._reader = DeferredReader(inputs)
+        self._reader = _DeferredReader(inputs)
         self._pending = self._reader.pending
         self._steps: dict[str, UndoStep] = {}
         self._positions: dict[str, _Position] = {}
@@ -103,7 +129,7 @@ class _PlanBuilder:
 
     def build(self) -> UndoPlan:
         for call_id in self._scope.requester_ids:
-            # Load the running calls that asked for this rollback, for `check_keyed_ancestor`.
+            # Load the running calls that asked for this rollback, for `_check_keyed_ancestor`.
             self._reader.get_call(CallListing(call_id))
         if self._scope.kind is ScopeKind.NESTED_CALLS:
             parent_ledger_id = self._scope.plan_id  # such a plan is named after the ledger that it rolls back
@@ -127,8 +153,8 @@ class _PlanBuilder:
             or not candidate.listed.was_opened_here(loaded.call)
         ):
             return
-        ancestor_check = check_keyed_ancestor(self._reader, self._scope, loaded)  # rule 4
-        if ancestor_check is AncestorCheck.UNBLOCKED:
+        ancestor_check = _check_keyed_ancestor(self._reader, self._scope, loaded)  # rule 4
+        if ancestor_check is _AncestorCheck.UNBLOCKED:
             self._roll_back_as_opener(candidate, loaded)
         elif isinstance(ancestor_check, Blocker) and not loaded.is_suspended:
             self._set_step(candidate, loaded, ancestor_check)
@@ -139,7 +165,7 @@ class _PlanBuilder:
                 self._roll_back_nested_calls(
                     loaded.nested_ledger_id, candidate.position, is_ordered=candidate.is_ordered
                 )
-        elif (blocker := find_permanent_blocker(loaded)) is not None:
+        elif (blocker := _find_permanent_blocker(loaded)) is not None:
             self._set_step(candidate, loaded, blocker)
         elif not loaded.is_keyed:
             self._schedule_undo(candidate, loaded)
@@ -150,7 +176,7 @@ class _PlanBuilder:
 
     def _release_opener_hold(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         """Undo a keyed call if no hold remains or its undo has started anyway. Otherwise report who still holds it."""
-        holds = plan_release(self._reader, loaded, lambda holder: holder == OPENER)
+        holds = _plan_release(self._reader, loaded, lambda holder: holder == OPENER)
         if holds is None:
             return
         if holds.was_shared:
@@ -159,7 +185,7 @@ class _PlanBuilder:
         if holds.should_undo or self._reader.has_undo_started(loaded.nested_ledger_id):
             self._schedule_undo(candidate, loaded)
         else:
-            self._set_step(candidate, loaded, find_hold_blocker(holds))
+            self._set_step(candidate, loaded, _find_hold_blocker(holds))
 
     def _override_holds(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         """End all holds in this pass, and undo the call in the next."""
@@ -186,9 +212,9 @@ class _PlanBuilder:
     def _release_reuser_hold(self, loaded: LoadedCall, nested_ledger_id: str) -> None:
         """Release a parent's hold on a call that it reused. Of all plans, the one with the last release undoes it."""
         call = loaded.call
-        if call.call_id in self._ids_to_undo or loaded.is_suspended or find_permanent_blocker(loaded) is not None:
+        if call.call_id in self._ids_to_undo or loaded.is_suspended or _find_permanent_blocker(loaded) is not None:
             return
-        holds = plan_release(self._reader, loaded, lambda holder: holder.nested_ledger_id == nested_ledger_id)
+        holds = _plan_release(self._reader, loaded, lambda holder: holder.nested_ledger_id == nested_ledger_id)
         if holds is None or holds.last_release is None:
             return
         release = holds.last_release
@@ -258,3 +284,128 @@ class _PlanBuilder:
             parent_ledger_id = self._steps[call_id].parent_ledger_id
         self._steps[call_id] = UndoStep(candidate.listed, loaded, blocker, parent_ledger_id, candidate.order_group)
         self._positions[call_id] = candidate.position
+
+
+def _plan_release(
+    reader: _DeferredReader, loaded: LoadedCall, should_release: Callable[[Holder], bool]
+) -> HoldState | None:
+    """Queue the release of the holders that match. Return the remaining holds, or None while I/O is still queued.
+
+    This takes several passes: one reads the holds, the next releases the matching ones, and later ones release
+    stale holds, which would otherwise keep the call forever.
+    """
+    call_id = loaded.call.call_id
+    holds = reader.inputs.holds.get(call_id)
+    if holds is None:
+        reader.pending.releases.setdefault(call_id, [])  # releasing nobody only reads the holds
+        return None
+    if holds.should_undo:
+        return holds
+    holders = sorted(holds.holders, key=str)
+    to_release = [holder for holder in holders if should_release(holder)]
+    to_release = to_release or _find_stale_holders(reader, holders)
+    if not to_release:
+        return holds
+    reader.pending.releases.setdefault(call_id, []).extend(to_release)
+    return None
+
+
+def _find_stale_holders(reader: _DeferredReader, holders: Sequence[Holder]) -> list[Holder]:
+    """One live hold is enough to keep the call, and there may be thousands. So stop at the first live one."""
+    if OPENER in holders:
+        return []
+    return list(takewhile(partial(_is_stale, reader), holders))
+
+
+def _is_stale(reader: _DeferredReader, holder: Holder) -> bool:
+    """Whether the holder has no effect or its undo has started. An expired holder may still be live.
+
+    Any plan may release a stale hold. This cleans up holds that arrived after their holder's undo started, and
+    holds that version 0.3.0 never released.
+    """
+    loaded = reader.get_call(CallListing(holder.call_id))
+    if loaded is MissingCall.NO_EFFECT:
+        return True
+    nested_ledger_id = holder.nested_ledger_id
+    if nested_ledger_id is None and isinstance(loaded, LoadedCall):  # version 0.3.0 did not store it
+        nested_ledger_id = loaded.nested_ledger_id
+    return nested_ledger_id is not None and reader.has_undo_started(nested_ledger_id) is True
+
+
+def _find_hold_blocker(holds: HoldState | None) -> Blocker | None:
+    if holds is None or holds.should_undo:
+        return None
+    if OPENER in holds.holders:
+        return Blocker(NotUndoneReason.HELD_BY_OPENER)
+    return Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in holds.holders))
+
+
+def _find_permanent_blocker(loaded: LoadedCall) -> Blocker | None:
+    """Return the reason why no request can undo the call, if there is one. Such a call keeps its holds."""
+    if isinstance(loaded.state, Kept):
+        return Blocker(NotUndoneReason.KEPT_BY_OPERATOR)
+    if isinstance(loaded.state, Committed) and has_no_undo(loaded.call):
+        return Blocker(NotUndoneReason.NO_UNDO)
+    return None
+
+
+def find_retained_shared_calls(steps: Sequence[UndoStep], inputs: PlanInputs) -> list[UndoResult]:
+    """Return the keyed calls that stay in effect and are not in `steps`, because the undone calls only reused them."""
+    seen = {step.call_id for step in steps}
+    retained = []
+    for listed in chain.from_iterable(inputs.nested_calls.values()):
+        loaded = inputs.calls.get(listed.call_id)
+        if listed.call_id in seen or not isinstance(loaded, LoadedCall) or not loaded.is_keyed or loaded.is_suspended:
+            continue
+        seen.add(listed.call_id)
+        blocker = _find_permanent_blocker(loaded) or _find_hold_blocker(inputs.holds.get(listed.call_id))
+        if blocker is not None:
+            retained.append(UndoResult(listed.call_id, loaded.call.tool, blocker))
+    return retained
+
+
+class _AncestorCheck(Enum):
+    """The results of `_check_keyed_ancestor` other than a blocker."""
+
+    UNBLOCKED = auto()
+    NEEDS_READ = auto()
+
+
+def _check_keyed_ancestor(
+    reader: _DeferredReader, scope: RollbackScope, loaded: LoadedCall
+) -> Blocker | _AncestorCheck:
+    """Return a blocker if the call is nested at any depth in an intact keyed call (rule 4).
+
+    If only the `pay_fee` inside `buy_visa` were refunded, a later request with the same key would get an unpaid visa.
+    """
+    path = [loaded]
+    while (parent_id := _get_next_parent_id(path)) is not None:
+        parent = reader.get_call(CallListing(parent_id))
+        if parent is None:
+            return _AncestorCheck.NEEDS_READ
+        if parent is MissingCall.EXPIRED and scope.kind is ScopeKind.CONVERSATION:  # it may have had a key
+            return _block_if_intact(reader, path, Blocker(NotUndoneReason.EXPIRED))
+        if not isinstance(parent, LoadedCall):
+            break
+        # A tool that was suspended for user input continues as a new call, which inherits its nested calls.
+        parent = reader.inputs.resumed_by.get(parent.nested_ledger_id, parent)
+        if parent.call.call_id in scope.requester_ids:
+            break  # a running tool may undo its own nested calls
+        path.append(parent)
+        if parent.is_keyed and not parent.is_suspended:
+            return _block_if_intact(reader, path, Blocker(NotUndoneReason.PART_OF_KEYED_CALL, parent.call.call_id))
+    return _AncestorCheck.UNBLOCKED
+
+
+def _block_if_intact(reader: _DeferredReader, path: Sequence[LoadedCall], blocker: Blocker) -> Blocker | _AncestorCheck:
+    """Once the undo of any call on the path has started, blocking can no longer keep the keyed call intact."""
+    undos_started = [reader.has_undo_started(link.nested_ledger_id) for link in path]
+    if any(undos_started):
+        return _AncestorCheck.UNBLOCKED
+    return _AncestorCheck.NEEDS_READ if None in undos_started else blocker
+
+
+def _get_next_parent_id(path: Sequence[LoadedCall]) -> str | None:
+    parent_id = path[-1].call.labels.get(PARENT_LABEL)
+    is_cycle = any(link.call.call_id == parent_id for link in path)
+    return None if is_cycle else parent_id

@@ -21,7 +21,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import plan
 from epochfence.calls.rollback.batches import run_in_batches
 from epochfence.calls.rollback.call_reader import CallReader
-from epochfence.calls.rollback.holds_ledger import HoldsLedger, HoldsUpdate, override_holds
+from epochfence.calls.rollback.holding import HoldsLedger, HoldsUpdate, override_holds
 from epochfence.calls.rollback.plan_types import (
     CallListing,
     LoadedCall,

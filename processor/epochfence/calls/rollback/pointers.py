@@ -17,7 +17,6 @@ from contextlib import suppress
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, is_settled, to_call_ref
 from epochfence.calls.rollback.plan_types import MissingCall, RollbackScope, ScopeKind
-from epochfence.calls.rollback.undo_markers import has_expired_undo
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed
@@ -25,6 +24,10 @@ from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import NOTHING_TO_UNDO, UNDO_KEEP_MS, CallRef, RollbackIndexEntry
 from epochfence.protocol.conventions.relations import parse_success_seq, to_undo_id
+from epochfence.protocol.events import MAX_TIMEOUT_MS
+
+_KEEP_UNDO_OPENED_MS = MAX_TIMEOUT_MS + ledgers.OPEN_CALL_KEEP_MS + 24 * 3600 * 1000
+"""The longest transaction (30 days), plus the lifetime of the log positions it saves, plus a day for clock skew."""
 
 
 def to_outcome_pointer(state: CallState) -> int | None:
@@ -135,7 +138,7 @@ class PointerStore:
 
     async def _exclude_if_undone(self, state: CallState) -> CallState | MissingCall:
         """Return NO_EFFECT for a success that was undone so long ago that its undo has expired, otherwise `state`."""
-        if isinstance(state, Committed) and await has_expired_undo(self._call_log, to_call_ref(state)):
+        if isinstance(state, Committed) and await _has_expired_undo(self._call_log, to_call_ref(state)):
             self.calls_with_expired_undo.append(to_call_ref(state))
             return MissingCall.NO_EFFECT
         return state
@@ -195,3 +198,26 @@ def _split_by_size(pointers: Mapping[str, int], max_bytes: int) -> Iterator[dict
             size = 0
     if chunk:
         yield chunk
+
+
+async def mark_undo_opened(call_log: CallLog, success: CallRef) -> None:
+    """Set a marker (an empty, closed ledger) that keeps a success from being undone twice.
+
+    Its undo call expires like any call, after which a slow rollback could still find the success by its pointer.
+    """
+    if call_log.info.expires_by_time:
+        await call_log.ledger(ledgers.undo_opened(success)).close(keep_ms=_KEEP_UNDO_OPENED_MS)
+
+
+async def has_undo_call(call_log: CallLog, call_id: str) -> bool:
+    return await call_log.fetch_state(to_undo_id(call_id)) is not None
+
+
+async def _has_expired_undo(call_log: CallLog, success: CallRef) -> bool:
+    """Whether the call has a marker but no undo call. That undo is complete, since only finished calls expire."""
+    if await has_undo_call(call_log, success.call_id):
+        return False
+    if not await call_log.ledger(ledgers.undo_opened(success)).is_closed():
+        return False
+    # Check again: the undo call may have been opened between the two queries.
+    return not await has_undo_call(call_log, success.call_id)

@@ -21,8 +21,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import has_no_effect, to_call_ref
 from epochfence.calls.rollback.batches import run_in_batches
 from epochfence.calls.rollback.plan_types import LoadedCall, MissingCall, PlanInputs, RollbackScope
-from epochfence.calls.rollback.pointers import PointerStore, to_outcome_pointer
-from epochfence.calls.rollback.undo_markers import has_undo_call, mark_undo_opened
+from epochfence.calls.rollback.pointers import PointerStore, has_undo_call, mark_undo_opened, to_outcome_pointer
 from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead

@@ -24,29 +24,47 @@ from epochfence.calls.call_states import CallState, has_no_effect, to_call_ref
 from epochfence.calls.cancellation import abort_call
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resource_conflicts import ResourceConflicts
+from epochfence.calls.rollback.batches import run_in_batches
 from epochfence.calls.rollback.nested_failures import is_failure
 from epochfence.calls.rollback.plan_loader import PlanLoader
-from epochfence.calls.rollback.plan_types import UNORDERED, CallListing, LoadedCall, MissingCall, ScopeKind, UndoStep
+from epochfence.calls.rollback.plan_types import (
+    UNORDERED,
+    CallListing,
+    LoadedCall,
+    MissingCall,
+    ScopeKind,
+    UndoStep,
+    select_calls_to_undo,
+)
+from epochfence.calls.rollback.pointers import mark_undo_opened
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
-from epochfence.calls.rollback.undo_announcer import UndoAnnouncer
-from epochfence.calls.rollback.undo_markers import mark_undo_opened
-from epochfence.calls.rollback.undo_progress import PICKUP_TIMEOUT_S, fetch_undo_lease, wait_for_pickup, wait_for_undo
 from epochfence.calls.rollback.undo_requests import (
+    PICKUP_TIMEOUT_S,
     ReusedIdError,
     cancel_dummy_call,
     escalate_undo,
+    fetch_undo_lease,
     open_dummy_call,
     retry_escalated_undo,
+    wait_for_pickup,
+    wait_for_undo,
 )
 from epochfence.calls.rollback.undo_targets import SuccessfulCall, build_undo_call
 from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Running
+from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
-from epochfence.protocol.conventions.relations import to_undo_id
+from epochfence.protocol.conventions.holds import HoldState
+from epochfence.protocol.conventions.ledgers import CallRolledBack
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, to_undo_id
+from epochfence.protocol.events import ToolCall
 
 _ANNOUNCE_BATCH_SIZE = 32
+
+_ANNOUNCEMENT_TTL_S = 10.0
+"""An older announcement is repeated, because a conversation looks for the undo for only a minute after it."""
 
 
 class UndoContext(NamedTuple):
@@ -251,3 +269,39 @@ class StepExecutor:
             # Writes by the parent and by the other deadlock-prone calls are no conflict: this undo waits for theirs.
             undone_first_ids = [self._parent.ref.call_id, *self._wait_limits_s.keys()]
         return not await self._context.conflicts.has_undo_conflict(to_call_ref(loaded.state), undone_first_ids)
+
+
+class UndoAnnouncer:
+    """Announces an undo before it starts, or a crash could leave an undo that is never reported.
+
+    `agent` is the prefix of this agent's tool names. `holds_by_id` says who shares each deduplicated call.
+    """
+
+    def __init__(self, call_log: CallLog, agent: str, holds_by_id: Mapping[str, HoldState]) -> None:
+        self._call_log = call_log
+        self._agent = agent
+        self._holds_by_id = holds_by_id
+        self._expiry_s_by_id: dict[str, float] = {}
+
+    async def announce_batch(self, steps: Sequence[UndoStep]) -> None:
+        """Announce the undos of the successful calls concurrently, which is faster than doing so one by one."""
+        expiry_s = asyncio.get_running_loop().time() + _ANNOUNCEMENT_TTL_S
+        succeeded = [loaded.call for loaded in select_calls_to_undo(steps) if isinstance(loaded.state, Committed)]
+        await run_in_batches(succeeded, self._announce)
+        self._expiry_s_by_id = dict.fromkeys((call.call_id for call in succeeded), expiry_s)
+
+    async def ensure_announced(self, call: ToolCall) -> None:
+        if asyncio.get_running_loop().time() >= self._expiry_s_by_id.pop(call.call_id, 0):
+            await self._announce(call)
+
+    async def _announce(self, call: ToolCall) -> None:
+        # The call may belong to another agent, whose name is then both its runner and the prefix of its tool.
+        agent = f"{call.runner}/" if call.tool.startswith(f"{call.runner}/") else self._agent
+        conversations = set()
+        if CONVERSATION_LABEL in call.labels:
+            conversations.add(call.labels[CONVERSATION_LABEL])
+        if (holds := self._holds_by_id.get(call.call_id)) is not None:
+            conversations |= holds.conversations
+        entry = CallRolledBack(call.call_id, call.tool, agent)
+        for conversation in sorted(conversations):
+            await self._call_log.ledger(ledgers.conversation(conversation)).append(entry)

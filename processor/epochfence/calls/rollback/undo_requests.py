@@ -1,4 +1,4 @@
-"""Write the events that start, retry or escalate an undo.
+"""Start, retry, escalate or await an undo through the log, since it may run in another process.
 
 When a running call is cancelled, the log dispatches its *compensation*: a durable job that runs the undo function in
 any process that has the tool. To get such a job for other work, such as undoing a call that has already succeeded, a
@@ -7,19 +7,36 @@ rollback opens a *dummy call* and cancels it at once.
 `history.submit` writes an event for one call, and returns the call's resulting state.
 """
 
-from contextlib import suppress
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
 from dataclasses import replace
 
+from epochfence.calls import undo_refusals
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import NO_RUNNER, CallState, OpenedState, require_known
+from epochfence.calls.call_states import (
+    NO_RUNNER,
+    CallState,
+    OpenedState,
+    has_no_effect,
+    is_settled,
+    require_known,
+    to_call_ref,
+)
+from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.operator import NothingToResolveError, Operator
-from epochfence.clients.outcomes import Compensating, Escalated, Running
+from epochfence.clients.outcomes import Cancelled, Compensating, Escalated, Kept, Running
 from epochfence.clients.planner import Terms
 from epochfence.clients.round_trip import CallConflictError, new_id
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
+
+PICKUP_TIMEOUT_S = 10.0
+"""If no undo starts within this time, assume that no running process has the tool."""
 
 
 class ReusedIdError(UsageError):
@@ -71,3 +88,44 @@ async def _send_timeout(call_log: CallLog, state: OpenedState, cause: Cause, his
     now_ms = call_log.connection.now_ms()
     event = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, cause, call_log.source, now_ms)
     return require_known(await history.submit(event, call_log.answer_timeout_ms))
+
+
+async def wait_for_undo(
+    call_log: CallLog, states: AsyncGenerator[CallState | None, None], call: ToolCall
+) -> Blocker | None:
+    """Follow an undo's `states`. Return its blocker, or None once it succeeds or `states` times out.
+
+    Escalation to an operator does not end the wait by itself, since an undo that merely fails may yet succeed.
+    """
+    async with aclosing(states):
+        async for state in states:
+            if state is None:
+                return Blocker(NotUndoneReason.EXPIRED)
+            if isinstance(state, Cancelled) or has_no_effect(state):
+                return None
+            if isinstance(state, Kept):
+                return Blocker(NotUndoneReason.KEPT_BY_OPERATOR)
+            has_late_effect = getattr(state, "unsettled", False)
+            if isinstance(state, Escalated) or has_late_effect:
+                if (refusal := await undo_refusals.fetch_reason(call_log, state)) is not None:
+                    return Blocker(NotUndoneReason.REFUSED, refusal)
+                if has_no_undo(call):
+                    return Blocker(NotUndoneReason.NO_UNDO)
+    return None
+
+
+async def wait_for_pickup(call_log: CallLog, undo_state: CallState, timeout_s: float) -> bool:
+    """Wait up to `timeout_s` for the undo to finish. Return whether some process has at least started it."""
+    if isinstance(undo_state, Cancelled) or is_settled(undo_state):  # settled: no work is left
+        return True
+    until_s = asyncio.get_running_loop().time() + timeout_s
+    async with aclosing(call_log.watch_states(undo_state.call_id, until_s)) as states:
+        async for state in states:
+            if is_settled(state):
+                return True
+    return await fetch_undo_lease(call_log, undo_state) is not None
+
+
+async def fetch_undo_lease(call_log: CallLog, undo_state: OpenedState) -> ledgers.UndoLeaseEntry | None:
+    """Return the lease that a process takes when it starts the undo, or None if none has started it."""
+    return await call_log.ledger(ledgers.undo_leases(to_call_ref(undo_state))).fetch_newest_entry()

@@ -11,7 +11,7 @@ undoing `reserve`, whose undo waits for that of `checkout`. So how long a parent
 A call can be older if the parent reused it, or made it before pausing for user input and resuming as a new call.
 An undo that is not awaited still runs.
 
-`fetch_wait_limits_s` calls `find_possibly_older_calls`, reads those calls' claims from the log, and passes them to
+`execution.py` calls `find_possibly_older_calls`, reads those calls' claims from the log, and passes them to
 `compute_wait_limits_s`. It sets no limits if the parent and its ancestors hold no resources.
 """
 

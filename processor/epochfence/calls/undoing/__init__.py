@@ -2,9 +2,9 @@
 
 If `book` times out, its undo runs right away, and again once the booking request can no longer take effect.
 
-- `runner`, `compensation`: the entry point, and the steps of one attempt.
+- `compensation`: the entry point, and the steps of one attempt.
 - `undo_target`, `effect_lookup`: find the call in the log, and its effect in the backend.
 - `tool_progress`, `rules`, `stage_runner`: collect the inputs, decide when the tool's undo is due, and run it.
-- `stage_coordinator`, `undo_lease`: ensure that only one process runs the undo at a time.
-- `guard`, `shutdown`, `later_duplicates`: stop an undo that is obsolete, due too late, or unsafe.
+- `undo_lease`: ensures that only one process runs the undo at a time.
+- `guard`, `shutdown`: stop an undo that is obsolete or due too late.
 """

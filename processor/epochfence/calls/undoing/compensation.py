@@ -3,44 +3,101 @@
 The target either was aborted, or has succeeded and is now being rolled back. Say `book_trip` calls `book_hotel`, sends
 a request of its own, and times out. Every replica then runs a `CompensationAttempt`:
 
-1. Stop retries of the tool. With *forward recovery* (`in_doubt="finish"`), first try to keep its effect instead.
-2. Keep a stalled process from starting the tool after its undo.
-3. Undo the nested call, `book_hotel`.
-4. Run `book_trip`'s own undo. It is repeated in *stages*, the final one when its request can no longer arrive.
-5. Return once it is safe to close the call. The caller then reports OK to the processor.
+1. `_stop_tool_retries`, or for a tool with `in_doubt="finish"`, `_try_to_keep_effect`: recover the result instead.
+2. `_prevent_tool_start`: a stalled process must not start the tool after its undo.
+3. `_roll_back_nested_calls`: undo the hotel.
+4. `StageRunner.run`: run `book_trip`'s own undo in *stages*: at once, and again when its request can no longer arrive.
+5. `_prepare_to_close`: once this returns, the compensator sends the OK that closes the call.
 
 Replicas coordinate through *ledgers*, append-only lists in the log. `PersonNeeded` hands the call to an operator.
 The `guard` raises `NoAnswer` to abandon an obsolete attempt, e.g. because another replica has closed the call.
 """
 
+from collections import defaultdict
 from dataclasses import replace
 from functools import partial
 
+from epochfence.calls import undo_refusals
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.finishing.reconciler import Reconciler
+from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.request import Services
 from epochfence.calls.resource_conflicts import ResourceConflicts
 from epochfence.calls.rollback import Rollbacks
 from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.calls.run_numbers import advance_newest_run
 from epochfence.calls.run_state import ExecutionEvent, ExecutionPhase, ToolExecution
-from epochfence.calls.tools import PersonNeeded, Tool
+from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing.guard import UndoGuard
 from epochfence.calls.undoing.rules import UndoStage
-from epochfence.calls.undoing.stage_coordinator import StageCoordinator
 from epochfence.calls.undoing.stage_runner import StageRunner
 from epochfence.calls.undoing.tool_progress import ToolProgress
-from epochfence.calls.undoing.undo_target import UndoTarget
+from epochfence.calls.undoing.undo_lease import StageCoordinator
+from epochfence.calls.undoing.undo_target import UndoTarget, load_aborted_target, load_successful_target
+from epochfence.clients.cluster_retries import retry
+from epochfence.clients.compensator import CompensationRun
+from epochfence.clients.outcomes import Escalated
 from epochfence.clients.undo_slots import UndoSlots
 from epochfence.protocol.conventions import ledgers, relations
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, StartEntry
-from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL
+from epochfence.protocol.conventions.reason_codes import ReasonCode
+from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL, is_undo
+
+_MAX_CONCURRENT_UNDOS_PER_TOOL = 64
 
 _PEER_OK_GRACE_MS = 3_000
 """How long to wait for the OK of the process that ran the final undo. A second OK would be flagged as a violation."""
+
+
+class CompensationRunner:
+    """Handles each *dispatch*, the processor's order to undo a call, and starts over if the log is unavailable.
+
+    A refusal (`PersonNeeded`) is logged, so that no replica tries again once the call is escalated.
+    """
+
+    def __init__(
+        self, services: Services, tools: dict[str, Tool], recovery: CallRecovery, rollbacks: Rollbacks
+    ) -> None:
+        self._services = services
+        self._call_log = services.call_log
+        self._tools = tools
+        self._recovery = recovery
+        self._rollbacks = rollbacks
+        self._slots_by_tool = defaultdict[str, UndoSlots](partial(UndoSlots, _MAX_CONCURRENT_UNDOS_PER_TOOL))
+
+    async def undo(self, dispatch: CompensationRun) -> None:
+        """Return once the effect is removed. Raises the undo function's own error, PersonNeeded or NoAnswer."""
+        guard = UndoGuard(self._recovery, dispatch)
+        try:
+            await retry(partial(self._compensate, guard))
+        except UndoFailedError as failure:
+            raise failure.args[0] from None  # it was wrapped so that `retry` cannot mistake it for a log outage
+        except PersonNeeded as error:
+            call = guard.require_live_call()
+            if error.reason != ReasonCode.NO_UNDO:  # a tool without an undo function has not refused anything
+                ref = guard.call_ref
+                await retry(
+                    partial(undo_refusals.record_reason, self._call_log, ref, dispatch.token.epoch, error.reason)
+                )
+            call.is_undo_refused = True
+            raise
+
+    async def _compensate(self, guard: UndoGuard) -> None:
+        dispatch = guard.dispatch
+        if guard.require_backoff_elapsed().is_escalated:
+            refusal = await undo_refusals.fetch_reason(self._call_log, Escalated(dispatch.call_id, *dispatch.token))
+            if refusal is not None:  # an earlier attempt raised PersonNeeded
+                guard.leave_to_operator()  # raises NoAnswer
+        if is_undo(dispatch.call_id):  # a rollback opened this call only to undo another, successful one
+            target = await load_successful_target(self._services, dispatch)
+        else:
+            target = await load_aborted_target(self._call_log, dispatch)
+        tool = self._tools[dispatch.tool]
+        slots = self._slots_by_tool[dispatch.tool]
+        await CompensationAttempt(self._services, self._rollbacks, slots, guard, tool, target).run()
 
 
 class CompensationAttempt:

@@ -13,17 +13,18 @@ from dataclasses import replace
 from functools import partial
 
 from epochfence.calls import used_keys
+from epochfence.calls.open_calls import compute_target
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.effect_lookup import EffectLookup
 from epochfence.calls.undoing.guard import UndoGuard
-from epochfence.calls.undoing.later_duplicates import require_no_later_duplicate
 from epochfence.calls.undoing.rules import UndoAction, UndoStage
-from epochfence.calls.undoing.stage_coordinator import AsyncCallback, StageCoordinator
 from epochfence.calls.undoing.tool_progress import ToolProgress
+from epochfence.calls.undoing.undo_lease import AsyncCallback, StageCoordinator
 from epochfence.calls.undoing.undo_target import UndoTarget
 from epochfence.clients import tracing
 from epochfence.clients.function_runner import NoEffect
+from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import KEY_LABEL
 
@@ -60,7 +61,7 @@ class StageRunner:
             if step.action is UndoAction.ESCALATE:
                 raise PersonNeeded(ReasonCode.NO_UNDO.value)
             if self._needs_duplicate_check():
-                await require_no_later_duplicate(self._guard, self._tool, self._target.occurred_ms)
+                await _require_no_later_duplicate(self._guard, self._tool, self._target.occurred_ms)
             if step.action is UndoAction.WAIT:
                 await self._guard.wait_for_change(step.until_ms, needed_until_ms=step.final_stage_ms)
             elif step.action is UndoAction.LOOKUP:
@@ -111,3 +112,28 @@ class StageRunner:
             except PersonNeeded:
                 if is_last:  # otherwise the final stage may still succeed
                     raise
+
+
+async def _require_no_later_duplicate(guard: UndoGuard, tool: Tool, since_ms: int) -> None:
+    """Raise PersonNeeded if a call since `since_ms` may have an effect on the same backend object as the undo.
+
+    "Book seat 12" times out and is undone. A new call books seat 12 again. Then the first call's result arrives late,
+    and triggers another undo, which would cancel the new booking. An operator has to decide instead.
+    """
+    dispatch, recovery = guard.dispatch, guard.recovery
+    call_log = recovery.call_log
+    object_key = compute_target(tool, dispatch.arguments)  # identifies "seat 12"
+    if object_key is None:
+        return
+    await recovery.wait_until_current()
+    later_ids = await recovery.find_duplicates_since(guard.require_live_call(), object_key, since_ms)
+    # Add the calls that registered themselves in the object's ledger, an append-only list in the log.
+    duplicate_ledger = call_log.ledger(ledgers.equal_calls(*object_key))
+    async for record in duplicate_ledger.iter_newest_first(await duplicate_ledger.fetch_head()):
+        if record.at_ms < since_ms or record.entry.call_id == dispatch.call_id:
+            break
+        later_ids.append(record.entry.call_id)
+    guard.require_live_call()  # stop if the undo became obsolete during the reads
+    for later_id in later_ids:
+        if await call_log.may_have_effect(later_id) is not False:  # None: the call has expired
+            raise PersonNeeded(f"an equal call was made since ({later_id}), and the undo could remove its effect")

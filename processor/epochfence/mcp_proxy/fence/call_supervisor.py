@@ -12,8 +12,7 @@ import asyncio
 from functools import partial
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.delivery import Delivery
+from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
 from epochfence.calls.request import CallResult
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Logger

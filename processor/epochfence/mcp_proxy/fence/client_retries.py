@@ -17,8 +17,7 @@ other write in between. Comparing it with the original gives a `RepeatedCall`, w
 from collections.abc import Iterable, Mapping
 
 from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
-from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.delivery import Delivery
+from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import FinishingCall

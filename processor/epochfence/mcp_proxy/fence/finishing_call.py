@@ -15,7 +15,7 @@ from functools import cached_property
 from weakref import ref
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.delivery import Delivery
+from epochfence.calls.finishing.deliveries import Delivery
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig

@@ -20,8 +20,7 @@ from dataclasses import dataclass
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.delivery import DELIVERY_RETENTION_S, Delivery
+from epochfence.calls.finishing.deliveries import DELIVERY_RETENTION_S, Delivery, DeliveryTracker
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import strip_server_name

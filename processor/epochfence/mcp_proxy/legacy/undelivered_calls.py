@@ -4,8 +4,7 @@ import asyncio
 import json
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.delivery import Delivery
+from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.outcomes import Running
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
