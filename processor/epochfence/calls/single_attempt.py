@@ -76,11 +76,9 @@ class SingleAttempt:
         """The attempt count and the lease, which all processes share through the log. None rules out a takeover."""
         locks_resources = CLAIMS_LABEL in tool_call.labels  # only attempt 1 takes locks and reads the old value
         if execution.tool.idempotent and not locks_resources:
-            duration_ms = lease_duration_ms(execution.tool.timeout_ms, recovers_forward=False)
+            duration_ms = lease_duration_ms(execution.tool.timeout_ms, finishes=False)
             first_attempt = Attempts(lease_until_ms=services.get_opened_ms(execution.call_id) + duration_ms)
-            self._attempt_ledger = AttemptLedger(
-                self._call_log, to_call_ref(open_state), first_attempt, recovers_forward=False
-            )
+            self._attempt_ledger = AttemptLedger(self._call_log, to_call_ref(open_state), first_attempt, finishes=False)
         self._driver = services.create_driver(history)  # sends the result, or the timeout at the deadline
 
     def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:

@@ -107,8 +107,8 @@ def test_no_attempt_changes_an_ended_call(ending):
 
 
 def test_leases_and_pauses_have_bounds():
-    assert [lease_duration_ms(ms, recovers_forward=True) for ms in (1_999, 2_001)] == [2_000, 2_001]
-    assert [lease_duration_ms(ms, recovers_forward=False) for ms in (396, 404, 15_996, 16_004)] == [
+    assert [lease_duration_ms(ms, finishes=True) for ms in (1_999, 2_001)] == [2_000, 2_001]
+    assert [lease_duration_ms(ms, finishes=False) for ms in (396, 404, 15_996, 16_004)] == [
         100,
         101,
         3_999,

@@ -36,8 +36,8 @@ _LEASES_PER_TIMEOUT = 4
 _AGE_TO_LEASE_RATIO = 8
 
 
-def lease_duration_ms(timeout_ms: int, *, recovers_forward: bool) -> int:
-    if recovers_forward:
+def lease_duration_ms(timeout_ms: int, *, finishes: bool) -> int:
+    if finishes:
         return max(timeout_ms, _MIN_FORWARD_RECOVERY_LEASE_MS)
     return min(max(timeout_ms // _LEASES_PER_TIMEOUT, _MIN_TAKEOVER_LEASE_MS), _MAX_TAKEOVER_LEASE_MS)
 
@@ -56,7 +56,7 @@ class AttemptLease:
         self._call_log = call_log
         self._ledger = ledger
         self._execution = execution
-        self._duration_ms = lease_duration_ms(execution.tool.timeout_ms, recovers_forward=ledger.recovers_forward)
+        self._duration_ms = lease_duration_ms(execution.tool.timeout_ms, finishes=ledger.finishes)
         self._first_renewal_timer: LazyTimer | None = None
         self._renewal_task: asyncio.Task[None] | None = None
 
@@ -97,7 +97,7 @@ class AttemptLease:
         return not has_expired and waited_ms < max(self._duration_ms, self._execution.tool.timeout_ms)
 
     async def __aenter__(self) -> None:
-        if self._ledger.recovers_forward:
+        if self._ledger.finishes:
             due_s = self._execution.deadline_s
         else:
             due_s = asyncio.get_running_loop().time() + self._duration_ms / 1000 / 2
@@ -136,7 +136,7 @@ class AttemptLease:
 
     def _with_effect_deadline(self, attempts: Attempts, duration_ms: int) -> Attempts:
         """Add until when the backend may still act on the tool's request: `settle_ms` after the tool's deadline."""
-        if self._ledger.recovers_forward:
+        if self._ledger.finishes:
             return attempts  # this lease spans the whole timeout, so readers add `settle_ms` to its expiry
         # The tool's heartbeats can postpone its deadline, so assume that they do for as long as this lease lasts.
         remaining_s = self._execution.deadline.latest_s(duration_ms / 1000) - asyncio.get_running_loop().time()

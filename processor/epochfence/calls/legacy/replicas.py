@@ -176,8 +176,8 @@ def _must_wait_for_final_undo(call: UnfinishedCall) -> bool:
     is_transaction_or_rollback = get_block_kind(call.call_id, call.tool.name) is not None
     if is_transaction_or_rollback:
         return False  # it only groups other calls, and sends no request of its own
-    recovers_forward = call.tool.in_doubt == "finish"  # such a tool is retried, with a deadline for each attempt
-    return call.tool.undo is not None and not recovers_forward
+    finishes = call.tool.in_doubt == "finish"  # such a tool is retried, with a deadline for each attempt
+    return call.tool.undo is not None and not finishes
 
 
 def _final_undo_due_ms(call: UnfinishedCall) -> int:

@@ -125,7 +125,7 @@ class CompensationAttempt:
         """What a tool that locks resources logs as it starts: its locks (`claims`) and the old value (`before`)."""
 
     async def run(self) -> None:
-        attempts = await (self._try_to_keep_effect() if self._target.recovers_forward else self._stop_tool_retries())
+        attempts = await (self._try_to_keep_effect() if self._target.finishes else self._stop_tool_retries())
         progress = ToolProgress(self._guard, self._tool, self._target, attempts)
         local_execution = self._services.open_calls.executions.get(self._dispatch.call_id)
         await self._prevent_tool_start(local_execution)
@@ -154,7 +154,7 @@ class CompensationAttempt:
         """Return the record of the tool's starts, or None for a tool that is never retried."""
         if not self._tool.idempotent:
             return None
-        ledger = AttemptLedger(self._call_log, self._target.ref, Attempts(), recovers_forward=False)
+        ledger = AttemptLedger(self._call_log, self._target.ref, Attempts(), finishes=False)
         return await ledger.set_outcome(AttemptOutcome.UNKNOWN)  # no retry can start after this
 
     async def _try_to_keep_effect(self) -> Attempts:

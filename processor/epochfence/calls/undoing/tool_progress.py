@@ -86,7 +86,7 @@ class ToolProgress:
         if self._have_all_attempts_failed(attempts):
             inputs = replace(inputs, had_no_effect=True)
         lands_until_ms = attempts.lands_until_ms
-        if self._target.recovers_forward:
+        if self._target.finishes:
             # Each attempt had its own deadline, so ignore the call's: 0 is always in the past.
             inputs = replace(inputs, deadline_ms=0)
             lands_until_ms = settled_at_ms(attempts, inputs.settle_ms)
@@ -96,7 +96,7 @@ class ToolProgress:
         return replace(inputs, other_attempts_land_ms=lands_until_ms if may_be_in_flight else 0)
 
     def _have_all_attempts_failed(self, attempts: Attempts) -> bool:
-        is_one_failure_enough = not self._target.recovers_forward and attempts.started_count == 1
+        is_one_failure_enough = not self._target.finishes and attempts.started_count == 1
         if is_one_failure_enough and self._guard.require_live_call().has_failed_late:
             return True  # after the abort, the only attempt reported that it had no effect
         # A late result that triggered this undo overrides a recorded NO_EFFECT.

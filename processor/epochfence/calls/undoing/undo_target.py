@@ -35,7 +35,7 @@ class UndoTarget:
         return CLAIMS_LABEL in self.labels
 
     @property
-    def recovers_forward(self) -> bool:
+    def finishes(self) -> bool:
         return uses_forward_recovery(self.labels)
 
     @property
