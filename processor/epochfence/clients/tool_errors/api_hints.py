@@ -10,7 +10,7 @@ import traceback
 from epochfence.errors import UsageError
 from epochfence.system.usage_hints import suggest_name
 
-_VALUE_FREE_FUNCTIONS = ("this_call", "carry", "_find_fence", "reject_lookup_result")  # their messages quote no values
+_VALUE_FREE_FUNCTIONS = ("this_call", "carry", "_find_fence", "reject_finding")  # their messages quote no values
 _NOT_A_DICT = re.compile(r"'(Undo|ToolRun|CompensationRun)' object is not subscriptable")
 _CALLBACK_ARGUMENTS = ("Undo", "ToolRun", "RunningCall", "CompensationRun")
 
