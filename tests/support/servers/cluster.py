@@ -22,7 +22,7 @@ SHARED_VARIABLE = "EPOCHFENCE_RING_CLUSTER"
 
 @contextmanager
 def provide(directory: Path) -> Iterator[Cluster]:
-    """The one that the suite shares, or as `epochfence.testing.brokers.provide`."""
+    """The one that the suite shares, or as `epochfence.testing.brokers.provide_test_cluster`."""
     shared = os.environ.get(SHARED_VARIABLE)
     if shared:
         yield Cluster(shared, os.environ.get(CLUSTER_KIND_VARIABLE) or "local")

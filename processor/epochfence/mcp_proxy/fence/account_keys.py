@@ -9,7 +9,7 @@ a digest of the client's credentials, which can mislead it in two ways:
   call's result, it calls `require_same_environment`.
 
 Three digests describe a client: *identity* covers non-secret names (`GITHUB_ORG`), *credentials* adds the secrets, and
-*environment* adds whatever else may matter. The proxy guesses the variables, unless the `account` setting lists them.
+*account* adds whatever else may matter. The proxy guesses the variables, unless the `account` setting lists them.
 """
 
 import asyncio

@@ -9,7 +9,7 @@ from the variables' names which ones matter. An `Account` therefore has several 
 
     identity     identifying variables, without secrets   recognizes an account after a token rotation
     credentials  identifying variables (GITHUB_TOKEN)     scopes call ids, and so deduplication
-    environment  all but the irrelevant variables         decides who may receive a call's result
+    account      all but the irrelevant variables         decides who may receive a call's result
     exact        all variables                            picks the best client session for an undo
 
 A JWT counts as the user that it names, so refreshing it keeps the account. `exact_digest` stays in memory. The
