@@ -32,7 +32,7 @@ def attach_archive(source: LogSource) -> LogSource:
 
 def get_live_log(source: LogSource) -> LogSource:
     """Return the log without the archived records that `attach_archive` has joined to it."""
-    return source.live_log if isinstance(source, LogWithArchive) else source
+    return source.log if isinstance(source, LogWithArchive) else source
 
 
 def open_cluster(settings: Settings | None = None) -> LogSource:

@@ -28,7 +28,7 @@ class LogWithArchive:
     """A `LogSource` whose partitions start where the archive does, and end where the live log does."""
 
     def __init__(self, live_log: LogSource, archive: SegmentedArchive) -> None:
-        self.live_log = live_log
+        self.log = live_log
         self._archive = archive
         self.prefix = live_log.prefix
         self.facts = live_log.facts
@@ -39,9 +39,9 @@ class LogWithArchive:
 
     def partition(self, number: int) -> PartitionHistory:
         archived = ArchivedHistory(self._archive, number)
-        live = self.live_log.partition(number)
+        live = self.log.partition(number)
         if isinstance(live, FileHistory):
-            return _JoinedFileHistory(archived, live, self.live_log)
+            return _JoinedFileHistory(archived, live, self.log)
         assert isinstance(live, KafkaHistory)
         return _JoinedKafkaHistory(archived, live, self.facts)
 
