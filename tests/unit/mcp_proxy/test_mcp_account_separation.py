@@ -39,7 +39,7 @@ def differences(config, *greetings):
     one, other = (identify_account(server, greeting) for greeting in greetings)
     return " ".join(
         part
-        for part in ("credentials", "environment", "identity")
+        for part in ("credentials", "account", "identity")
         if getattr(one, f"{part}_digest") != getattr(other, f"{part}_digest")
     )
 
@@ -47,16 +47,16 @@ def differences(config, *greetings):
 @pytest.mark.parametrize(
     ("config", "variable", "values", "differing"),
     [
-        ({}, "TOKEN", "ab", "credentials environment"),
+        ({}, "TOKEN", "ab", "credentials account"),
         ({}, "TOKEN", [jwt("ada", 1), jwt("ada", 2)], ""),
-        ({}, "TOKEN", [jwt("ada", 1), jwt("bob", 1)], "credentials environment identity"),
-        ({}, "DB_URL", ["pg://ada:a@db", "pg://ada:b@db"], "credentials environment"),
-        ({}, "DB_URL", ["pg://ada:a@db", "pg://bob:a@db"], "credentials environment identity"),
-        ({}, "PIP_INDEX_URL", "ab", "environment"),
-        ({"account": ["TOKEN"]}, "TOKEN", "ab", "credentials environment identity"),
+        ({}, "TOKEN", [jwt("ada", 1), jwt("bob", 1)], "credentials account identity"),
+        ({}, "DB_URL", ["pg://ada:a@db", "pg://ada:b@db"], "credentials account"),
+        ({}, "DB_URL", ["pg://ada:a@db", "pg://bob:a@db"], "credentials account identity"),
+        ({}, "PIP_INDEX_URL", "ab", "account"),
+        ({"account": ["TOKEN"]}, "TOKEN", "ab", "credentials account identity"),
         ({"account": ["TEAM"]}, "TOKEN", "ab", ""),
         ({"account": []}, "TOKEN", "ab", ""),
-        (BY_HEADER, "TOKEN", "ab", "credentials environment"),
+        (BY_HEADER, "TOKEN", "ab", "credentials account"),
         (BY_HEADER, "TOKEN", [jwt("ada", 1), jwt("ada", 2)], ""),
         ({"url": URL}, "TOKEN", "ab", ""),
     ],
@@ -66,14 +66,14 @@ def test_a_variable_changes_only_its_part_of_the_account(config, variable, value
 
 
 def test_another_directory_may_be_another_account():
-    assert differences({}, Handshake({}, "a"), Handshake({}, "b")) == "environment"
+    assert differences({}, Handshake({}, "a"), Handshake({}, "b")) == "account"
 
 
 @pytest.mark.parametrize("config", [{"url": URL}, {"url": URL, "account": []}])
 def test_users_who_have_signed_in_stay_apart(config):
     assert (
         differences(config, Handshake({}, ".", user="ada"), Handshake({}, ".", user="bob"))
-        == "credentials environment identity"
+        == "credentials account identity"
     )
 
 
