@@ -68,7 +68,8 @@ class _RestoredCalls(Generic[Item]):
         self._assign_to_latest_user_message()
 
     def _assign_to_latest_user_message(self) -> None:
-        self._numbered += [(self._user_message_count, message) for message in self._awaiting_user_message]
+        for message in self._awaiting_user_message:
+            self._numbered.append((self._user_message_count, message))
         self._awaiting_user_message.clear()
 
     def insert_into(

@@ -97,7 +97,9 @@ class ChatCompletionsFormat(MessageFormat):
         fields = _as_mapping(item)
         if fields.get("role") == "tool":
             return _wrap_result(item, fields["tool_call_id"])
-        calls = map(_as_mapping, fields.get("tool_calls") or ())
+        if not fields.get("tool_calls"):
+            return _wrap_message(item, calls=[])
+        calls = map(_as_mapping, fields["tool_calls"])
         parsed = [_parse_function_call(call["id"], _as_mapping(call.get("function"))) for call in calls]
         return _wrap_message(item, parsed)
 

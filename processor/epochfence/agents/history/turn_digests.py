@@ -63,11 +63,11 @@ class HistoryDigests:
     def with_salt(self, conversation: str) -> "HistoryDigests":
         """Return a copy with shortened digests that are specific to this conversation."""
 
-        def salt(digest: str) -> str:
-            return digest and _digest(f"{conversation}\n{digest}")[:8]
+        def salt(turn: TurnDigests) -> TurnDigests:
+            return TurnDigests(*[digest and _digest(f"{conversation}\n{digest}")[:8] for digest in turn])
 
-        current, *answered = (TurnDigests(*map(salt, turn)) for turn in (self.current, *self.answered_turns))
-        previous = self.previous and TurnDigests(*map(salt, self.previous))
+        current, *answered = map(salt, (self.current, *self.answered_turns))
+        previous = self.previous and salt(self.previous)
         return HistoryDigests(current, answered, self.is_unanswered, previous)
 
     def without_older_turns(self) -> "HistoryDigests":
