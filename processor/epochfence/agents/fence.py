@@ -365,7 +365,8 @@ class Fence(LegacyRunMixin):
         and Regenerate. Pass the id of the last turn to keep, or None to keep none; an unknown id raises UsageError.
         An agent running in the conversation with its adapter's `exclusive=True` option can then start no more tools.
 
-        A bookmark from another conversation, or from before this one expired, is not refused: it selects all calls.
+        A bookmark from another conversation, or from before this one expired, selects all calls. It is not refused,
+        because a copied history carries such a bookmark, and all calls of this conversation came after it.
 
         Waits like `undo`, and any replica can complete the rollback. A tool that requests a rollback is not undone
         itself. Raises UnknownConversationError.
