@@ -13,7 +13,10 @@ def test_check_does_not_report_a_draft_that_it_could_not_write(tmp_path: Path) -
     ran = fence.verb("check", "--apply", "--", *fence.server)
     assert "added to" not in ran.stdout
     assert ran.returncode == 2
-    assert ran.stderr.endswith(f"epochfence: cannot write {fence.config}: No such file or directory\n")
+    assert ran.stderr.endswith(
+        f"epochfence: cannot write {fence.config}: No such file or directory. "
+        "Check that its directory exists and is writable\n"
+    )
 
 
 def test_the_status_of_a_missing_config_is_wrong_use(tmp_path: Path) -> None:

@@ -60,6 +60,8 @@ class _ServeByDefault(TyperGroup):
             return
         if subcommand == "serve" and not _is_config_path(words[0]):
             raise UsageError(_explain_unknown_word(words[0], self.commands))
+        if subcommand == "serve" and words[1] in self.commands:
+            raise UsageError(f"put the subcommand first: epochfence mcp {words[1]} {shlex.quote(words[0])}")
         starts_with_command = not (_is_config_path(words[0]) and words[1].startswith("-"))
         if (
             subcommand == "check"
@@ -77,7 +79,10 @@ def _explain_unknown_word(word: str, subcommands: Iterable[str]) -> str:
     cause = f"{word!r} is not a subcommand or a config file"
     if matches := get_close_matches(word, subcommands, n=1, cutoff=0.75):
         return f"{cause}. Did you mean `epochfence mcp {matches[0]}`? A server's command goes after --"
-    return f"{cause}. Put -- before the server's command: epochfence mcp -- {word} ..."
+    return (
+        f"{cause}. To list a server's tools and draft a config, run `epochfence mcp check FILE --apply -- COMMAND`. "
+        f"Put -- before the server's command: epochfence mcp -- {word} ..."
+    )
 
 
 def _explain_missing_config(file: Path) -> str:
@@ -229,6 +234,10 @@ def check(
     from epochfence.mcp_proxy.authoring import check as checking
     from epochfence.mcp_proxy.authoring.drafts import format_new_config
 
+    if file.is_dir():
+        raise UsageError(f"cannot read {file}: it is a directory. Name the config file, such as {file / 'fence.toml'}")
+    if server and server[-1] == "--apply" and not apply:
+        typer.echo("epochfence: --apply after -- goes to the server. To write the config, put it before --", err=True)
     config_header = format_new_config(file, server) if server else ""
     if file.exists():
         checking.require_same_server(file, config_header)

@@ -85,7 +85,8 @@ def _validate_template(template: Any) -> Any:
         try:
             parse_path(path)
         except PathError as error:
-            raise ValueError(str(error)) from None
+            fix = ". A path must be the whole value, and cannot be joined to another" if "$." in path[1:] else ""
+            raise ValueError(f"{error}{fix}") from None
     for node in iter_nodes(template):
         if isinstance(node, dict) and IN in node:
             pattern = node.get(MATCH)

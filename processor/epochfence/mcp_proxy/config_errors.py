@@ -41,6 +41,8 @@ _FIX_BY_UNKNOWN_KEY = {
     "token|api_key|authorization|bearer_token.*": "put credentials in `env` of [server], or in `headers` with a `url`",
     "mcp_?servers": "a config has one server. Write [server], with `name` and either `command` or `url`",
     "rollback|revert|compensat(e|ion)|inverse": "write `undo` in [tools.NAME]",
+    "env_?file|dotenv": 'set each variable in `env` of [server], as in env = { TOKEN = "${TOKEN}" }',
+    "(max_)?(retry|retries|attempts)": "remove it. The proxy retries undos by itself, and leaves calls to the client",
     "idempotency_key": "write `key` in [tools.NAME]",
     "read_?only": "a tool that only reads needs no table. Remove its table, or else this key",
     "enabled|disabled|description": "remove it, or make it a # comment",
@@ -59,6 +61,8 @@ def format_validation_error(detail: Mapping[str, Any], keys_by_table: Mapping[st
     location = tuple(format_toml_key(str(step)) for step in detail["loc"])
     if detail["type"] == "extra_forbidden":
         is_table = isinstance(detail["input"], dict)
+        if is_table and location[:-1] == ("server",) and "command" in detail["input"]:
+            return f"[{'.'.join(location)}]: a config has one server. Write [server], and a file for each other server"
         return _format_unknown_key(".".join(location[:-1]), location[-1], keys_by_table, is_table=is_table)
     depth = 2 if location[:2] == ("server", "oauth") or location[:1] == ("tools",) else 1
     table, key = f"[{'.'.join(location[:depth])}]", ".".join(location[depth:])
@@ -73,10 +77,14 @@ def format_validation_error(detail: Mapping[str, Any], keys_by_table: Mapping[st
     message = requirement.format(**detail.get("ctx", {})) or detail["msg"].removeprefix("Value error, ")
     if detail["type"] == "string_type" and key in ("undo", "undo_new", "before", "lookup"):
         message += f". Name one tool here, and put its arguments in `{key}_arguments`"
+    elif detail["type"] == "string_type" and key == "key":
+        message += '. Write one path, such as "$.arguments.order", or "$.arguments" for all arguments'
     elif detail["type"] == "string_type" and re.fullmatch(
         r"\w*absent|doubtful|harmless|refused|needs_answer|undo_failed", key
     ):
         message += '. It is a regular expression, such as "first text|second text"'
+        if key == "needs_answer":
+            message += ', or ".*" for any successful answer'
     return f"{table} `{key}`: {message}" if key else f"{table} {message}"
 
 

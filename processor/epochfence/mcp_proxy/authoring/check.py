@@ -154,7 +154,7 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
     config_text = config_text or read_file(path)
     config = parse_config(config_text, path)
     # Kept apart from the assessments' warnings, which fail the check: a long time may be intended.
-    for warning in suspect_values.find_suspect_values(config):
+    for warning in suspect_values.find_suspect_values(config, Path(os.path.realpath(path)).parent):
         print(printable(f"epochfence: {path} {warning}"), file=sys.stderr)
     async with open_session(config) as session:
         tools = await fetch_tools(session, path)

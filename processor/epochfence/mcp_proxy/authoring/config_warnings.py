@@ -27,7 +27,7 @@ class ConfigWarnings:
         self._reported: set[str] = set()
 
     def report_static_mistakes(self) -> None:
-        self._report_lines(suspect_values.find_suspect_values(self._config))
+        self._report_lines(suspect_values.find_suspect_values(self._config, self._path.parent))
         for name, table in self._config.tools.items():
             self._report(name, config_mistakes.find_static_mistakes(table))
             if may_be_legacy_guess(table) and not proofs.is_proven(self._path, self._config.server, name, table):

@@ -130,4 +130,6 @@ def write_config(path: Path, config_text: str) -> None:
     try:
         replace_file(path.resolve(), config_text)
     except OSError as error:
-        raise UsageError(f"cannot write {path}: {error.strerror}") from None
+        raise UsageError(
+            f"cannot write {path}: {error.strerror}. Check that its directory exists and is writable"
+        ) from None

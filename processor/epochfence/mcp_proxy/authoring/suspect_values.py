@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 from collections.abc import Iterator, Mapping
 from itertools import combinations
 from pathlib import Path
@@ -28,12 +29,18 @@ _FIX_BY_SUSPECT_PATTERN = {
     r"(?<!\\)\$\.\w|(?<!\\)(?<!\\N)\{ ?[a-z][\w.]* ?\}": "cannot use paths or placeholders. Write .* for any text",
     r"(?<!\\)\[[A-Za-z]{4,} \d+\]": r"has brackets, which match one character. Write \[ and \], in single quotes",
 }
+_CLASSIFYING_PATTERN_KEYS = ("absent", "doubtful", "harmless", "refused")
+"""An empty one looks turned off, but matches everything. Other empty patterns, such as `needs_answer`, have a use."""
 
 
-def find_suspect_values(config: Config) -> Iterator[str]:
+def find_suspect_values(config: Config, config_directory: Path = Path()) -> Iterator[str]:
     """Yield a warning, with its table, for each value that is probably not meant as it will be read."""
     yield from (f"[server]: {warning}" for warning in _find_unexpanded_variables(config.server))
     yield from (f"[server]: {warning}" for warning in _find_ineffective_settings(config.server))
+    if warning := _check_alert_command(config.server.on_attention or "", config_directory):
+        yield f"[server]: `on_attention` {warning}"
+    for name, tool in config.tools.items():
+        yield from (f"[tools.{name}]: {warning}" for warning in _find_overbroad_settings(tool))
     tool_tables = ((f"tools.{name}", table) for name, table in config.tools.items())
     for name, table in (("server", config.server), *tool_tables):
         for key, value in table:
@@ -43,13 +50,45 @@ def find_suspect_values(config: Config) -> Iterator[str]:
             if key in PATTERN_KEYS and value and not is_inherited:
                 fixes = (fix for sign, fix in _FIX_BY_SUSPECT_PATTERN.items() if re.search(sign, value))
                 yield from (f"[{name}]: `{key}` {fix}" for fix in fixes)
+            if key in _CLASSIFYING_PATTERN_KEYS and value == "":
+                yield f"[{name}]: `{key}` is empty, so it matches any text. Remove the key, or write a pattern"
+
+
+def _check_alert_command(command: str, directory: Path) -> str | None:
+    """Return a warning if the daemon, which runs in `directory`, cannot start the command. Never quotes it."""
+    if re.fullmatch(r"[\w.]+(:\w+|\(\))", command):
+        return 'takes a shell command, not a Python function. Write a command such as "python3 alert.py"'
+    match = re.match(r"((?:python[\d.]*|node|bash|sh) +)?([\w.~/][\w./-]*)( |$)", command)
+    if match is None or "||" in command:  # shell syntax, or a script with a fallback
+        return suspect_address(command)
+    interpreter, script = match[1], match[2]
+    has_suffix = script.endswith((".sh", ".py", ".js", ".rb"))
+    if not has_suffix and (interpreter or "/" not in script):  # may be a builtin, or on the client's PATH
+        return None
+    if "/" not in script and shutil.which(script):
+        return None
+    path = directory / os.path.expanduser(script)  # noqa: PTH111 (Path.expanduser raises for an unknown user)
+    if not os.access(path, os.F_OK):
+        return "names a script that is not found. Write its absolute path, or its path from the config's directory"
+    if not interpreter and "/" not in script:
+        return "names a script that is not on PATH. Put ./ before its name"
+    if not interpreter and not os.access(path, os.X_OK):
+        return "names a script that is not executable. Run `chmod +x` on it"
+    return None
+
+
+def _find_overbroad_settings(table: ToolConfig) -> Iterator[str]:
+    if table.refused in (".*", ".+"):
+        yield '`refused` counts every successful call as having no effect. Write the refusal, such as "already exists"'
+    if table.harmless and table.harmless == table.doubtful:
+        yield "`harmless` never applies, because `doubtful` is the same and takes precedence. Remove one of them"
+    if table.resource == [""]:
+        yield '`resource` is an empty name, so calls run one at a time. Remove it, or write a path, as "$.arguments.id"'
 
 
 def _find_ineffective_settings(server: ServerConfig) -> Iterator[str]:
     if server.all_clear and server.on_attention is None:
         yield "`all_clear` does nothing without `on_attention`. Set `on_attention` to a shell command"
-    if warning := suspect_address(server.on_attention or ""):
-        yield f"`on_attention` {warning}"
     if any(re.search(r"[$=,@ ]", name) for name in server.account or ()):
         yield '`account` takes only names of variables, such as ["API_TOKEN", "REGION"]'
 
@@ -61,10 +100,8 @@ def find_suspect_names(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
         for name in getattr(table, key) or ():
             if tool.parameters and name.removesuffix("?") not in tool.parameters:
                 yield f"`{key}`: the tool has no argument {name!r}. {suggest_name(name, tool.parameters)}"
-    for name, value in table.undo_only_if.items():
-        is_flag = tool.parameters.get(name.removesuffix("?"), {}).get("type") == "boolean"
-        if is_path(value) or (is_flag and isinstance(value, str)):
-            yield f"`undo_only_if.{name}` is compared as text. Write the value itself, and true or false without quotes"
+    yield from _find_impossible_conditions(table, tool)
+    yield from _find_ignored_arguments(table, tool)
     literals = [("resource", value) for value in json_paths.iter_nodes(table.resource) if isinstance(value, str)]
     for key, (_, arguments) in table.calls.items():
         literals += [(f"{key}_arguments", name) for name, value in arguments.items() if name == value]
@@ -78,12 +115,40 @@ def find_suspect_names(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
         yield "`before` calls this tool a second time. Name a tool that reads the old value"
 
 
+def _find_impossible_conditions(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
+    for name, value in table.undo_only_if.items():
+        kind = tool.parameters.get(name.removesuffix("?"), {}).get("type")
+        if is_path(value) or (kind == "boolean" and isinstance(value, str)):
+            yield f"`undo_only_if.{name}` is compared as text. Write the value itself, and true or false without quotes"
+        elif kind in ("integer", "number") and isinstance(value, str):
+            yield f"`undo_only_if.{name}` is compared as text. Write the number without quotes"
+        elif kind in ("boolean", "integer", "number", "string") and isinstance(value, list | dict):
+            yield f"`undo_only_if.{name}` is compared for equality, so it never matches. Write one value"
+
+
+def _find_ignored_arguments(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
+    """Yield a warning where the table overlooks an argument that every call has."""
+    required = tool.required if tool.input_schema.get("required") else []
+    # An argument that is false or null needs no cover.
+    kinds = ("array", "integer", "number", "object", "string")
+    always_set = [name for name in required if tool.parameters[name].get("type") in kinds]
+    if table.undo_covers is not None and (missing := [name for name in always_set if name not in table.undo_covers]):
+        names = ", ".join(map(repr, missing))
+        yield f"`undo_covers` omits a required argument, so `undo` never runs. Add {names}, if the undo handles it"
+    shared = [name for name in required if name in table.lookup_arguments]
+    if shared and not any(json_paths.iter_paths(table.lookup_arguments)):
+        yield f'`lookup_arguments` is the same for every call. Identify the call, as with "$.arguments.{shared[0]}"'
+
+
 def find_suspect_roles(name: str, table: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[str]:
     """Yield a warning for each tool that seems unfit for its role in the table, such as a `before` that deletes."""
     helpers = {key: tools[called] for key, (called, _) in table.calls.items() if called in tools}
+    # Neither a name (`set_members`) nor `readOnlyHint: false` (`execute_sql`) shows that a particular call writes.
+    undo_calls = [table.calls.get("undo"), table.calls.get("undo_new")]
     for key, helper in helpers.items():
-        if key in ("before", "lookup") and helper.name != name and helper.clearly_writes:
-            yield f"`{key}` must only read, but {helper.name!r} seems to write. Name a tool that reads the object"
+        if key in ("before", "lookup") and table.calls[key] in undo_calls and not helper.is_read_only:
+            fix = "Name one tool that reads the object, and another that reverses the effect"
+            yield f"`{key}` must only read, but the same call of {helper.name!r} is also the undo. {fix}"
         if key in ("undo", "undo_new") and helper.is_read_only:
             yield f"`{key}`: the server says that {helper.name!r} only reads. Name a tool that reverses the effect"
 

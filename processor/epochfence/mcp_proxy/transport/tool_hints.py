@@ -83,12 +83,6 @@ class ListedTool:
         return bool(read_verbs) and not self._has_write_verb
 
     @property
-    def clearly_writes(self) -> bool:
-        """True for `delete_row`, and not for `execute_sql`, which can also read."""
-        words = split_words(self.name)
-        return self.has_effect and bool(_WRITE_VERBS.intersection(words[:1])) and _READ_VERBS.isdisjoint(words)
-
-    @property
     def _has_write_verb(self) -> bool:
         """True for `search_and_replace` and `get_or_create`, and not for `list_updates`."""
         return bool(_WRITE_VERBS.intersection(split_words(self.name)))
