@@ -90,7 +90,10 @@ def fenced(
 ) -> Callable[[Function], Function]: ...
 
 
-@explain_arguments("@fenced(undo=FUNCTION, …), with each option by name")
+@explain_arguments(
+    "@fenced(undo=FUNCTION, …), with each option by name. undo= compensates a call, lookup= verifies its effect, "
+    "key= deduplicates, max_attempts= limits retries, and times are in seconds"
+)
 def fenced(
     function: Any = None,
     /,
@@ -246,7 +249,13 @@ def _validate_finish_options(undo: object, timeout_ms: int, max_timeout_ms: int 
 def _parse_former_names(was: Any) -> tuple[str, ...]:
     names: tuple[Any, ...] = tuple(was) if isinstance(was, Iterable) and not isinstance(was, str) else (was,)
     if not all(isinstance(name, str) and name for name in names):
-        raise UsageError(f"was is {was!r:.60}: it must be the earlier name of the tool, or a list of such names")
+        raise UsageError(
+            f"was is {was!r:.60}: it must be the earlier name of the tool, or a list of such names. "
+            'Write was="OLD_NAME"'
+        )
+    if isinstance(was, str) and "," in was:
+        parts = was.replace(",", " ").split()
+        warn_of_argument(f"was={was!r} is one name. Write was={parts}, or was={[was]} if the comma is part of it")
     return names
 
 
@@ -268,8 +277,8 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
     for option, function in ({"undo": None if undo is UNSET else undo, "lookup": lookup} | callbacks).items():
         if function is None:
             continue
+        example = _CALLBACK_EXAMPLES.get(option, 'lambda args: args["PARAMETER"]')
         if not callable(function):
-            example = _CALLBACK_EXAMPLES.get(option, 'lambda args: args["PARAMETER"]')
             raise UsageError(f"{option} is {function!r:.60}: it must be a function. Write {option}={example}")
         if option == "refused" and isinstance(function, type) and issubclass(function, BaseException):
             warn_of_argument(f"refused= tests a result. For an exception, write no_effect={function.__name__}")
@@ -285,7 +294,7 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
             continue
         except TypeError as error:
             expected = "the tool's result" if option == "refused" else "a dict of the tool's arguments"
-            fix = ""
+            fix = f". Write {option}={example}"
             if option in ("undo", "lookup"):
                 expected = "an epochfence.agents.Undo"
                 fix = f". Write {option}=lambda undo: function(…), with values from undo.args and undo.uuid"

@@ -67,6 +67,7 @@ class ProbeResults:
     left_behind: str = "unknown. Check the backend"
     incomplete: str = ""
     network: str = ""
+    lacks_reset: bool = False
 
     @property
     def failed(self) -> list[ProbeCheck]:
@@ -113,6 +114,8 @@ class ProbeResults:
         if self.network:
             rows.append(("network:", self.network))
         rows += [("note:", note) for note in self.notes]
+        if self.lacks_reset:  # `reset=seats.clear()` passes None too
+            rows.append(("reset:", "None (optional: reset=FUNCTION, without parentheses, restores the backend)"))
         rows.append(("real writes:", f"{self.calls} by the tool, {self.undos} by its undo"))
         rows.append(("left behind:", self.left_behind))
         return [_wrap_with_label(f"{label:13}", text) for label, text in rows]

@@ -40,7 +40,8 @@ def explain_arguments(usage: str, *, suggest_keywords: bool = True) -> Callable[
             try:
                 arguments = signature.bind(*args, **kwargs)
             except TypeError as mismatch:
-                problem = _describe_unknown_keyword(signature, kwargs) or f"{mismatch}. Write {usage}"
+                problem = _describe_unknown_keyword(signature, kwargs) or str(mismatch)
+                problem += f"{'' if problem.endswith(('?', '.')) else '.'} Write {usage}"
                 raise TypeError(f"{name}(): {problem if suggest_keywords else usage}") from None
             if wrong_types := "; ".join(_describe_wrong_types(function, arguments)):
                 error.add_note(f"{name}(): {wrong_types}. {'Write ' if suggest_keywords else ''}{usage}")

@@ -17,6 +17,7 @@ import pytest
 
 from epochfence.agents.fence import Fence
 from epochfence.settings import load_settings
+from epochfence.stories.probe_report import ProbeReport
 from epochfence.testing.brokers import provide_test_cluster, unique_prefix
 from epochfence.testing.direct_calls import unfenced
 from epochfence.testing.memory import MemoryCluster
@@ -50,6 +51,12 @@ def pytest_runtest_makereport(call: "pytest.CallInfo[None]") -> None:
         error.add_note(_FACTORY_USAGE)
     elif type(target) in (Fence, MemoryCluster) and error.name in _MEMORY_FENCE_ATTRIBUTES:
         error.add_note(f"only a MemoryFence has {error.name}: write `with MemoryFence.start([tool]) as fence:`")
+    elif type(target) is MemoryFence:
+        error.add_note(f"a MemoryFence is a Fence that also has {', '.join(_MEMORY_FENCE_ATTRIBUTES)}")
+    elif type(target) is ProbeReport:
+        error.add_note("write `assert report.ok, report`. The details are in report.findings")
+    elif type(target) is FunctionType and hasattr(target, "__fenced__") and error.name in ("undo", "lookup"):
+        error.add_note(f'to test the {error.name}, write probe_blocking(tool, {{"NAME": VALUE}}, observe=FUNCTION)')
     elif (
         type(target) is CoroutineType and target.__qualname__ == "probe" and "epochfence" in target.cr_code.co_filename
     ):

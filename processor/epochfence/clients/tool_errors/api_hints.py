@@ -51,6 +51,8 @@ def suggest_fix(error: BaseException) -> str | None:
             if error.name in ("args", "arguments"):
                 return "this is already the dict of the tool's arguments: write args[NAME]"
             return f"the arguments are a dict: write args[{error.name!r}], with the name of a parameter of the tool"
+        if type(error.obj).__name__ == "Undo" and error.name in getattr(error.obj, "args", ()):
+            return f"Undo has no attribute {error.name!r}: write undo.args[{error.name!r}]"
         names = [name for name in dir(error.obj) if not name.startswith("_")]
         return f"{type(error.obj).__name__} has no attribute {error.name!r}. {suggest_name(error.name, names)}"
     message = error.args[0] if type(error) is TypeError and error.args else None

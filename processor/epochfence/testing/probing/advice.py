@@ -70,7 +70,13 @@ UNSTABLE_STATE_FIX = (
     "Let observe return plain values in a fixed order, without clocks, counters or the writes of other tests."
 )
 BROKEN_CALLBACK_FIX = (
-    "Correct this function of your test. A plain function runs in another thread, and an async one does not."
+    "Correct this function of your test. A plain function runs in another thread, and an async one does not. "
+    "It gets no arguments: to pass some, write lambda: function(…)."
+)
+NO_STATE_HINT = "observe returned None: it must return the backend's records, not print them or assert on them."
+PREPARATION_FIX = (
+    "Give the probe arguments that match the parameters of {tool} ({parameters}). For a method, pass instance.method. "
+    "The functions in key=, resource=, labels= and before= get these arguments as one dict."
 )
 HANG_FIX = "Give each request a timeout. If the function is only slow, raise limit=."
 REUSED_KEY_FIX = (

@@ -18,7 +18,7 @@ from epochfence.agents.runtime_tools import build_runtime_tools
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import FencedTool
 from epochfence.clients.bodies import NoBodyError
-from epochfence.errors import MisplacedError, UsageError, require_callable
+from epochfence.errors import MisplacedError, UsageError
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.event_loops import find_running_loop
 from epochfence.system.usage_hints import explain_arguments
@@ -31,8 +31,17 @@ from epochfence.testing.probing.workers import run_detached
 from epochfence.testing.virtual_time import VirtualTimeLoop
 
 _MIN_HANG_TIMEOUT_S = 5.0
+_USAGE = '(tool, {"NAME": VALUE}, observe=FUNCTION), with the tool\'s arguments in the dict'
+_PURPOSE_BY_OPTION = {
+    "observe": "returns the backend's current records",
+    "reset": "restores the backend",
+    "arguments": "the backend accepts",
+    "refused": "the backend rejects",
+    "other": "make another key",
+}
 
 
+@explain_arguments(f"await probe{_USAGE}")
 async def probe(
     tool: Any,
     arguments: Mapping[str, Any],
@@ -74,9 +83,9 @@ async def probe(
         assert report.ok, report
     """
     invoker = ToolInvoker(tool, context)
-    require_callable(observe, "observe")
+    _require_function("observe", observe)
     if reset is not None:
-        require_callable(reset, "reset")
+        _require_function("reset", reset)
     session = ProbeSession(
         invoker,
         _require_mapping("arguments", arguments),
@@ -86,6 +95,7 @@ async def probe(
         sibling_overrides=None if other is None else _require_mapping("other", other),
         hang_timeout_s=_resolve_hang_timeout_s(invoker, limit),
     )
+    session.results.lacks_reset = reset is None
     if not network:
         session.results.add_skip(ProbeCheck.NETWORK_FAULTS, "network=False")
     loop = asyncio.get_running_loop()
@@ -94,7 +104,7 @@ async def probe(
     return ProbeReport(session.results)
 
 
-@explain_arguments('probe_blocking(tool, {"NAME": VALUE}, observe=FUNCTION)')
+@explain_arguments(f"probe_blocking{_USAGE}")
 def probe_blocking(
     tool: Any,
     arguments: Mapping[str, Any],
@@ -124,9 +134,20 @@ def probe_blocking(
     return run_detached(coroutine)
 
 
+def _require_function(option: str, function: object) -> None:
+    if not callable(function):
+        raise UsageError(
+            f"{option} is a {type(function).__name__}: it must be a function that {_PURPOSE_BY_OPTION[option]}. "
+            f"Write {option}=FUNCTION without parentheses, or {option}=lambda: …"
+        )
+
+
 def _require_mapping(option: str, arguments: object) -> dict[str, Any]:
     if not isinstance(arguments, Mapping):
-        raise UsageError(f'{option} is a {type(arguments).__name__}: give the arguments by name, as {{"seat": 12}}')
+        raise UsageError(
+            f'{option} is a {type(arguments).__name__}: give the arguments by name, as {{"seat": 12}}, '
+            f"with values that {_PURPOSE_BY_OPTION[option]}"
+        )
     return dict(arguments)
 
 
@@ -199,7 +220,7 @@ async def _run_scenarios(session: ProbeSession) -> str:
                 await run_scenario(session)
         except CannotRepeatError as error:
             stop_reason = f"{error}. Give a reset= that lets the backend accept it"
-            warnings.warn(f"the probe of {session.tool.name} is incomplete: {stop_reason}", stacklevel=4)
+            warnings.warn(f"the probe of {session.tool.name} is incomplete: {stop_reason}", stacklevel=5)
         with session.run_check(check, record_pass=False):
             if not await session.clean_up():
                 stop_reason = stop_reason or "the undo could not restore the backend: give reset="

@@ -44,7 +44,8 @@ async def _check_first_call(session: ProbeSession) -> None:
             _expect_not_found(await session.look_up(call, when="before its request is sent"))
     await session.send(call, traffic=None if ProbeCheck.NETWORK_FAULTS in session.results.skipped else Traffic())
     if not call.has_succeeded:
-        raise CheckFailedError(f"the tool does not succeed with these arguments: it {session.describe_outcome(call)}")
+        problem = f"the tool does not succeed with these arguments: it {session.describe_outcome(call)}"
+        raise CheckFailedError(problem) from call.error
 
     # Poll `lookup` and `observe` concurrently: waiting for one first would hide the other's lag.
     lookup_task = asyncio.create_task(_check_lookup_after_call(session, call))

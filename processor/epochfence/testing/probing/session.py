@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from epochfence.agents.scope.call_sites import CURRENT_SITE
+from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.errors import PortableError
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
 from epochfence.system.backoff import backoff_delays
@@ -114,6 +115,8 @@ class ProbeSession:
             yield
         except CheckFailedError as failure:
             fix = failure.fix or f"{advice.FIX_BY_CHECK[check]} {failure.hint}".strip()
+            if failure.__cause__ is not None and (misuse := suggest_fix(failure.__cause__)):
+                fix = f"{misuse}{'' if misuse.endswith('?') else '.'} {fix}"
             steps = failure.steps or self.steps
             finding = ProbeFinding(check, failure.problem, steps, failure.expected, failure.observed, fix)
             self.results.add_finding(finding)
@@ -271,7 +274,8 @@ class ProbeSession:
                 self._seen_states.append(await self.observe())
                 return self._seen_states[-1]
         problem = f"the call succeeded, and observe showed no change within {self.max_lag_s:g} s"
-        raise CheckFailedError(problem, "any other state", truncate(repr(self.start_state)), fix)
+        hint = advice.NO_STATE_HINT if self.start_state is None else ""
+        raise CheckFailedError(problem, "any other state", truncate(repr(self.start_state)), fix, hint)
 
     async def expect_unchanged(self, expected: Any, problem: str, fix: str = "") -> None:
         observed = await self.observe()
@@ -307,7 +311,13 @@ class ProbeSession:
             return call
 
         label = "preparing the call (its arguments, key, resource, labels and before)"
-        call = await self._run_user_code(label, prepare)
+        try:
+            call = await self._run_user_code(label, prepare)
+        except CheckFailedError as failure:
+            if isinstance(failure.__cause__, TypeError):
+                parameters = ", ".join(self.tool.signature.parameters) or "none"
+                failure.fix = advice.PREPARATION_FIX.format(tool=self.tool.name, parameters=parameters)
+            raise
         self._arguments_by_call[call] = arguments
         return call
 
