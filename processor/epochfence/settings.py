@@ -8,9 +8,9 @@ import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
 from difflib import get_close_matches
-from functools import cache
+from functools import cache, wraps
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pydantic import Field, ValidationError, ValidationInfo, field_validator
 from pydantic_core import ErrorDetails, PydanticCustomError
@@ -117,6 +117,20 @@ class Settings(BaseSettings):
     """`module:function` that returns a token for SASL OAUTHBEARER, such as one of Amazon MSK."""
     kafka: dict[str, Any] = Field(default_factory=dict, repr=False)  # may contain a password
     """librdkafka properties for every client, such as TLS and SASL. Those that the protocol relies on are fixed."""
+
+    if not TYPE_CHECKING:
+
+        @wraps(BaseSettings.__init__)
+        def __init__(self, /, *args, **values):
+            if args and not isinstance(args[0], int | None):  # pydantic takes it as the flag `_case_sensitive`
+                advice = 'Settings takes values only by name: write load_settings(bootstrap_servers="HOST:PORT")'
+                log.warning("an argument looks wrong", what_to_do=advice)
+            try:
+                super().__init__(*args, **values)
+            except ValidationError as error:
+                if type(self) is Settings:  # the advice does not cover the fields of a subclass
+                    error.add_note(str(SettingsError([_explain_error(detail, values) for detail in error.errors()])))
+                raise
 
     @classmethod
     def settings_customise_sources(

@@ -139,7 +139,9 @@ class CallHistory:
             raise _build_no_call_error(decision)
         if is_own_event and decision.event is EventType.TOOL_CALL and decision.reason is Reason.CONFLICT:
             conflict = "already exists with another tool, other arguments or another idempotency key"
-            raise CallConflictError(f"call {decision.call_id!r} {conflict}", await self.resolve_state(record))
+            error = CallConflictError(f"call {decision.call_id!r} {conflict}", await self.resolve_state(record))
+            error.add_note("To get that call's outcome, repeat its request unchanged. A different call needs a new id")
+            raise error
         if decision.status is Status.CANCELLED:
             return Cancelled(decision.call_id)
         if decision.status is Status.INFLIGHT:
@@ -312,9 +314,11 @@ def _build_no_call_error(decision: Decision, event: Event | None = None) -> Exce
     """Build the error for a decision without call state: the event was rejected, or the call does not exist."""
     hint = _HINT_BY_REASON.get(decision.reason)
     if hint is None:
-        return NoSuchCallError(
+        error = NoSuchCallError(
             f"there is no call {decision.call_id!r}: it was never opened, or it has expired (retention_ms)"
         )
+        error.add_note("Check the id, and the settings that choose the log. `epochfence audit find` lists its calls")
+        return error
     if event is not None and decision.reason is Reason.MALFORMED:
         violation = find_fault(event, decision.input.timestamp_ms, Parameters())
         if violation is not None:

@@ -291,6 +291,7 @@ class SealedConsumer:
         """Return the offsets to commit for everything polled so far, for `Producer.send_offsets_to_transaction`."""
         return [TopicPartition(self._topic, partition, offset) for partition, offset in self._offsets_to_commit.items()]
 
+    @explain_arguments("commit() without arguments. It commits everything that poll() has returned")
     def commit(self) -> bool:
         """Commit `offsets()` synchronously. Raises KafkaException.
 
@@ -337,7 +338,13 @@ class SealedConsumer:
         if error is not None:
             if error.code() == KafkaError._PARTITION_EOF:
                 return []
-            raise KafkaException(error)
+            failure = KafkaException(error)
+            if error.code() == KafkaError.UNKNOWN_TOPIC_OR_PART:
+                failure.add_note(
+                    "Check topic_prefix: SealedConsumer(consumer, settings) needs the same settings as "
+                    "consumer_config. For a new log, run `epochfence topics apply`"
+                )
+            raise failure
         record = to_committed_record(message)
         partition = record.partition
         self._first_polled_offsets.setdefault(partition, record.offset)

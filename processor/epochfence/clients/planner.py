@@ -52,6 +52,9 @@ Parameters = ParamSpec("Parameters")
 
 DEFAULT_TIMEOUT_MS = 30_000
 GATEWAY = "gateway"
+_RUN_OR_CALL_HINT = (
+    'Write planner.run(book, arguments) to run a function here, or planner.call("book", arguments) for a gateway'
+)
 _PERMIT_HINT = "a Permit from `open` or `resume`. They can also return an outcome, so check with isinstance"
 
 
@@ -252,7 +255,7 @@ class Planner:
 
         If the call was replayed, its live epoch is cancelled.
         """
-        require_type(str, call_id=call_id)
+        require_type(str, call_id=call_id, example="outcome.call_id")
         state = await self._cancel_epoch(call_id, epoch=1, incarnation=None)
         while isinstance(state, Permit):
             state = await self._cancel_epoch(call_id, state.epoch, state.incarnation)
@@ -288,8 +291,9 @@ class Planner:
         warn_if_seconds("within_ms", within_ms)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + within_ms / 1000
+        query = self._build_state_query(call_id)
         with self._watch(call_id) as history:
-            state = await history.submit(self._build_state_query(call_id), self._decision_timeout_ms)
+            state = await history.submit(query, self._decision_timeout_ms)
             try:
                 while _is_open(state):
                     committed = await wait_for_decision(history, deadline_s)
@@ -324,6 +328,7 @@ class Planner:
                 return state
             return await self._create_driver(history).wait_for_outcome(state)
 
+    @explain_arguments('planner.run(book, {"seat": 12}, timeout_ms=5_000), with any options by name')
     async def run(
         self,
         function: ToolFunction,
@@ -348,7 +353,11 @@ class Planner:
 
         Raises UsageError if the function's return type cannot be serialized.
         """
-        require_callable(function)
+        try:
+            require_callable(function)
+        except UsageError as error:
+            error.add_note(_RUN_OR_CALL_HINT)
+            raise
         name = tool or _get_function_name(function)
         if not name or name == "<lambda>":
             raise UsageError("this function has no name: pass the tool's name as tool=…")
@@ -400,7 +409,7 @@ class Planner:
             return await history.submit(event, self._decision_timeout_ms)
 
     def _build_state_query(self, call_id: str) -> Timeout:
-        require_type(str, call_id=call_id)
+        require_type(str, call_id=call_id, example="outcome.call_id")
         return build_state_query(call_id, self.name, self._connection.now_ms())
 
     async def _submit_result(
@@ -425,7 +434,12 @@ class Planner:
         if call_id is None:
             call_id = mint()
         require_type(str, call_id=call_id)
-        require_text(tool=tool, runner=runner, idempotency_key=idempotency_key)
+        try:
+            require_text(tool=tool, runner=runner, idempotency_key=idempotency_key)
+        except UsageError as error:
+            if callable(tool):
+                error.add_note(_RUN_OR_CALL_HINT)
+            raise
         require_type(Terms, terms=terms, example='Terms(policy="COMPENSATE")')
         if labels:
             require_type(Mapping, labels=labels, example='{"order": "42"}')

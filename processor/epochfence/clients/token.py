@@ -144,9 +144,13 @@ def from_mcp_meta(meta: Mapping[str, object] | None) -> Carried:
     """Parse the fencing entries of an MCP request's `_meta`. Raises TokenMissingError or TokenMalformedError."""
     values = {}
     for name in (MCP_CALL_ID, MCP_TOKEN, MCP_KEY):
-        value = (meta or {}).get(name)
+        try:
+            value = (meta or {}).get(name)
+        except AttributeError as error:
+            error.add_note("meta must be a dict: pass json.loads(text), or meta.model_dump() for a Pydantic model")
+            raise
         if value is None:
-            raise TokenMissingError(f"the request's _meta has no {name}")
+            raise _build_missing_error(f"the request's _meta has no {name}", "to_mcp_meta")
         if not isinstance(value, str):
             raise TokenMalformedError(f"{name} in the request's _meta is not a string")
         values[name] = value
@@ -169,8 +173,15 @@ def _extract_fence_headers(items: Iterable[tuple[str, str]]) -> dict[str, str]:
 
 def _require_header(headers: Mapping[str, str], name: str) -> str:
     if name not in headers:
-        raise TokenMissingError(f"the request has no header {name}")
+        raise _build_missing_error(f"the request has no header {name}", "to_headers")
     return headers[name]
+
+
+def _build_missing_error(message: str, encoder: str) -> TokenMissingError:
+    """The fix is a note, because a server may return the message to a model."""
+    error = TokenMissingError(message)
+    error.add_note(f"The caller must send {encoder}(run.call_id, run.token, run.idempotency_key) with each request")
+    return error
 
 
 def _validate_fields(call_id: str, token: FenceToken, idempotency_key: str) -> Carried:

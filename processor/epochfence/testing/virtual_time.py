@@ -19,6 +19,7 @@ from concurrent.futures import Executor
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
+from epochfence.system.event_loops import find_running_loop
 from epochfence.system.threads import is_client_pool
 from epochfence.system.usage_hints import explain_arguments
 from epochfence.testing.busy_threads import BusyThreads
@@ -221,6 +222,11 @@ def run(main: Coroutine[Any, Any, Value]) -> Value:
 
         assert round(run(a_day())) == 86_400
     """
+    if find_running_loop() is not None:
+        raise RuntimeError(
+            "run() cannot be called from a running event loop. Make the test a plain `def`, "
+            "or write `await scenario()` to use the current loop and its clock"
+        )
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         try:
             return runner.run(main)

@@ -38,6 +38,7 @@ class ConnectionClosedError(EpochfenceError):
 
     def __init__(self) -> None:
         super().__init__("the connection is closed")
+        self.add_note("Use a client, and await its tasks, inside the `with` block that opened its connection")
 
 
 class Acknowledged(NamedTuple):
