@@ -35,7 +35,25 @@ else:
         "decorator": "CallIdentity FencedTool Undo fenced is_refusal this_call",
         "values.answers": "AnswerNotStoredError",
     }
-    __getattr__, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
+    _MODULE_BY_ADAPTER = {
+        "FenceMiddleware": "langchain (also for LangGraph) or epochfence.agents.fastmcp",
+        "FenceCapability": "pydantic_ai",
+        "FencePlugin": "google_adk",
+        "FencedTools": "mcp",
+        "ToolLoop": "loop",
+        "fenced_run": "openai_agents",
+        "fenced_tool": "openai_agents",
+        "take_back_tool": "take_back",
+    }
+    _get_export, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
+
+    def __getattr__(name: str) -> object:
+        if module := _MODULE_BY_ADAPTER.get(name):  # logged, because `from … import` discards an AttributeError
+            from epochfence.clients.misuse import warn_of_argument
+
+            warn_of_argument(f"import {name} from epochfence.agents.{module}")
+        return _get_export(name)
+
 
 __all__ = [
     "AnswerNotStoredError",

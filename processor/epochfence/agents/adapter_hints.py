@@ -8,12 +8,23 @@ from types import CoroutineType, FunctionType, MethodType
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
 
+TOOL_NODE_USAGE = "ToolNode(tools, wrap_tool_call=guard.wrap_tool_call, awrap_tool_call=guard.awrap_tool_call)"
+_MODEL_NODE_USAGE = "guard.model_node(model.bind_tools(tools))"
+MIDDLEWARE_USAGE = (
+    "With guard = FenceMiddleware(fence), write create_agent(model, tools, middleware=[guard]). "
+    f"A StateGraph needs two nodes: {_MODEL_NODE_USAGE} and {TOOL_NODE_USAGE}."
+)
+LOOP_USAGE = (
+    "A ToolLoop does not call the model, and needs no `with`. In your own loop, await loop.restore() before each "
+    "request, loop.call(…) for each tool call, and loop.end_turn() at the end. Each has a _blocking version."
+)
 _ADAPTER_BY_MODULE = {
     "langgraph": "middleware=[FenceMiddleware(fence)] from epochfence.agents.langchain; in a StateGraph, pass both "
-    "its wrap_tool_call and its awrap_tool_call to ToolNode",
+    f"its wrap_tool_call and its awrap_tool_call to ToolNode, as in {TOOL_NODE_USAGE}",
     "pydantic_ai": "capabilities=[FenceCapability(fence)] from epochfence.agents.pydantic_ai",
     "agents.run": "run_config=fenced_run(fence, CONVERSATION) from epochfence.agents.openai_agents",
     "google.adk": "plugins=[FencePlugin(fence)] from epochfence.agents.google_adk",
+    "epochfence.agents.loop": "loop.call(name, arguments, …) of a ToolLoop in place of the direct call",
 }
 _SERVER_ADAPTER_BY_MODULE = {
     "fastmcp": "middleware=[FenceMiddleware(fence)] from epochfence.agents.fastmcp",
@@ -45,9 +56,19 @@ def warn_if_not_fence(adapter: str, fence: object) -> None:
     elif kind.__name__ == "RunContext":  # Pydantic AI treats a class as a factory
         warn_of_argument(f"the agent got the class {adapter}: write capabilities=[{adapter}(fence)]")
     elif issubclass(kind, type | str | list | tuple | dict | FunctionType | MethodType):
+        actual = f"the class {fence.__name__}" if isinstance(fence, type) else f"a {kind.__name__}"
         warn_of_argument(
-            f"{adapter} got a {type(fence).__name__} as its fence. Check the order of the arguments, and pass the "
+            f"{adapter} got {actual} as its fence. Check the order of the arguments, and pass the "
             "fence from `with Fence.start([tool]) as fence` or `async with Fence.open([tool]) as fence`"
+        )
+
+
+def warn_if_not_model(model: object) -> None:
+    is_plain_value = type(model) in (str, list, dict, FunctionType, MethodType)  # leave lazy proxies alone
+    if is_plain_value and not (hasattr(model, "invoke") or hasattr(model, "ainvoke")):
+        warn_of_argument(
+            f"model_node got a {type(model).__name__}, but takes a chat model and returns the node: "
+            f'write graph.add_node("model", {_MODEL_NODE_USAGE})'
         )
 
 

@@ -15,6 +15,7 @@ A *turn* is a user message and everything up to the model's final reply.
 """
 
 import asyncio
+import inspect
 import math
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
@@ -83,7 +84,7 @@ from epochfence.system.event_loops import find_running_loop
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import ThreadPool, close_at_exit, limit_wait_at_exit
 from epochfence.system.threads import run_in_thread
-from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments, explain_context
+from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments, explain_attributes, explain_context
 
 if TYPE_CHECKING:
     from epochfence.settings import Settings
@@ -111,6 +112,7 @@ class FenceOptions(TypedDict, total=False):
     show_errors: bool
 
 
+@explain_attributes(fence_hints.describe_usage)
 class Fence(LegacyRunMixin):
     """Runs fenced tools and records their calls in the log. Safe to share between threads and event loops.
 
@@ -307,6 +309,7 @@ class Fence(LegacyRunMixin):
         return enter_step(self, identity, deduplicate=deduplicate, undo_if_cancelled=on_cancel == "undo")
 
     @explain_arguments('fence.transaction("NAME", timeout=SECONDS)')
+    @explain_context("use `async with` or `with`")
     def transaction(
         self, name: str, *, timeout: float | timedelta = 60, covers_reader: bool | None = None
     ) -> TransactionBlock:
@@ -321,7 +324,12 @@ class Fence(LegacyRunMixin):
         """
         if covers_reader is not None and not isinstance(covers_reader, bool):
             raise UsageError(f"covers_reader is {covers_reader!r:.60}: it must be True or False")
-        require_type(str, name=name)
+        if inspect.isfunction(cast(object, name)):
+            raise UsageError(
+                'fence.transaction is not a decorator: write `async with fence.transaction("NAME"):` inside the '
+                "function, or `with` in synchronous code"
+            )
+        require_type(str, name=name, example='f"order {order_id}"')
         timeout_ms = int(to_seconds("timeout", timeout) * 1000)
         warn_if_wrong_unit("fence.transaction", timeout=timeout)
         self._bridge.require_same_process()

@@ -3,6 +3,7 @@
 import re
 from contextlib import suppress
 
+from epochfence.agents.adapter_hints import suggest_adapter
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.calls.rollback.reports import NotUndoneReason, RollbackReport
 from epochfence.clients.misuse import warn_of_argument
@@ -12,6 +13,14 @@ from epochfence.system.annotations import get_signature
 _CALL_ID_HINT = "Pass the .call_id of an item of fence.calls_of(conversation), or this_call().call_id from the tool"
 _BOOKMARK_HINT = "Pass the .bookmark of a result of fence.missed. To roll back to a call, use after=call_id"
 _BOOKMARK_PATTERN = "[0-9a-f]{8}-[^/]+/[0-9]+(/p?[0-9]+)*"  # the same in every release
+
+
+def describe_usage() -> str:
+    return (
+        "Call the tools themselves within `with fence.step(…):`, or in a fence.transaction(NAME), which commits when "
+        "its block ends. List calls with fence.calls_of, and undo them with fence.undo or fence.rollback; each has a "
+        f"_blocking version. An agent takes an adapter: {suggest_adapter()}."
+    )
 
 
 def require_call_id(call_id: object) -> None:

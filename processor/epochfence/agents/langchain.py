@@ -46,7 +46,7 @@ from functools import partial
 from typing import Annotated, Any, NotRequired
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter_hints import warn_if_not_fence
+from epochfence.agents.adapter_hints import MIDDLEWARE_USAGE, TOOL_NODE_USAGE, warn_if_not_fence, warn_if_not_model
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.langchain_history import MessageSnapshot, build_history, with_bookmark
 from epochfence.agents.history.langchain_messages import add_invalid_call_results, get_messages
@@ -74,7 +74,7 @@ from epochfence.agents.scope.langchain_retries import track_retries
 from epochfence.calls import exclusive_runs
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.errors import extra
-from epochfence.system.usage_hints import explain_arguments
+from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 with extra("langchain"):
     from langchain.agents.middleware import (
@@ -109,6 +109,7 @@ class _BookmarkState(AgentState[Any]):
     epochfence_bookmark: NotRequired[Annotated[str | None, PrivateStateAttr]]
 
 
+@explain_attributes(lambda: MIDDLEWARE_USAGE)
 class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     """Fences the tools passed to `Fence.open`. Other tools run unfenced.
 
@@ -167,6 +168,13 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         try:
             with _bubble_up_fatal_errors():
                 output = self._fence.around_blocking(call, execute)
+        except NotImplementedError as error:
+            if getattr(request.tool, "coroutine", None) and not getattr(request.tool, "func", None):
+                error.add_note(
+                    f"{call.name} is `async def`: run the agent with `await agent.ainvoke(…)`. "
+                    f"In a StateGraph, also use {TOOL_NODE_USAGE}, or guard.arun_tool."
+                )
+            raise
         except NotDone as error:
             output = handle_failed_call(request, error)
         if should_end_turn(request):
@@ -182,6 +190,9 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             return await self.awrap_tool_call(build_tool_request(tool, call, state, config), ainvoke_tool)
         except (ToolInvocationError, ValidationError) as error:
             return build_error_message(call, error)
+        except KeyError as error:
+            _explain_incomplete_call(call, error)
+            raise
 
     @explain_arguments("guard.run_tool(tool, call, state, config), with one item of message.tool_calls")
     def run_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
@@ -190,6 +201,9 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             return self.wrap_tool_call(build_tool_request(tool, call, state, config), invoke_tool)
         except (ToolInvocationError, ValidationError) as error:
             return build_error_message(call, error)
+        except KeyError as error:
+            _explain_incomplete_call(call, error)
+            raise
 
     # ---- model requests ----------------------------------------------------------------------------------------------
 
@@ -246,6 +260,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         The graph must route this node's tool calls to a fenced tool node and then back here. Pass the tool names as
         `tools` if `model` is a chain that hides them.
         """
+        warn_if_not_model(model)
         if tools is None:
             tools = _find_bound_tools(model)
 
@@ -349,6 +364,11 @@ def _bubble_up_fatal_errors() -> Iterator[None]:
         raise RunEndsError(str(error)) from error
     except exclusive_runs.SupersededError as error:
         raise SupersededError(str(error)) from error
+
+
+def _explain_incomplete_call(call: ToolCall, error: KeyError) -> None:
+    if not {"name", "args", "id"} <= call.keys():
+        error.add_note('call must have a name, args and id: pass a whole item of state["messages"][-1].tool_calls.')
 
 
 def _index_tools(request: ModelRequest[Any]) -> dict[str, Any]:

@@ -20,6 +20,7 @@ from typing import Any, Literal, NamedTuple
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity
 from epochfence.agents.adapter_hints import (
+    LOOP_USAGE,
     warn_if_not_fence,
     warn_if_not_functions,
     warn_if_wrong_messages,
@@ -44,7 +45,7 @@ from epochfence.calls.turn_order import TurnId
 from epochfence.clients.function_runner import run_in_owner_thread
 from epochfence.clients.misuse import require_attribute, warn_of_argument
 from epochfence.errors import UsageError, require_type
-from epochfence.system.usage_hints import explain_arguments
+from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments, explain_attributes
 
 __all__ = ["ToolLoop"]
 
@@ -108,6 +109,7 @@ def _render_as_text(name: str, result: Any) -> str:
 _UNTYPED_CODEC = ValueCodec(_render_as_text, "")  # no parameter is named "", so the codec finds no annotation
 
 
+@explain_attributes(lambda: LOOP_USAGE)
 class ToolLoop:
     """One turn of a hand-written loop. Every method has a `_blocking` version for programs without an event loop.
 
@@ -155,7 +157,7 @@ class ToolLoop:
         validate: bool | None = None,
     ) -> None:
         warn_if_not_fence("ToolLoop", fence)
-        require_type(str, conversation=conversation)
+        require_type(str, conversation=conversation, example="str(thread_id)")
         if not conversation:
             raise UsageError("conversation is empty: pass a stable id, such as that of the chat or session")
         if not isinstance(messages, list):
@@ -182,6 +184,8 @@ class ToolLoop:
         self._validate = validate
         self._tracker = HistoryTracker(conversation, messages, self._format, self._turn_ids)
         self._replies = ReplyCache(conversation, messages, self._format, self._turn_ids)
+
+    __enter__ = __aenter__ = UnsupportedMethod(LOOP_USAGE)
 
     @explain_arguments("await loop.restore()")
     async def restore(self) -> None:

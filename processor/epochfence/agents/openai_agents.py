@@ -299,7 +299,7 @@ def fenced_run(
       RunConfig identifies the run, so create a new one each time.
     """
     warn_if_not_fence("fenced_run(fence, conversation)", fence)
-    require_type(str, conversation=conversation)
+    require_type(str, conversation=conversation, example="str(thread_id)")
     if not conversation:
         raise UsageError("conversation is empty: pass a stable id, such as that of the chat or session")
     if options.setdefault("group_id", conversation) != conversation:

@@ -325,7 +325,7 @@ class Calls:
 
         `asking` lists the calls whose tools are waiting for this rollback. They are not rolled back.
         """
-        require_type(str, conversation=conversation)
+        require_type(str, conversation=conversation, example="str(thread_id)")
         entries_seen = 0
         if bookmark is not None:
             head = await self.log.ledger(ledgers.conversation(conversation)).require_head("a rollback")
@@ -344,7 +344,7 @@ class Calls:
 
     async def calls_of(self, conversation: str) -> list[conversations.LoggedCall]:
         """Return this agent's calls in a conversation, oldest first."""
-        require_type(str, conversation=conversation)
+        require_type(str, conversation=conversation, example="str(thread_id)")
         return await conversation_calls.fetch_calls(self.log, self._services.agent, conversation)
 
     async def unseen(

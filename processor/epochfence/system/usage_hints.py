@@ -13,6 +13,7 @@ from typing import Any, NoReturn, TypeVar, Union, cast, get_args, get_origin, ge
 from epochfence.system.annotations import get_signature
 
 Function = TypeVar("Function", bound=Callable[..., Any])
+Class = TypeVar("Class", bound=type)
 
 
 def suggest_name(name: str, valid_names: Iterable[str]) -> str:
@@ -112,6 +113,24 @@ def explain_missing_attribute(value: object, attribute: str, advice: str) -> Non
     except AttributeError as error:
         error.add_note(advice)
         raise
+
+
+def explain_attributes(get_usage: Callable[[], str]) -> Callable[[Class], Class]:
+    """Add a note on the use of a class to the AttributeError for any attribute that an instance lacks."""
+
+    def decorate(cls: Any) -> Any:
+        def get_missing(self: object, name: str) -> object:
+            parent = super(cls, self)  # a subclass may mix in a `__getattr__` of its own
+            try:
+                return getattr(parent, "__getattr__", parent.__getattribute__)(name)
+            except AttributeError as error:
+                error.add_note(get_usage())
+                raise
+
+        cls.__getattr__ = get_missing
+        return cls
+
+    return decorate
 
 
 def explain_context(usage: str) -> Callable[[Function], Function]:

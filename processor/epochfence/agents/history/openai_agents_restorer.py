@@ -272,7 +272,14 @@ class RequestRestorer:
             # sees only the denial. So for such a call, check the model's input.
             return get_results(self._input.items if tool_call_id in maybe_denied_ids else unchecked_items, tool_call_id)
 
-        tools = {tool.name for tool in self._data.agent.tools}
+        try:
+            tools = {tool.name for tool in self._data.agent.tools}
+        except AttributeError as error:
+            error.add_note(
+                "Agent(tools=…) takes tool objects: write fenced_tool(function, fence) for each @fenced function, "
+                "and function_tool(function) for the others."
+            )
+            raise
         return build_history(
             self._conversation,
             bookmark,

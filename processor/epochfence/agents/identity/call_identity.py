@@ -57,8 +57,8 @@ def resolve_identity(
     try:
         if site is None:
             raise UsageError(
-                f"call it within fence.step(…), or add the fence's adapter to your agent ({suggest_adapter()}). "
-                "For a new thread, wrap its target in epochfence.agents.carry(function)"
+                "call it within a `with fence.step(…):` block, or add the fence's adapter to your agent "
+                f"({suggest_adapter()}). For a new thread, wrap its target in epochfence.agents.carry(function)"
             )
         if model_call is None:
             return _identify_by_step(fence, arguments, site.numbering, matcher)

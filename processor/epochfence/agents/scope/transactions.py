@@ -155,6 +155,8 @@ class TransactionBlock:
             error.add_note(
                 f"An earlier run of {self._label} was committed. Its calls remain in effect, and were not undone."
             )
+            if isinstance(error.__cause__, OuterCallEndedError):
+                error.add_note('Give each unit of work its own name, as in fence.transaction(f"order {order_id}").')
 
     def _report_outcome(
         self, call_result: CallResult, undo_failure: NotUndone | None, error: BaseException | None
