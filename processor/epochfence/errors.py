@@ -31,8 +31,9 @@ def _put_together(cls: type[Exception], args: tuple[object, ...], attributes: di
     return error
 
 
-Missing = Literal["log_file", "log_content", "kafka_log", "topic", "cluster_response", "call"]
-"""What was not found. "log_content": the file exists, but is empty. "kafka_log": the settings name a file instead."""
+Missing = Literal["log_file", "log_content", "usable_log", "kafka_log", "topic", "cluster_response", "call"]
+"""What was not found. "log_content": the file exists, but is empty. "kafka_log": the settings name a file instead.
+"usable_log": the path holds something else, or a log with another prefix."""
 
 
 class EpochfenceError(PortableError):

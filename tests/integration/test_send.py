@@ -151,6 +151,7 @@ def test_a_wrong_line_ends_it_and_nothing_after_it_is_sent(
     (said,) = sent.stderr.decode().splitlines()
     assert said.startswith("epochfence: line 2 (counted from 0): ")
     assert why in said
+    assert "Example: " in said or "is missing" not in why
     assert "Acknowledged: 2 events" in said
     assert sent.stdout.decode() == "acknowledged 2 events: 2 tool-calls\n"
     assert len(tool_calls(cluster, topics)) == 2

@@ -1,13 +1,18 @@
 """Explains an error about a missing log, topic or cluster: which value was in effect, and where it was set."""
 
+import os
 import re
+import shlex
+from pathlib import Path
 from typing import Any
 
+from epochfence.cli._file_arguments import explain_non_log
 from epochfence.errors import Missing, UsageError
 
 _SETTINGS_BY_MISSING: dict[Missing, tuple[str, ...]] = {
     "log_file": ("log",),
     "log_content": ("log",),
+    "usable_log": ("log",),
     "kafka_log": ("log",),
     "topic": ("topic_prefix", "bootstrap_servers"),
     "cluster_response": ("bootstrap_servers",),
@@ -47,10 +52,23 @@ def explain_location(missing: Missing | None, arguments: dict[str, Any]) -> str:
             text += unexpanded
         elif hint := _diagnose(value, missing):
             text += f". {hint}"
+    if missing == "log_file" and settings.log is None:
+        text += ". No log is configured: use --log file:PATH, or set EPOCHFENCE_BOOTSTRAP_SERVERS for Kafka"
+    if missing in ("log_file", "usable_log"):
+        text += _suggest_nearby_logs(settings.log or "")
     return f"{text}. {unread}" if (unread := explain_unread_files()) else text
 
 
+def _suggest_nearby_logs(address: str) -> str:
+    configured = os.path.realpath(address.removeprefix("file:"))
+    names = [path.name for path in Path().glob("?*.epochfence") if os.path.realpath(path) != configured]
+    options = [f"--log {shlex.quote(f'file:{name}')}" for name in sorted(names)[:3]]
+    return f". For a log in this directory, use {' or '.join(options)}" if options else ""
+
+
 def _diagnose(value: str, missing: Missing) -> str:
+    if missing == "usable_log":
+        return explain_non_log(value.removeprefix("file:"))
     if missing == "cluster_response":
         return next((hint for pattern, hint in _ADDRESS_HINTS.items() if re.search(pattern, value.lower())), "")
     if missing == "log_file" and not value.startswith(("file:/", "file:~")):

@@ -10,6 +10,7 @@ from typing import Any
 import typer
 
 from epochfence.cli import _command_tree
+from epochfence.cli._file_arguments import explain_non_log
 from epochfence.cli._shared_options import SHARED_OPTIONS
 from epochfence.cli._streams import notify
 
@@ -43,11 +44,27 @@ _EQUIVALENTS = {
     "doctor": ("check", "health", "validate"),
 }
 """Our option or subcommand -> its names in Kafka's scripts, kcat, rpk and Docker."""
+_ADVICE_BY_HABIT = {
+    r" (init|setup|config|configure|settings)": (
+        'Write settings in epochfence.toml, such as log = "file:agent.epochfence", and check them with '
+        "`epochfence doctor`. Kafka also needs `epochfence topics apply`."
+    ),
+    r" (clean|clear|delete|prune|purge|reset|rm)": (
+        "To move old calls out, use `epochfence archive`. To start afresh, use another --log or --prefix."
+    ),
+    r"broker restart": "Run `epochfence broker stop`, then `epochfence broker start`.",
+    r"(run|console|watch|publish) (-d|--detach|--daemon|--background)": (
+        "It runs in the foreground: use a second terminal, `&` or a service manager."
+    ),
+    r"resolve --all": "Select the escalated calls with --tool or a time, such as --since 30d.",
+}
+"""Pattern of "SUBCOMMAND UNKNOWN_WORD" -> what to do, where no single word of ours replaces it."""
 _VARIABLE_BY_OPTION = {
     "--log": "EPOCHFENCE_LOG",
     "--bootstrap-servers": "EPOCHFENCE_BOOTSTRAP_SERVERS",
     "--prefix": "EPOCHFENCE_TOPIC_PREFIX",
 }
+_LISTEN_ADVICE = "Use --listen HOST:PORT, such as --listen 127.0.0.1:8080."
 _CLIENT_PROPERTY_OPTIONS = (
     "--command-config",
     "--consumer.config",
@@ -97,7 +114,14 @@ def _explain_parameter(error: Any, words: list[str], context: Any) -> str:
     return help_text + _command_tree.suggest_sibling(parameter, words, context)
 
 
+def _explain_habit(name: str, context: Any) -> str:
+    words = f"{context.info_name if context.parent else ''} {name}"
+    return next((advice for pattern, advice in _ADVICE_BY_HABIT.items() if re.fullmatch(pattern, words)), "")
+
+
 def explain_unknown_command(name: str, context: Any) -> str:
+    if advice := _explain_habit(name, context):
+        return f"No such command {name!r}. {advice}"
     if context.parent is None:
         groups = {group: context.command.get_command(context, group).commands for group in ("audit", "mcp")}
         # Listed by hand, so that a typo does not import the Kafka client.
@@ -126,16 +150,26 @@ def _explain_extra_arguments(words: str, context: Any) -> str:
         return "Join the date and time with T, and add a zone, as in 2026-01-31T14:30Z."
     if re.match(r"((second|minute|min|hour|day|week)s?|ago)( |$)", words):
         return "Write a duration as one word, such as 10m, 2h or 7d."
+    if advice := _explain_extra_location(words, options):
+        return advice
+    if (option := f"--{re.split('[ =]', words)[0]}") in options:
+        return f"Did you mean {option!r}?"
+    several = "For several calls, list their ids in a file and pass --ids FILE. " if "--ids" in options else ""
+    return f"{several}Put each value after its option, in quotes if it has spaces.{_format_accepted(context)}"
+
+
+def _explain_extra_location(words: str, options: list[str]) -> str:
     if words.endswith(".toml"):
         return "Pass a settings file with --config FILE."
     if "--log" in options and (words.startswith("file:") or words.endswith(".epochfence")):
         return "Pass a log file with --log file:PATH."
     if "--from" in options and os.path.isdir(words):  # noqa: PTH112
         return "Pass an export with --from DIR."
-    if (option := f"--{re.split('[ =]', words)[0]}") in options:
-        return f"Did you mean {option!r}?"
-    several = "For several calls, list their ids in a file and pass --ids FILE. " if "--ids" in options else ""
-    return f"{several}Put each value after its option, in quotes if it has spaces.{_format_accepted(context)}"
+    if "--listen" in options and re.fullmatch(r"(\S*:)?\d+", words):
+        return _LISTEN_ADVICE
+    if "--log" in options and (usage := explain_non_log(words)):
+        return f"{usage}."
+    return ""
 
 
 def _format_accepted(context: Any) -> str:
@@ -159,7 +193,9 @@ def _list_options(context: Any) -> list[str]:
 def _explain_unknown_option(name: str, context: Any) -> str:
     options = _list_options(context)
     subcommands = _command_tree.list_subcommands(context)
-    if name in _CLIENT_PROPERTY_OPTIONS:
+    if advice := _explain_habit(name, context):
+        hint = f" {advice}"
+    elif name in _CLIENT_PROPERTY_OPTIONS:
         hint = " Put Kafka client properties under [kafka] in epochfence.toml, or in the file that --config names."
     elif name in SHARED_OPTIONS and subcommands:
         return f"Option {name!r} needs {'' if name == '--json' else 'a value and '}a subcommand."
@@ -170,7 +206,7 @@ def _explain_unknown_option(name: str, context: Any) -> str:
     elif name in SHARED_OPTIONS:
         hint = f" `{context.command_path}` does not take it."
     elif name in ("--port", "--host", "--bind", "-p") and "--listen" in options:
-        hint = " Use --listen HOST:PORT, such as --listen 127.0.0.1:8080."
+        hint = f" {_LISTEN_ADVICE}"
     elif name == "--dry-run" and "--apply" in options:
         hint = " Leave out --apply for a dry run."
     elif subcommands:

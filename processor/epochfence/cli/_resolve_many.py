@@ -91,6 +91,9 @@ async def resolve_many(
             _warn_of_unknown_ids(unknown_ids)
             calls_without_undo = sum(call.tool in tools_without_undo for call in records)
             _report_totals(resolved, request.resolution.final_state, tools_without_undo, calls_without_undo)
+    if not (selection.calls or request.as_json or call_filter.ids or review_token):
+        sys.stdout.flush()
+        notify("only escalated calls are selected. `epochfence resolve --since 30d` lists them by tool and --cause")
     if unknown_ids:
         raise typer.Exit(1)
 

@@ -3,6 +3,7 @@
 import re
 
 from epochfence.audit.search import parse_call_uuid
+from epochfence.cli._file_arguments import explain_file
 from epochfence.stories.commands import format_command
 
 
@@ -15,8 +16,8 @@ def explain_partial_uuid(text: str) -> str:
 def suggest_search(argument: str, log_options: str) -> str:
     if not argument.strip():
         return "The call id is empty: `epochfence table` lists the ids"
-    if argument.startswith("file:") or argument.endswith(".epochfence"):
-        return "To read a log file, use --log file:PATH"
+    if usage := explain_file(argument):
+        return usage
     command = format_command("audit find", argument, log_options)
     if parse_call_uuid(argument):
         return f"This looks like a call's UUID. Look up its call id with `{command}`"

@@ -132,7 +132,7 @@ def decisions(
     elif not as_json and call is not None:
         notify(f"there is no decision about call {call!r}. Search for its id with `epochfence audit find TEXT`")
     elif not as_json:
-        notify("nothing is decided yet")
+        notify("nothing is decided yet. If events were sent, `epochfence doctor` checks that a processor is running")
 
 
 def _require_tool(tool: str, bootstrap_servers: str | None, prefix: str | None) -> None:

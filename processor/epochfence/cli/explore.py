@@ -14,6 +14,7 @@ from typing import Annotated, NoReturn
 
 import typer
 
+from epochfence.cli._file_arguments import check_output_file
 from epochfence.errors import UsageError
 from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.simulation.exploration_report import as_json, format_report, has_passed, render_diagram, to_trace_lines
@@ -89,6 +90,8 @@ def explore(
     Some counterexamples contradict only the outside world: the log says "released", and the seat is taken. `simulate`
     finds no error in such a trace, because it sees only the log.
     """
+    check_output_file("--trace", trace)
+    check_output_file("--diagram", diagram_file)
     if seal:
         _validate_seal_options(context)
         _run_seal(states, json_output)
@@ -169,4 +172,4 @@ def _write_if_requested(path: Path | None, content: bytes) -> None:
     try:
         path.write_bytes(content)
     except OSError as error:
-        raise UsageError(f"cannot write {path}: {error.strerror}") from None
+        raise UsageError(f"cannot write {path}: {error.strerror}; name a file in a writable directory") from None

@@ -59,7 +59,10 @@ def table(
     parsed_status = _parse_status(status)
     table_filter = TableFilter(parsed_status, None if outcome is None else parse_state(outcome), unsettled, standing)
     if call_id is not None and table_filter != TableFilter():
-        raise UsageError("CALL_ID cannot be combined with --status, --outcome, --unsettled or --standing")
+        raise UsageError(
+            "CALL_ID cannot be combined with --status, --outcome, --unsettled or --standing (the last two take no "
+            f"value): leave out {call_id!r:.60} or the option"
+        )
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     listing = TableListing(settings, find_log(settings), notify)
     configure_logs()

@@ -29,7 +29,7 @@ from epochfence.text.formatting import pluralize
 from epochfence.text.input import LINE_MAX_BYTES, LineInput, TextError
 from epochfence.text.printable import printable
 from epochfence.wire.errors import EncodeError
-from epochfence.wire.jsonl import parse_event_line
+from epochfence.wire.jsonl import LineError, parse_event_line
 
 if TYPE_CHECKING:
     from epochfence.clients.connections.file_sender import FileSender
@@ -271,6 +271,12 @@ class JsonLinesSender:
             self._sender.send(self._lines_read, event)
             if violation is not None:
                 self._on_warning(self._lines_read, violation.message)
+        except LineError as error:
+            example = (
+                'Example: {"type":"timeout","call_id":"7","epoch":1}. A result or compensation also needs "outcome" '
+                'and "incarnation", the offset that `send --json` prints for its tool_call'
+            )
+            self._reject_line(UsageError(f"{error}. {example}"))
         except (TextError, EncodeError) as error:
             self._reject_line(UsageError(str(error)))
         except EpochfenceError as error:

@@ -46,6 +46,17 @@ def decode_text(data: bytes) -> str:
     return decoded_text
 
 
+def is_database(path: Path) -> bool:
+    """Whether this is a SQLite file. Closing a file drops the process's locks on it, so ask before opening a log."""
+    try:
+        if not path.is_file():  # a named pipe would block
+            return False
+        with path.open("rb") as file:
+            return file.read(len(_SQLITE_HEADER)) == _SQLITE_HEADER
+    except OSError:
+        return False
+
+
 def expand_home(path: Path) -> Path:
     """Expand a leading `~`. Raise UsageError if the home directory is unknown."""
     try:

@@ -79,7 +79,9 @@ def write_pages(
                 links[call_id] = quote(os.path.relpath(directory / name, file.parent).replace(os.sep, "/"))
         file.write_text(render_report_page(report, links, log_options, warnings), "utf-8")
     except OSError as error:
-        raise UsageError(f"cannot write {error.filename or file}: {error.strerror}") from None
+        raise UsageError(
+            f"cannot write {error.filename or file}: {error.strerror}; name a file in a writable directory"
+        ) from None
     return len(links)
 
 

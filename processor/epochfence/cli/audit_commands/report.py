@@ -13,6 +13,7 @@ from epochfence.audit.report import Report
 from epochfence.audit.report_builder import add_earlier_escalations, make_report
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.cli import _log_options
+from epochfence.cli._file_arguments import check_output_file
 from epochfence.cli._line_printer import LinePrinter, no_wrap
 from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
 from epochfence.cli._options import BootstrapServers, NoBodies, PartitionOption, Prefix
@@ -66,6 +67,7 @@ def report(
         raise UsageError("choose one of --json and --html")
     if timelines is not None and html_file is None:
         raise UsageError("--timelines needs --html")
+    check_output_file("--html", html_file)
     time_window = parse_time_range(since, until)
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
     now_ms = wall_clock_ms() if from_dir is None else None
@@ -92,6 +94,9 @@ def report(
             printer.print_text(no_wrap(warning))
         for part in render_report(incident, source_options, cluster_options, list_calls=calls):
             printer.print_part(part)
+        if incident.first_ms is None and time_window != TimeRange():
+            printer.flush()
+            notify("widen the range to see more. --since 2h means the last two hours, and --until 2h all before them")
 
 
 def _read_sender_faults(log: LogSource, incident: Report, time_window: TimeRange) -> Rejections:

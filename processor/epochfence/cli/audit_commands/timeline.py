@@ -10,6 +10,7 @@ from epochfence.audit.render.timeline import page
 from epochfence.audit.time_ranges import ALL_TIME
 from epochfence.audit.timeline import covers_full_history, read_timeline
 from epochfence.cli import _log_options
+from epochfence.cli._file_arguments import check_output_file
 from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
 from epochfence.cli._options import BootstrapServers, NoBodies, Prefix
@@ -54,6 +55,7 @@ def timeline(
     if as_json and no_bodies:
         raise UsageError("--json always has arguments and payloads: leave out --no-bodies")
     key_of(call_id)  # raises UsageError if the id is not UTF-8
+    check_output_file("--html", html_file)
     time_window = parse_time_range(since, until)
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
     history = read_timeline(log, call_id, time_window)
@@ -90,4 +92,4 @@ def _write_file(path: Path, text: str) -> None:
     try:
         path.write_text(text, "utf-8")
     except OSError as error:
-        raise UsageError(f"cannot write {path}: {error.strerror}") from None
+        raise UsageError(f"cannot write {path}: {error.strerror}; name a file in a writable directory") from None

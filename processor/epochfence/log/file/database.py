@@ -114,10 +114,11 @@ class LogFile:
                     self._side_files = SideFiles(self._db, path, LOCK_SUFFIX)
                 self._load_topic_metadata()
                 if prefix is not None and self.prefix != prefix:
-                    raise UsageError(
+                    message = (
                         f"{path} has topics with the prefix {self.prefix!r}, but topic_prefix (--prefix) is "
                         f"{prefix!r}: use the file's prefix, or choose another file"
                     )
+                    raise mark_missing("usable_log", UsageError(message))
             except BaseException:
                 self._db.close()
                 raise
@@ -141,7 +142,8 @@ class LogFile:
         if application == 0 and version == 0 and self._query_value("SELECT count(*) FROM sqlite_master") == 0:
             return  # new, or its creation was interrupted
         if application != _APPLICATION_ID:
-            raise UsageError(f"{self.path} is a database of another program: choose another file")
+            message = f"{self.path} is a database of another program: choose another file"
+            raise mark_missing("usable_log", UsageError(message))
         if version > FORMAT:
             raise UsageError(f"{self.path} was written by a newer epochfence: use that version")
 
@@ -536,7 +538,7 @@ def translate_file_errors(path: Path) -> Iterator[None]:
     except sqlite3.DatabaseError as error:
         remedy = "choose another file, or restore this one from a copy"
         if "not a database" in str(error):
-            raise UsageError(f"{path} is not an epochfence log: {remedy}") from None
+            raise mark_missing("usable_log", UsageError(f"{path} is not an epochfence log: {remedy}")) from None
         raise LogError(f"{path} is damaged ({error}): {remedy}") from None
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
 
-from epochfence.errors import UsageError
+from epochfence.errors import UsageError, mark_missing
 from epochfence.log.file.file_system_checks import unreachable_path_error
 from epochfence.text.input import expand_home
 
@@ -48,7 +48,8 @@ def resolve_log_path(address: str) -> Path:
     except (OSError, RuntimeError) as error:
         raise UsageError(f"{path}: {error}") from None
     if is_directory:
-        raise UsageError(f"{path} is a directory: choose a file in it, such as {SCHEME}{path / 'agent.epochfence'}")
+        message = f"{path} is a directory: choose a file in it, such as {SCHEME}{path / 'agent.epochfence'}"
+        raise mark_missing("usable_log", UsageError(message))
     return path
 
 

@@ -1,0 +1,39 @@
+"""Recognizes a file that was passed in the wrong place."""
+
+import os
+from pathlib import Path
+
+from epochfence.cli._streams import notify
+from epochfence.errors import UsageError
+from epochfence.text.input import is_database
+
+_USAGE_BY_SUFFIX = {
+    ".toml": "Pass a settings file with --config FILE, or an MCP config as `epochfence mcp status FILE`",
+    ".jsonl": "To add events to the log, use `epochfence send < FILE`",
+    ".py": "Start your own program with `python FILE`",
+}
+
+
+def explain_file(word: str) -> str:
+    """Return a sentence on where this kind of file belongs, or ""."""
+    if word.startswith("file:") or word.endswith((".epochfence", ".db", ".sqlite")):
+        return "To read a log file, use --log file:PATH"
+    return explain_non_log(word)
+
+
+def explain_non_log(word: str) -> str:
+    if word and os.path.lexists(Path(word, "manifest.json")):
+        return "To read an export, pass --from DIR to an `audit` command"
+    return _USAGE_BY_SUFFIX.get(Path(word).suffix, "") if os.path.lexists(word) else ""
+
+
+def check_output_file(option: str, path: Path | None) -> None:
+    """Raise UsageError if writing the file would destroy a log or journal."""
+    if path is None:
+        return
+    if is_database(path):
+        raise UsageError(
+            f"{option} would overwrite the database {path}: name a new file. To read a log file, use --log file:PATH"
+        )
+    if str(path).startswith("--"):
+        notify(f"{option} takes {str(path)!r} as its file name. If that is an option, write {option} FILE before it")
