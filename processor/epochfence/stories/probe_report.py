@@ -5,6 +5,7 @@ harmless. It collects `ProbeResults` and returns them as a `ProbeReport`.
 """
 
 import textwrap
+import warnings
 from dataclasses import dataclass, field
 from enum import StrEnum
 
@@ -67,7 +68,6 @@ class ProbeResults:
     left_behind: str = "unknown. Check the backend"
     incomplete: str = ""
     network: str = ""
-    lacks_reset: bool = False
 
     @property
     def failed(self) -> list[ProbeCheck]:
@@ -114,11 +114,23 @@ class ProbeResults:
         if self.network:
             rows.append(("network:", self.network))
         rows += [("note:", note) for note in self.notes]
-        if self.lacks_reset:  # `reset=seats.clear()` passes None too
-            rows.append(("reset:", "None (optional: reset=FUNCTION, without parentheses, restores the backend)"))
         rows.append(("real writes:", f"{self.calls} by the tool, {self.undos} by its undo"))
         rows.append(("left behind:", self.left_behind))
         return [_wrap_with_label(f"{label:13}", text) for label, text in rows]
+
+
+class _PassedDespiteFailure(list[ProbeCheck]):
+    """The checks that a failed probe passed. With a plain list, `assert report.passed` would hide the failure."""
+
+    def __bool__(self) -> bool:
+        if len(self) == 0:
+            return False
+        warnings.warn(
+            "the probe did not succeed, but report.passed is true because it lists the checks that did. "
+            "Write `assert report.ok, report`, or len(report.passed) to count them",
+            stacklevel=2,
+        )
+        return True
 
 
 class ProbeReport(str):
@@ -138,7 +150,7 @@ class ProbeReport(str):
         self.ok = ProbeCheck.EFFECT in results.passed and not results.findings and not results.incomplete
         self.incomplete = results.incomplete
         self.network = results.network
-        self.passed = results.passed
+        self.passed = results.passed if self.ok else _PassedDespiteFailure(results.passed)
         self.failed = results.failed
         self.findings = results.findings
         self.skipped = results.skipped

@@ -19,6 +19,11 @@ def book(seat: int):
     seats[this_call().uuid] = seat
 
 
+@fenced(undo=lambda undo: None, timeout=0.1, settle=0)
+def never_released(seat: int):
+    seats[this_call().uuid] = seat
+
+
 @fenced(undo=None)
 def calls_uuid(seat: int):
     return this_call().uuid()
@@ -64,11 +69,13 @@ def test_a_finding_has_the_fix_for_its_cause(options, fix):
     assert fix in run_probe(**options).findings[0].fix
 
 
-def test_the_report_says_if_there_was_no_reset():
-    report = run_probe(reset=seats.clear())
-    assert report.ok
-    assert "reset=FUNCTION" in report
-    assert "reset=FUNCTION" not in run_probe(reset=seats.clear)
+def test_asserting_passed_warns_only_if_that_hides_a_failure(recwarn):
+    assert run_probe().passed
+    failed = run_probe(tool=never_released, reset=seats.clear)
+    assert "effect" in failed.passed
+    assert not recwarn
+    with pytest.warns(UserWarning, match="assert report.ok, report"):
+        assert failed.passed
 
 
 def test_observe_may_return_none_for_an_absent_effect():
@@ -95,4 +102,4 @@ def test_a_guessed_attribute_gets_the_real_ones():
             with pytest.raises(AttributeError) as raised:
                 getattr(target, name)
             plugin.pytest_runtest_makereport(SimpleNamespace(excinfo=raised))
-            assert fix in raised.value.__notes__[0]
+            assert fix in raised.value.__notes__[-1]

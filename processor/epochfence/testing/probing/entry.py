@@ -95,7 +95,6 @@ async def probe(
         sibling_overrides=None if other is None else _require_mapping("other", other),
         hang_timeout_s=_resolve_hang_timeout_s(invoker, limit),
     )
-    session.results.lacks_reset = reset is None
     if not network:
         session.results.add_skip(ProbeCheck.NETWORK_FAULTS, "network=False")
     loop = asyncio.get_running_loop()
