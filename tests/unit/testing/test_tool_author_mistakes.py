@@ -72,7 +72,7 @@ def test_a_finding_has_the_fix_for_its_cause(options, fix):
 def test_asserting_passed_warns_only_if_that_hides_a_failure(recwarn):
     assert run_probe().passed
     failed = run_probe(tool=never_released, reset=seats.clear)
-    assert "effect" in failed.passed
+    assert "effect-is-visible" in failed.passed
     assert not recwarn
     with pytest.warns(UserWarning, match="assert report.ok, report"):
         assert failed.passed
