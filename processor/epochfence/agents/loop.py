@@ -185,7 +185,8 @@ class ToolLoop:
         self._tracker = HistoryTracker(conversation, messages, self._format, self._turn_ids)
         self._replies = ReplyCache(conversation, messages, self._format, self._turn_ids)
 
-    __enter__ = __aenter__ = UnsupportedMethod(LOOP_USAGE)
+    __enter__ = UnsupportedMethod(LOOP_USAGE)
+    __aenter__ = UnsupportedMethod(LOOP_USAGE)
 
     @explain_arguments("await loop.restore()")
     async def restore(self) -> None:

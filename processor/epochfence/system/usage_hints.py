@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache, wraps
 from types import NoneType, SimpleNamespace, UnionType
-from typing import Any, NoReturn, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 from epochfence.system.annotations import get_signature
 
@@ -169,5 +169,12 @@ class UnsupportedMethod:
     def __init__(self, message: str) -> None:
         self._message = message
 
-    def __get__(self, instance: object, owner: type | None = None) -> NoReturn:
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._owner: Any = owner
+        self._name = name
+
+    def __get__(self, instance: object, owner: type | None = None) -> object:
+        parent = super(self._owner, owner if instance is None else instance)
+        if method := getattr(parent, self._name, None):  # a subclass may mix in the real method
+            return method
         raise UnsupportedProtocolError(self._message)

@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+from contextlib import AbstractContextManager
 from types import SimpleNamespace
 from uuid import uuid4
 
@@ -117,3 +118,15 @@ def test_a_bare_function_in_an_openai_agent_is_explained(fence):
     data = SimpleNamespace(agent=Agent("clerk", tools=[book]), model_data=SimpleNamespace(input=[]))
     with pytest.raises(AttributeError, match=r"fenced_tool\(function, fence\)"):
         asyncio.run(fenced_run(fence, "trip").call_model_input_filter(data))
+
+
+def test_a_subclass_can_mix_in_a_context_manager(fence):
+    class Turn(ToolLoop, AbstractContextManager):
+        def __exit__(self, *_):
+            self.end_turn_blocking()
+
+    turn = Turn(fence, "trip", [], [])
+    with turn as entered:
+        assert entered is turn
+    assert Turn.__enter__ is AbstractContextManager.__enter__
+    assert not hasattr(turn, "__aenter__")
