@@ -50,10 +50,19 @@ _FORMAT_ADVICE = {
     "token_provider": "write MODULE:FUNCTION, such as auth:fetch_token",
     "kafka": "write client properties as a [kafka] table, or as JSON in a variable. Brokers go in `bootstrap_servers`",
     "bootstrap_servers": 'write one string, such as "kafka-1:9092,kafka-2:9092"',
+    "topic_prefix": 'write one string, such as "billing."',
+    "store_directory": 'write the directory\'s path in quotes, such as "/var/lib/epochfence", or remove the setting',
+    "schema_registry_url": 'write one URL, such as "http://registry:8081", or remove the setting',
+    "rules_version": f"write an integer from 1 to {RULES_VERSION}, or remove the setting to use the newest rules",
 }
 _UNKNOWN_SETTING_ADVICE = {
     r"(num_)?partitions": "use `epochfence topics apply --partitions N`",
     r"replication(_factor)?": "use `epochfence topics apply --replication N`",
+    r"(num_)?workers": "use `epochfence run --workers N`",
+    r"listen|webhook|exec|older[_-]than|since|until|json|follow|apply": "remove it, and pass --{option} to the command",
+    r"profiles?|env(ironments?)?|dev(elopment)?|local|test|staging|prod(uction)?": (
+        "write one file for each environment, with its settings outside any table, and choose it with --config FILE"
+    ),
     r"(kafka_)?(brokers?|servers|host|url)": "did you mean `bootstrap_servers`?",
     r"(log_)?(file|path|dir)|db|database": "did you mean `log`? Write file:PATH",
     r"(metrics_)?port": "did you mean `metrics_address`? Write HOST:PORT",
@@ -64,7 +73,7 @@ _UNKNOWN_SETTING_ADVICE = {
     r"epochfence|settings|tool|default|general|processor": "put settings at the top of the file, outside any table",
     r"server|tools": "pass an MCP config as `epochfence mcp FILE`, not with --config or EPOCHFENCE_CONFIG",
 }
-"""Keyed by a pattern for the unknown name."""
+"""Keyed by a pattern for the unknown name. `{option}` is that name with hyphens."""
 
 
 class Settings(BaseSettings):
@@ -273,7 +282,10 @@ def load_settings(**options: Any) -> Settings:
     except ValueError:  # EPOCHFENCE_KAFKA is not valid JSON
         example = '{"security.protocol": "SSL"}'
         variable = _find_env_variable("kafka")
-        raise UsageError(f"{variable} cannot be read: it must be a JSON object, such as {example}") from None
+        raise UsageError(
+            f"{variable} cannot be read: it must be a JSON object, such as {example}. "
+            "Brokers go in EPOCHFENCE_BOOTSTRAP_SERVERS"
+        ) from None
     for name in _LONG_DURATIONS:
         if name in settings.model_fields_set:
             _warn_if_wrong_unit(name, getattr(settings, name), _format_source(name, overrides))
@@ -306,6 +318,8 @@ def _explain_error(detail: ErrorDetails, overrides: dict[str, Any]) -> tuple[str
         advice = f"the log is a local file or Kafka, and cannot be a URL or a database server; {advice}"
     elif name.endswith("_ms"):
         advice += f" (in milliseconds; the default is {Settings.model_fields[name].default})"
+        if name == "retention_ms" and detail["input"] in (-1, "-1"):  # Kafka's value for "forever"
+            advice += ". A file log has no limit if you remove the setting. On Kafka, write a long time"
     elif name.endswith("_bytes"):
         advice += f" (in bytes; the default is {Settings.model_fields[name].default})"
     elif detail["type"].startswith("bool"):
@@ -334,6 +348,7 @@ def describe_origin(setting: str) -> str:
 
 def _format_unknown_setting(name: str) -> str:
     hints = [advice for pattern, advice in _UNKNOWN_SETTING_ADVICE.items() if re.fullmatch(pattern, name)]
+    hints = [hint.format(option=name.replace("_", "-")) for hint in hints]
     similar = get_close_matches(name.lower().removeprefix(_ENV_PREFIX.lower()), Settings.model_fields, cutoff=0.75)
     similar += [setting for setting in Settings.model_fields if name in setting.split("_")]
     hints += [f"did you mean `{setting}`?" for setting in similar]

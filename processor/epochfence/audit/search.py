@@ -193,4 +193,6 @@ def require_known_tool(name: str, tools: Collection[str]) -> None:
     similar = [tool for tool in tools if short_tool_name(tool).lower() in close_names or short_name in tool.lower()]
     suggestions = ", ".join(printable(tool) for tool in sorted(similar or tools)[:_MAX_SUGGESTIONS])
     hint = f"Did you mean {suggestions}?" if similar else f"Known tools: {suggestions or 'none yet'}"
+    if any(character in name for character in ",|*"):
+        hint = f"Name one tool, not a list or a pattern. {hint}"
     raise UsageError(f"the log has no calls of the tool {name!r:.100}. {hint}")

@@ -297,4 +297,5 @@ def _parse_position(after: str | None) -> ReaderPosition:
     try:
         return ReaderPosition(after)
     except UsageError as error:
-        raise UsageError(f"{error}. For a time, use --since instead of --after") from None
+        advice = "--json --follow prints that field. For a time, use --since instead of --after"
+        raise UsageError(f"{error}. {advice}") from None

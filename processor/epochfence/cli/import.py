@@ -7,6 +7,7 @@ import typer
 
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import show_progress
+from epochfence.errors import UsageError
 from epochfence.log.discovery import find_log
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations.importing.source import ImportSource
@@ -35,6 +36,11 @@ def import_command(
     - 2: the export has no readable manifest or is only a part of a log, or the log is in use or not empty.
     - 4: the export is damaged.
     """
+    if directory.suffix in (".jsonl", ".ndjson") and directory.is_file():
+        raise UsageError(
+            f"{directory} is not a directory: `import` restores what `epochfence audit export DIR` wrote. "
+            "To produce events from JSON Lines, use `epochfence send < FILE`"
+        )
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     cluster_import = None if is_file_address(address) else ClusterImport(settings, address)

@@ -85,6 +85,11 @@ def _explain_unknown_word(word: str, subcommands: Iterable[str]) -> str:
     )
 
 
+def _require_config(file: Path) -> None:
+    if not os.path.exists(file):  # noqa: PTH110
+        raise UsageError(_explain_missing_config(file))
+
+
 def _explain_missing_config(file: Path) -> str:
     command = f"epochfence mcp check {shlex.quote(str(file))} --apply -- COMMAND"
     return f"cannot read {file}: no such file. Check the path, or draft a config with `{command}`"
@@ -304,6 +309,8 @@ def status(
     from epochfence.mcp_proxy import status as config_status
 
     configure_logs()
+    if file is not None:
+        _require_config(file)
     statuses = asyncio.run(config_status.fetch_statuses(file))
     _print_statuses(statuses, as_json=as_json)
     # `waits` says what blocks a call's undo, and `why` is the error of an unreadable config or log.
@@ -353,9 +360,11 @@ def probe(
         raise UsageError("the tool's name is missing before its arguments: epochfence mcp probe FILE TOOL ARGUMENTS")
     read_specs = (spec.partition(" ") for spec in read or [])
     reads = [ToolRequest(name, parse_tool_arguments(text or "{}")) for name, _, text in read_specs]
-    undo_probe = McpProbe(file, tool, parse_tool_arguments(arguments or "{}"), _print_probe_step, reads, ignore or ())
+    tool_arguments = parse_tool_arguments(arguments or "{}")
+    _require_config(file)
+    undo_probe = McpProbe(file, tool, tool_arguments, _print_probe_step, reads, ignore or ())
     if not apply:
-        undo = undo_probe.undo_tool or "the guess of `mcp check`"
+        undo = undo_probe.describe_undo()
         typer.echo(f"with --apply, {tool} is called up to eight times on the server of {file}, and undone by {undo}")
         return
     typer.echo("Without the fence")

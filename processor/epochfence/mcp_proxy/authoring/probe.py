@@ -158,6 +158,13 @@ class McpProbe:
         self.undo_tool = tool_config.undo or tool_config.undo_new  # `undo_new` is for a call that created the data
         """None if no undo is configured, in which case the probe tests a guess."""
 
+    def describe_undo(self) -> str:
+        """Name the tools that the probe may call as an undo."""
+        config = self._tool_config
+        if config.undo_new not in (None, self.undo_tool):
+            return f"{config.undo}, or by {config.undo_new} if the object is new"
+        return self.undo_tool or "the guess of `mcp check`"
+
     def _report_step(self, actor: str, action: str) -> None:
         self._on_step(ProbeStep(time.monotonic() - self._phase_started_s, actor, action))
         self._recorder.steps.append(f"{actor}: {action:.200}")

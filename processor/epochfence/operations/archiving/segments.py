@@ -27,6 +27,7 @@ from epochfence.audit.segmented_archive import (
     list_superseded_segments,
     parse_segment_number,
 )
+from epochfence.audit.time_ranges import format_duration
 from epochfence.audit.verification.verifier import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
@@ -66,7 +67,10 @@ class ArchiveResult:
 
 def validate_age(older_than_ms: int) -> None:
     if older_than_ms < MIN_ARCHIVE_AGE_MS:
-        raise UsageError("--older-than must be at least 1d, because clients rely on one day of deduplication")
+        raise UsageError(
+            "--older-than must be at least 1d, because clients rely on one day of deduplication. "
+            f"It was read as {format_duration(older_than_ms)}: write days or weeks, such as 90d or 12w"
+        )
 
 
 def read_checkpoints(log: LogSource, partition: int, start: int, end: int) -> Iterator[tuple[int, Checkpoint]]:
