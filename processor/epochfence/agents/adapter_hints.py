@@ -24,7 +24,8 @@ _ADAPTER_BY_MODULE = {
     "pydantic_ai": "capabilities=[FenceCapability(fence)] from epochfence.agents.pydantic_ai",
     "agents.run": "run_config=fenced_run(fence, CONVERSATION) from epochfence.agents.openai_agents",
     "google.adk": "plugins=[FencePlugin(fence)] from epochfence.agents.google_adk",
-    "epochfence.agents.loop": "loop.call(name, arguments, …) of a ToolLoop in place of the direct call",
+    "epochfence.agents.loop": "loop.call(name, arguments, …) of a ToolLoop from epochfence.agents.loop, "
+    "in place of the direct call",
 }
 _SERVER_ADAPTER_BY_MODULE = {
     "fastmcp": "middleware=[FenceMiddleware(fence)] from epochfence.agents.fastmcp",

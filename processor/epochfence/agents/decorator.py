@@ -13,11 +13,12 @@ from typing import Any, TypeVar, cast, overload
 
 from epochfence.agents import framework_tools, tool_copies
 from epochfence.agents.durations import to_seconds, warn_if_wrong_unit
+from epochfence.agents.fence_hints import describe_call_in_undo
 from epochfence.agents.history.recorded_result import RECORDED_RESULT, RecordedResult
 from epochfence.agents.identity.key_option import KeyOption, suggest_parameters, to_key_function, validate_key_option
 from epochfence.agents.legacy.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.agents.scope.accessors import this_call
-from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, get_current_site
+from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallIdentity, ErrorAnswer, get_current_site
 from epochfence.agents.tool_options import (
     FENCE_OVERRIDES,
     OPEN_FENCES,
@@ -57,7 +58,7 @@ _CALLBACK_EXAMPLES = {
     "undo": "FUNCTION, without quotes or parentheses, or undo=None if the tool cannot be undone",
     "lookup": "lambda undo: find(undo.uuid)",
     "before": 'lambda args: read(args["PARAMETER"])',
-    "refused": 'lambda result: "error" in result',
+    "refused": 'lambda result: "error" in result, or use no_effect= for exceptions',
     "labels": 'lambda args: {"NAME": args["PARAMETER"]}',
 }
 _DEFAULT_SETTLE = _Default(SETTLE_MS // 1000)
@@ -168,7 +169,10 @@ def fenced(
     former_names = _parse_former_names(was)
     validate_in_doubt(in_doubt)
     if max_attempts is not None and (type(max_attempts) is not int or max_attempts < 1):
-        raise UsageError(f"max_attempts is {max_attempts!r:.40}: it must be an integer of at least 1, or None")
+        raise UsageError(
+            f"max_attempts is {max_attempts!r:.40}: it must be an integer of at least 1, or None for no limit. "
+            "To turn retries off, write max_attempts=1"
+        )
     if in_doubt == "finish":
         _validate_finish_options(undo, timeout_ms, max_timeout_ms)
         _validate_retry_safety(idempotent, error_matchers)
@@ -179,6 +183,8 @@ def fenced(
         )
     if idempotent and str(idempotent).lower() in ("false", "no", "0"):
         warn_of_argument(f"idempotent={idempotent!r} is a string, which counts as True: write idempotent=False")
+    elif isinstance(cast(object, idempotent), str | list | tuple) or callable(idempotent):
+        _warn_if_meant_as_key(idempotent)
 
     def decorate(target: Any) -> Any:
         tool = FencedTool(
@@ -210,6 +216,14 @@ def fenced(
         return fenced_tool
 
     return decorate if function is None else decorate(function)
+
+
+def _warn_if_meant_as_key(idempotent: object) -> None:
+    if idempotent and str(idempotent).lower() not in ("true", "yes", "on", "1"):  # as read from the environment
+        warn_of_argument(
+            "idempotent= takes True or False, and this value counts as True, which allows retries. "
+            'To deduplicate calls, use key= instead, as in key="order"'
+        )
 
 
 def _warn_default_settle(tool: object) -> None:
@@ -281,7 +295,10 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
         if not callable(function):
             raise UsageError(f"{option} is {function!r:.60}: it must be a function. Write {option}={example}")
         if option == "refused" and isinstance(function, type) and issubclass(function, BaseException):
-            warn_of_argument(f"refused= tests a result. For an exception, write no_effect={function.__name__}")
+            raise UsageError(
+                f"refused= tests a result, so refused={function.__name__} would count every success as having no "
+                f"effect. For an exception, write no_effect={function.__name__}"
+            )
         unwrapped = function.func if isinstance(function, partial) else function
         unwrapped = inspect.unwrap(unwrapped if inspect.isroutine(unwrapped) else type(unwrapped).__call__)
         if inspect.isgeneratorfunction(unwrapped) or inspect.isasyncgenfunction(unwrapped):
@@ -353,6 +370,8 @@ def _find_fence(tool: FencedTool) -> FenceInterface | RecordedResult:
     for fence in (*enclosing_fences, *reversed(FENCE_OVERRIDES), *reversed(tool.fences), *reversed(OPEN_FENCES)):
         if fence.has(tool):
             return fence
+    if site is None and tool.key is None and IS_IN_UNDO.get():  # it would fail even if a fence had it
+        raise UsageError(describe_call_in_undo(tool.name))
     name = tool.function.__name__
     if tool.undo is UNSET:  # @fenced(release) fences `release`, and then calls it with the tool
         raise UsageError(

@@ -23,6 +23,13 @@ def describe_usage() -> str:
     )
 
 
+def describe_call_in_undo(tool_name: str) -> str:
+    return (
+        f"{tool_name} is fenced, and an undo must not call it, because each run of an undo must reach the "
+        "backend. Move its work into a function without @fenced, and call that from both"
+    )
+
+
 def require_call_id(call_id: object) -> None:
     if not isinstance(call_id, str):
         raise UsageError(f"call_id is {call_id!r:.60}: it must be a str. {_CALL_ID_HINT}")

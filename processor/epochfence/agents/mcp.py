@@ -75,6 +75,12 @@ with extra("mcp"):
 MCP_CONVERSATION = f"{MCP_PREFIX}conversation"
 
 _MAX_BOOKMARKS = 10_000
+_MAX_MISNAMED_KEYS = 1_000
+_MISNAMED_KEY_FIELDS = frozenset(
+    prefix + name
+    for prefix in ("", MCP_PREFIX)
+    for name in ("idempotency_key", "idempotency-key", "idempotencyKey", "Idempotency-Key")
+) - {MCP_KEY}
 _CLIENT_VISIBLE_ERRORS = {"fastmcp.ToolError", "mcp.ToolError"}
 """Servers never mask the messages of these exceptions."""
 _MCP_RESULT_ADAPTER: TypeAdapter[Any] = TypeAdapter(ContentBlock | CallToolResult)
@@ -130,6 +136,7 @@ class McpToolRequest:
     _id_by_request: ClassVar[WeakKeyDictionary[Any, str]] = WeakKeyDictionary()
     _bookmarks: ClassVar[WeakKeyDictionary[Fence, BoundedDict[str, str | None]]] = WeakKeyDictionary()
     """The position up to which each conversation was notified. Kept only in memory, so a restart repeats notices."""
+    _id_by_misnamed_key: ClassVar[WeakKeyDictionary[Fence, BoundedDict[int, str]]] = WeakKeyDictionary()
 
     def __init__(self, fence: Fence, name: str, meta: Mapping[str, Any] | None, request_handle: Any) -> None:
         self._fence = fence
@@ -147,6 +154,23 @@ class McpToolRequest:
         if conversation is not None and access_token is not None:
             subject = get_subject(access_token)
             self.conversation = conversation_of(conversation, client_id=access_token.client_id, subject=subject)
+        if key is None and meta:
+            for field in _MISNAMED_KEY_FIELDS.intersection(meta):
+                self._warn_if_retry_is_missed(field, _get_meta_string(meta, field))
+
+    def _warn_if_retry_is_missed(self, field: str, key: str | None) -> None:
+        """Warn only once a key repeats, because the server may deduplicate by this field before the fence sees it."""
+        tool = self._fence.tool_of(self._name)
+        if key is None or tool is None or tool.key is not None:
+            return
+        request_ids = self._id_by_misnamed_key.setdefault(self._fence, BoundedDict(_MAX_MISNAMED_KEYS))
+        digest = hash((self.identity.scope, self._name, key))
+        if request_ids.get(digest) not in (None, self.identity.step):
+            tool.warn_once(
+                "a repeated request runs as a new call",
+                what_to_do=f'the fence ignores "{field}" in _meta: send it as "{MCP_KEY}", or give the tool a key=',
+            )
+        request_ids[digest] = self.identity.step
 
     def _get_or_create_id(self, request_handle: Any) -> str:
         """Return a generated request id that stays the same across server-side retries."""

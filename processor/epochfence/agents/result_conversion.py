@@ -231,6 +231,11 @@ class ResultConverter:
         if not self._tool.declared_errors.covers(error):
             if fix := suggest_fix(error):
                 self._tool.warn_once(f"{option} failed", what_to_do=fix)
+            elif type(error) is TypeError:
+                fix = (
+                    'check that it takes one dict of the tool\'s arguments, as in lambda args: read(args["PARAMETER"])'
+                )
+                self._tool.warn_once(f"{option} failed", what_to_do=fix)
             return f"{option} failed ({type(error).__name__})"
         self._declared_error = error
         return self._invocation.arguments.redact(format_error_for_model(error))

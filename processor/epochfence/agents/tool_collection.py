@@ -15,7 +15,9 @@ def list_tools(tools: Iterable[object]) -> list[object]:
     try:
         iterator = iter(tools)
     except TypeError:
-        raise TypeError(f"tools must be a list: write [{getattr(tools, '__name__', 'tool')}]") from None
+        name = getattr(tools, "__name__", "tool")
+        items = f"{name}.FUNCTION, …" if inspect.ismodule(tools) else name
+        raise TypeError(f"tools must be a list: write [{items}]") from None
     return list(iterator)
 
 

@@ -52,7 +52,9 @@ def for_step(scope: str, step: int | str, tool_call_id: str, ordinal: int = 0) -
 
     Raises UsageError if a part is empty or has the wrong type.
     """
-    require_type(str, scope=scope, tool_call_id=tool_call_id)
+    if (type(scope), type(tool_call_id)) != (str, str):
+        require_type(str, scope=scope, example="str(conversation_id)")
+        require_type(str, tool_call_id=tool_call_id)
     require_type(int, str, step=step)
     require_type(int, ordinal=ordinal)
     return _join_parts("step", scope, str(step), tool_call_id, str(ordinal))

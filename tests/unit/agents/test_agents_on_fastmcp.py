@@ -10,6 +10,8 @@ from fastmcp.server.middleware.error_handling import RetryMiddleware
 from mcp.server.auth.middleware.auth_context import auth_context_var
 from mcp.server.auth.middleware.bearer_auth import AuthenticatedUser
 from mcp.server.auth.provider import AccessToken
+from pydantic import PydanticSchemaGenerationError
+from structlog.testing import capture_logs
 
 from epochfence.agents import Fence, fenced
 from epochfence.agents.fastmcp import FenceMiddleware
@@ -158,3 +160,30 @@ def test_a_background_task_is_fenced_or_refused_by_name(has_key: bool, meta: Any
     for answer in asyncio.run(scene()):  # the queue of tasks has a clock of its own
         assert answer == "seat 1 is yours" if wanted else "book is a background task" in answer
     assert seats.starts == wanted
+
+
+def test_an_uncalled_take_back_tool_is_explained() -> None:
+    with pytest.raises(PydanticSchemaGenerationError, match=r"take_back_tool\(fence\)"):
+        FastMCP("seats", tools=[take_back_tool])
+
+
+@pytest.mark.parametrize(
+    ("values", "meta", "key", "warnings"),
+    [("aaa", {}, None, 1), ("abc", {}, None, 0), ("aaa", KEY, None, 0), ("aaa", {}, "seat", 0)],
+)
+def test_a_misnamed_key_is_reported_only_if_a_retry_is_a_new_call(
+    values: str, meta: dict[str, str], key: str | None, warnings: int
+) -> None:
+    @fenced(undo=None, key=key)
+    async def book(seat: int) -> str:
+        return "booked"
+
+    with capture_logs() as logs:
+
+        @in_a_fence(book)
+        async def _(fence: Fence) -> None:
+            async with Client(FastMCP("seats", tools=[book], middleware=[FenceMiddleware(fence)])) as client:
+                for value in values:
+                    assert await told(client, "book", {"seat": 1}, meta | {"idempotency_key": value}) == "booked"
+
+    assert sum("dev.epochfence/idempotency-key" in line.get("what_to_do", "") for line in logs) == warnings

@@ -21,7 +21,7 @@ def book(tool_run: Any) -> str:
     [
         (lambda: call_ids.for_business_key("refund", 17), "key is 17: it must be a str"),
         (lambda: call_ids.for_business_key(None, "17"), "kind is None: it must be a str"),
-        (lambda: call_ids.for_step(7, 1, "call_a"), "scope is 7: it must be a str"),
+        (lambda: call_ids.for_step(7, 1, "call_a"), "scope is 7: it must be a str, such as str(conversation_id)"),
         (lambda: call_ids.for_step("7", 1, None), "tool_call_id is None: it must be a str"),
         (lambda: call_ids.for_step("7", 1.5, "call_a"), "step is 1.5: it must be an int or a str"),
         (lambda: call_ids.for_step("7", 1, "call_a", "0"), "ordinal is '0': it must be an int"),

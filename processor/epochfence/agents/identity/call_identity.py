@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from epochfence.agents.adapter_hints import suggest_adapter
+from epochfence.agents.fence_hints import describe_call_in_undo
 from epochfence.agents.history.model_messages import KeyConflictWarning, RepeatedCallWarning
 from epochfence.agents.identity.changed_tools import CallMatcher
 from epochfence.agents.identity.instance_tags import get_identifying_attributes, is_digest_tag
@@ -48,10 +49,7 @@ def resolve_identity(
     if tool.key is not None:
         return _identify_by_key(fence, arguments, tool.key, site, model_call)
     if site is None and IS_IN_UNDO.get():
-        raise UsageError(
-            f"{tool.name} is fenced, and an undo must not call it, because each run of an undo must reach the "
-            "backend. Move its work into a function without @fenced, and call that from both"
-        )
+        raise UsageError(describe_call_in_undo(tool.name))
     # `lacks_tool` recognizes logged calls of tools that no longer exist, which may be this tool before a rename.
     matcher = CallMatcher(arguments, [fence.in_log(name) for name in tool.was], fence.lacks_tool)
     try:

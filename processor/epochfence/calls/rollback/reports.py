@@ -6,6 +6,8 @@ from datetime import datetime
 from enum import Enum
 from typing import NamedTuple
 
+from epochfence.system.usage_hints import explain_attributes
+
 
 class NotUndoneReason(Enum):
     """Why a call's effect may remain. Each value is a message template for `Blocker.detail`."""
@@ -53,6 +55,7 @@ class NotUndone(NamedTuple):
         return f"{subject} was not undone: {self.reason}"
 
 
+@explain_attributes(lambda: "report.undone lists the undone calls, and report.not_undone those whose effects stay.")
 @dataclass
 class TakenBack:
     """The result of an undo or a rollback, newest call first. Calls that never had an effect are not listed."""

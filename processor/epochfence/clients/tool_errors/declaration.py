@@ -61,7 +61,8 @@ def parse_error_matchers(option: object) -> tuple[ErrorMatcher, ...]:
     if not callable(option) or is_non_exception_class or inspect.iscoroutinefunction(option):
         raise UsageError(
             f"no_effect takes exception classes and plain predicates such as is_refusal, not {option!r:.60}. "
-            "Write no_effect=is_refusal, or a class without quotes or parentheses"
+            "Write no_effect=is_refusal, or a class without quotes or parentheses. To test a status or a message, "
+            "write no_effect=lambda error: …"
         )
     user_code.register_calling_package()
     return (option,)
