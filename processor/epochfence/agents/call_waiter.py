@@ -44,7 +44,7 @@ class CallWaiter:
     """One caller's wait. Must be created in the caller's task or thread.
 
     `site` describes the enclosing step or model's tool call. `key_id` is the call_id derived from the deduplication
-    key, or "". `is_direct` means that the model itself requested this tool.
+    key, or "". `is_direct` means that the model itself requested this tool, not another tool that calls it.
     """
 
     def __init__(
@@ -64,14 +64,16 @@ class CallWaiter:
             self._transaction_member = TransactionMember(
                 transaction,
                 self._waiter_count.has_others,
-                may_be_repeated=is_direct,
-                is_awaited_by_framework=site is not None and site.is_model_call,
+                # A model that got no result may request the same call again, and can then still get this result.
+                should_defer_rollback=is_direct,
+                # Anywhere in a model's tool call, the agent framework awaits the caller, so the block need not.
+                should_track_caller=site is None or not site.is_model_call,
             )
         self.tracker = None if self._transaction_member is None else self._transaction_member.tracker
         """Tracks whether the transaction's block still awaits the task or thread that made the call."""
         self.is_abandoned = False
-        self.runtime_call: Started | CallResult | None = None
-        """The running call. Its result later replaces it, to break a reference cycle through the request."""
+        self.handle_or_result: Started | CallResult | None = None
+        """Either one identifies the call for a rollback. The result replaces the handle to break a reference cycle."""
         # Copied from the finished call, to word the warnings and errors for its caller.
         self.key_conflict: KeyConflict | None = None
         self.advice_inputs = AdviceInputs()
@@ -82,23 +84,23 @@ class CallWaiter:
         if self._transaction_member is not None:
             await self._transaction_member.transaction.until_calls_may_start()
         if self.is_abandoned:
-            raise OuterCallEndedError
+            raise OuterCallEndedError  # the caller or its step was cancelled before the call could start
         if request.exclusive_run is not None:
             request.exclusive_run.raise_if_superseded()  # a newer agent run may have taken over the conversation
-        self.runtime_call = started = runtime.start(request)
+        self.handle_or_result = started = runtime.start(request)
         if self._transaction_member is not None:
             self._transaction_member.join(tool_name, runtime, started)
         self._waiter_count.increment()
         try:
             # Like `runtime.wait`, but also records whether the caller got the result.
-            self.runtime_call = await self._bridge.step_outcomes.wait(runtime, started)
+            self.handle_or_result = call_result = await self._bridge.step_outcomes.wait(runtime, started)
             self.key_conflict = started.call.conflict
             self.advice_inputs = started.call.advice_inputs
         finally:
             self._waiter_count.decrement()
             if self._transaction_member is not None:
                 self._transaction_member.on_wait_ended(was_interrupted=not started.task.done())
-        return self.runtime_call
+        return call_result
 
     def abandon(self) -> None:
         """Handle the cancellation of the caller."""
@@ -123,5 +125,5 @@ class CallWaiter:
         self._bridge.call_soon(self._roll_back_in_background)
 
     def _roll_back_in_background(self) -> None:
-        if self.runtime_call is not None and not self._waiter_count.has_others():
-            self._bridge.runtime.take_back_later(self.runtime_call)
+        if self.handle_or_result is not None and not self._waiter_count.has_others():
+            self._bridge.runtime.take_back_later(self.handle_or_result)

@@ -259,16 +259,16 @@ class FencedCall:
         waiter = self._waiter
         waiter.is_abandoned = True
         call_result = None
-        if waiter.runtime_call is not None:
+        if waiter.handle_or_result is not None:
             runtime = self._bridge.runtime
             end_call = runtime.stop_waiting if self._outlives_caller else runtime.take_back
             with suppress(*_NOT_STARTED_ERRORS, SupersededError):
-                call_result = await end_call(waiter.runtime_call)
+                call_result = await end_call(waiter.handle_or_result)
         if call_result is None or isinstance(call_result.outcome, Failed):  # never started, or had no effect
             return None
-        if isinstance(waiter.runtime_call, Started):
+        if isinstance(waiter.handle_or_result, Started):
             # `build_failure` words its message from `advice_inputs`, which only a completed wait would have set.
-            waiter.advice_inputs = replace(waiter.runtime_call.call.advice_inputs, is_cancelled_by_framework=True)
+            waiter.advice_inputs = replace(waiter.handle_or_result.call.advice_inputs, is_cancelled_by_framework=True)
         return self.results.build_failure(call_result, self.invocation.error)
 
 

@@ -40,7 +40,7 @@ from epochfence.agents.framework_tools import FENCED_NAME_KEY, build_unknown_too
 from epochfence.agents.history import matching, recorded_result
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.pydantic_ai_edits import (
-    FILLED_RESULTS_KEY,
+    INSERTED_RESULTS_KEY,
     NOTICE_KEY,
     reapply_notices,
     reapply_results,
@@ -184,17 +184,17 @@ class FenceCapability(AbstractCapability[Any]):
         history = self._describe_history(ctx, request_context)
         additions = await restoring.restored(self._fence, history, self._restore_mode)
         restorer = HistoryRestorer(self._fence, additions, ctx, request_context)
-        filled_results_json = await restorer.fill_in_results(history.unanswered)
+        inserted_results_json = await restorer.fill_in_results(history.unanswered)
         await restorer.add_calls_and_notice(last_message.instructions)
         set_metadata(BOOKMARK, additions.bookmark, ctx.messages[-1])
-        set_metadata(FILLED_RESULTS_KEY, filled_results_json, ctx.messages[-1])
+        set_metadata(INSERTED_RESULTS_KEY, inserted_results_json, ctx.messages[-1])
 
         # A UI adapter sends the response's metadata to the browser, but not restored messages. If there are any, a
         # bookmark on the response would wrongly mark the browser's history as up to date.
         has_restored = any(message.run_id == ctx.run_id and is_restored(message) for message in ctx.messages)
         response: ModelResponse = await handler(request_context)
         set_metadata(NOTICE_KEY, additions.note, response)
-        set_metadata(FILLED_RESULTS_KEY, filled_results_json, response)
+        set_metadata(INSERTED_RESULTS_KEY, inserted_results_json, response)
         if not has_restored:
             set_metadata(BOOKMARK, additions.bookmark, response)
         if self._restore_mode != "nothing" and _is_final_reply(response, request_context):

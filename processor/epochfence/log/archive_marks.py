@@ -62,8 +62,8 @@ def is_reconstructed(record: CallRecord) -> bool:
     return record.opened_at_ms == 0 and is_ledger_key(record.call_id)
 
 
-def build_archive_query(partition: int, partition_count: int, now_ms: int, cut: Checkpoint | None = None) -> Timeout:
-    """Build a no-op event that is routed to `partition`: a Timeout for a call that does not exist.
+def build_noop_timeout(partition: int, partition_count: int, now_ms: int, cut: Checkpoint | None = None) -> Timeout:
+    """Build an archive query that is routed to `partition`: a Timeout for a call that does not exist.
 
     Passing `cut` declares that every retained call opened after that checkpoint.
     """

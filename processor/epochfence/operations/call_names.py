@@ -26,7 +26,7 @@ class CallNameMatcher:
             if uuid := parse_call_uuid(name):
                 self._names_by_uuid[uuid].add(name)
 
-    def match(self, record: CallRecord, uuid: str | None = None) -> set[str]:
+    def find_names(self, record: CallRecord, uuid: str | None = None) -> set[str]:
         """Return the names that refer to this call.
 
         Pass `uuid` from the call's summary if available: an undo's own idempotency key may yield a different UUID.
@@ -38,7 +38,7 @@ class CallNameMatcher:
 
     async def fetch_calls(self, connection: Connection) -> list[CallRecord]:
         """Return the matching calls, in any state. Scans the entire epoch table."""
-        return await as_log_reader(connection).calls(lambda record: bool(self.match(record)))
+        return await as_log_reader(connection).calls(lambda record: bool(self.find_names(record)))
 
 
 async def find_unknown_names(connection: Connection, names: Iterable[str]) -> list[str]:
@@ -47,7 +47,7 @@ async def find_unknown_names(connection: Connection, names: Iterable[str]) -> li
     if unknown:
         matcher = CallNameMatcher(unknown)
         for record in await matcher.fetch_calls(connection):
-            unknown -= matcher.match(record)
+            unknown -= matcher.find_names(record)
     return sorted(unknown)
 
 

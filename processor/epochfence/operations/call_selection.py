@@ -1,8 +1,11 @@
 """Select the calls for a bulk `epochfence resolve`.
 
-Only *escalated* calls qualify: those that wait for an operator. Say a dry run lists 12, and the operator refunds them
-by hand. A 13th that escalates meanwhile must not be closed with them. So the dry run prints a *review token* with the
-newest decision number (`seq`) of an escalated call in each partition, and `_filter_reviewed` drops what changed since:
+A call is *unresolved* while it may have an effect that should be undone. Either the undo is still under way, or the
+call is *escalated*: it waits for an operator. Only escalated calls qualify.
+
+Say a dry run lists 12, and the operator refunds them by hand. A 13th that escalates meanwhile must not be closed with
+them. So the dry run prints a *review token* with the newest decision number (`seq`) of an escalated call in each
+partition, and `_filter_reviewed` drops what changed since:
 
     12-3f.0.a1-5d41c0    12 calls; seq 0x3f, 0 and 0xa1; a checksum of these, the log and the filter
 """
@@ -35,9 +38,10 @@ class CallFilter(NamedTuple):
 
 
 class EscalatedCall(NamedTuple):
-    """`record` is the processor's stored state, and `summary` is built from the decisions.
+    """`record` is the stored state of the call to close. `summary` is the history of the call that had the effect.
 
-    A success is rolled back by a separate undo call. `record` is then that call's, and `summary` the original's.
+    For a booking that timed out, both are the booking's. But one that succeeded is already closed, so its undo is
+    logged as a separate call, `summary.undo_call_id`. If that undo fails, `record` is the undo's.
     """
 
     partition: int
@@ -46,10 +50,10 @@ class EscalatedCall(NamedTuple):
 
     @property
     def seq(self) -> int:
-        """The seq of the newest decision about `record`'s call. A summary of the same call may be ahead."""
+        """The seq of the newest decision about the call to close."""
         if self.summary.undo_call_id is not None:
             return self.record.seq
-        return max(self.record.seq, self.summary.seq)
+        return max(self.record.seq, self.summary.seq)  # the same call, but the summary was read later
 
 
 class CallSelection(NamedTuple):
@@ -85,10 +89,11 @@ def select_calls(
     unmatched_ids: list[str] = []
     if call_filter.ids is not None:
         matcher = CallNameMatcher(call_filter.ids)
-        calls = [call for call in calls if matcher.match(call.record, call.summary.uuid)]
-        being_undone = list(filter(matcher.match, being_undone))
-        matched = [matcher.match(call.record, call.summary.uuid) for call in calls]
-        unmatched_ids = sorted(set(call_filter.ids).difference(*matched, *map(matcher.match, being_undone)))
+        calls = [call for call in calls if matcher.find_names(call.record, call.summary.uuid)]
+        being_undone = [record for record in being_undone if matcher.find_names(record)]
+        matched_ids = [matcher.find_names(call.record, call.summary.uuid) for call in calls]
+        matched_ids += [matcher.find_names(record) for record in being_undone]
+        unmatched_ids = sorted(set(call_filter.ids).difference(*matched_ids))
     new_token = _format_token(_ReviewToken(len(calls), _find_newest_seqs(log, escalated)), log, call_filter)
     selection = CallSelection(calls, new_token, len(being_undone), unmatched_ids)
     if review is None:
@@ -148,6 +153,7 @@ def _is_unchanged(at_review: CallSummary | None, current: CallSummary, cause: st
 
 
 def _comparison_key(summary: CallSummary) -> tuple[object, ...]:
+    # `incarnation` changes if the call id is reused, and `live_epoch` if the call moves on to another attempt.
     return summary.state, summary.changed_at_ms, summary.incarnation, summary.live_epoch, summary.answered_at_ms
 
 

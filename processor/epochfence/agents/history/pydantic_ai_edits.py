@@ -10,7 +10,6 @@ from dataclasses import replace
 from typing import Any
 
 from epochfence.agents.adapter import MissedCall
-from epochfence.agents.history import ordering
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.pydantic_ai_history import (
     NOTICE_FIELD,
@@ -23,7 +22,6 @@ from epochfence.agents.history.pydantic_ai_history import (
     list_texts,
     to_list,
 )
-from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.errors import extra
 
 with extra("pydantic-ai"):
@@ -42,10 +40,10 @@ with extra("pydantic-ai"):
     )
     from pydantic_ai.models import ModelRequestContext
 
-# Keys in a message's metadata.
+# Keys in a message's metadata. Saved histories contain these strings, so they cannot change.
 NOTICE_KEY = "epochfence_note"
 """The notice that the model saw before this response."""
-FILLED_RESULTS_KEY = "epochfence_in_place"
+INSERTED_RESULTS_KEY = "epochfence_in_place"
 """The results that were inserted into an older message."""
 
 
@@ -68,7 +66,10 @@ def mark_successes_restored(restored: Sequence[MissedCall], response: ModelMessa
 def insert_results(
     response_index: int, results: Sequence[Any], messages: list[ModelMessage], outgoing: ModelRequestContext
 ) -> None:
-    """Add results to the request that follows a response, after its existing results, and drop its placeholders."""
+    """Add results to the request that follows a response, after its existing results.
+
+    They replace its *placeholders*: the stand-in results of interrupted calls, which say nothing about the effect.
+    """
     request = messages[response_index + 1]
     assert isinstance(request, ModelRequest)
     parts = [part for part in request.parts if not is_placeholder(part)]
@@ -80,7 +81,7 @@ def insert_results(
 def reapply_results(messages: list[ModelMessage], outgoing: ModelRequestContext) -> None:
     """Insert the results saved in metadata, wherever the same calls are unanswered again."""
     for index, message in enumerate(messages):
-        stored = (message.metadata or {}).get(FILLED_RESULTS_KEY)
+        stored = (message.metadata or {}).get(INSERTED_RESULTS_KEY)
         if not isinstance(stored, str):
             continue
         requests = ModelMessagesTypeAdapter.validate_json(stored)
@@ -152,28 +153,23 @@ def add_notice(index: int, notice: str, messages: list[ModelMessage], outgoing: 
     """Append the notice to the last prompt or tool result in `messages[index]`, or else add it as a prompt."""
     old = messages[index]
     assert isinstance(old, ModelRequest)
-    parts = [Message[Any](_classify_part(part), part) for part in old.parts]
-    parts.append(Message(MessageKind.NOTE, UserPromptPart(notice), note=notice))
-    unused_bridge = parts[-1]  # a required filler message, which is never inserted within a single request
-    new = replace(old, parts=[_unwrap_with_notice(part) for part in ordering.arrange_messages(parts, unused_bridge)])
-    replace_message(index, new, messages, outgoing)
+    parts = list(old.parts)
+    candidate_indexes = [i for i, part in enumerate(parts) if _can_carry_notice(part)]
+    if not candidate_indexes:
+        parts.append(UserPromptPart(notice))
+    elif notice:
+        last_index = candidate_indexes[-1]
+        parts[last_index] = _copy_with_notice(parts[last_index], notice)
+    replace_message(index, replace(old, parts=parts), messages, outgoing)
 
 
-def _classify_part(part: Any) -> MessageKind:
-    if isinstance(part, UserPromptPart):
-        return MessageKind.USER
+def _can_carry_notice(part: Any) -> bool:
     # ToolReturnPart subclasses and validation retries have strictly typed content, so they cannot carry a notice.
-    if type(part) is ToolReturnPart or (isinstance(part, RetryPromptPart) and isinstance(part.content, str)):
-        return MessageKind.ANSWER
-    return MessageKind.OTHER
+    is_text_retry = isinstance(part, RetryPromptPart) and isinstance(part.content, str)
+    return isinstance(part, UserPromptPart) or type(part) is ToolReturnPart or is_text_retry
 
 
-def _unwrap_with_notice(message: Message[Any]) -> Any:
-    """Return the framework's part, with the message's notice appended to its content."""
-    part = message.item
-    notice = message.note
-    if not notice or message.kind is MessageKind.NOTE:
-        return part
+def _copy_with_notice(part: Any, notice: str) -> Any:
     if isinstance(part.content, str):
         return replace(part, content=history_rules.append_notice(part.content, notice))
     if isinstance(part.content, dict):

@@ -22,8 +22,8 @@ class TransactionMember:
     """One call in a transaction. Create it in the caller's task or thread, and call its methods on the fence's loop.
 
     - `has_other_callers`: whether a duplicate request still awaits this call, which prevents the rollback.
-    - `may_be_repeated`: the model may request the call again, so defer the rollback until the block ends.
-    - `is_awaited_by_framework`: an agent framework receives the result, so do not track who awaits the calling task.
+    - `should_defer_rollback`: roll back only when the block ends, because the model may request the call again.
+    - `should_track_caller`: detect the `asyncio.wait` case. False if an agent framework receives the result.
     """
 
     def __init__(
@@ -31,15 +31,15 @@ class TransactionMember:
         transaction: Transaction,
         has_other_callers: Callable[[], bool],
         *,
-        may_be_repeated: bool,
-        is_awaited_by_framework: bool,
+        should_defer_rollback: bool,
+        should_track_caller: bool,
     ) -> None:
         self.transaction = transaction
         self._has_other_callers = has_other_callers
-        self._may_be_repeated = may_be_repeated
+        self._should_defer_rollback = should_defer_rollback
         self._call: NestedCall | None = None  # set by `join`, and cleared when the caller leaves
         self._thread_future = get_thread_future()  # None unless the caller is in a thread pool
-        self.tracker = None if is_awaited_by_framework else _create_tracker(transaction)
+        self.tracker = _create_tracker(transaction) if should_track_caller else None
 
     def join(self, tool_name: str, runtime: CallRuntime, started: Started) -> None:
         self._call = NestedCall(tool_name, started.task, partial(_roll_back, runtime, started))
@@ -68,7 +68,7 @@ class TransactionMember:
         call = self._call
         self._call = None
         if call is not None and not self._has_other_callers():
-            self.transaction.abandon(call, may_be_repeated=self._may_be_repeated)
+            self.transaction.abandon(call, may_be_repeated=self._should_defer_rollback)
 
 
 def _create_tracker(transaction: Transaction) -> WaiterTracker | None:

@@ -4,7 +4,7 @@ The log has input topics, a `decisions` topic with the processor's response to e
 has a row for each unexpired call and each *ledger* (a named list whose entries are stored in decisions).
 
 The records behind those rows must stay readable, however old: if the undo of last month's booking is still waiting for
-an operator, it will need that booking's arguments. So `truncate_partition` *retains* them below the new start offset,
+an operator, it will need that booking's arguments. So `drop_archived` *retains* them below the new start offset,
 where clients can still read them by offset. `sweep_retained` deletes them later, once their row has expired.
 """
 
@@ -28,7 +28,7 @@ from epochfence.wire.schemas import INPUT_TOPICS
 _SWEEP_BATCH_SIZE = 2_000
 
 
-def truncate_partition(
+def drop_archived(
     log: LogFile, decoder: OutputDecoder, partition: int, new_start: int, archive_hash: str, directory: str
 ) -> ArchiveCommandResult:
     """Delete the decisions before offset `new_start`, and their inputs. All must be archived in `directory`.

@@ -23,7 +23,7 @@ from epochfence.engine.file import archiving, expiry_cutoff
 from epochfence.engine.file.partition import FilePartition
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.errors import EpochfenceError, LogError, UsageError
-from epochfence.log.archive_marks import TIMEOUTS_INDEX, build_archive_query
+from epochfence.log.archive_marks import TIMEOUTS_INDEX, build_noop_timeout
 from epochfence.log.file import archive_commands
 from epochfence.log.file.archive_commands import ArchiveCommandResult
 from epochfence.log.file.database import FORMAT, DiskError, LogFile, translate_file_errors
@@ -167,9 +167,9 @@ class Decider:
         if command == archive_commands.EXPIRE:
             return self._call_with_json(self._expire_calls, value)
         if command == archive_commands.DROP:
-            return self._call_with_json(self._delete_archived_records, value), []
+            return self._call_with_json(self._drop_archived, value), []
         if command == archive_commands.SWEEP:
-            return self._call_with_json(self._delete_unneeded_leftovers, value), []
+            return self._call_with_json(self._sweep_retained, value), []
         if command == archive_commands.SHRINK:
             return ArchiveCommandResult(has_more=self._log.shrink()), []
         if command == archive_commands.VACUUM:
@@ -194,12 +194,12 @@ class Decider:
 
     # The parameters of the next three methods are named by the commands' JSON keys.
 
-    def _delete_archived_records(self, number: int, to: int, chain: str, folder: str) -> ArchiveCommandResult:
-        return archiving.truncate_partition(
+    def _drop_archived(self, number: int, to: int, chain: str, folder: str) -> ArchiveCommandResult:
+        return archiving.drop_archived(
             self._log, self._output_decoder, partition=number, new_start=to, archive_hash=chain, directory=folder
         )
 
-    def _delete_unneeded_leftovers(self, number: int, topic: str, start: int) -> ArchiveCommandResult:
+    def _sweep_retained(self, number: int, topic: str, start: int) -> ArchiveCommandResult:
         return archiving.sweep_retained(self._log, self._output_decoder, partition=number, topic=topic, start=start)
 
     def _expire_calls(
@@ -207,18 +207,12 @@ class Decider:
     ) -> tuple[ArchiveCommandResult, list[DecisionRecord]]:
         """Expire a batch of old calls. The result is the time before which records may be archived.
 
-        Calls cannot simply be deleted, because replaying the log must lead to the same state. They expire by one rule
-        only: a `flush` that has new decisions drops the calls that closed before `stream_time_ms - retention_ms`. It
-        also logs the parameters, which apply from the next flush on. So each partition gets two no-op events:
+        Replaying the log must lead to the same state, so calls cannot simply be deleted. Instead, shorten the retention
+        for a moment: each flush expires the calls that closed before `stream_time_ms - retention_ms`. A fixed retention
+        (a day, say, rather than "until archived") is not shortened, and the flushes only advance idle partitions' time.
 
-        1. The flush of the first logs a retention that reaches back exactly to the cutoff.
-        2. The flush of the second expires calls under that retention, and logs the configured one again.
-
-        That applies to a log that retains calls until they are archived. One with a fixed retention, such as a day,
-        keeps it in both steps, which then only advance the time of idle partitions.
-
-        All of this is one commit. So no other event sees the short retention, and no partition retains a call whose
-        undo has expired in another.
+        It is all one commit, so no other event sees the short retention. And a call cannot outlast its undo, which is
+        logged as a separate call, possibly in another partition.
         """
         now_ms, configured = wall_clock_ms(), self._parameters
         if trust_clock:
@@ -235,34 +229,36 @@ class Decider:
                     retention_ms = max(partition.stream_time_ms, steady_ms) - batch_cutoff_ms
                     shortened = configured._replace(retention_ms=retention_ms)
                     for_expiry = configured if has_fixed_retention else shortened
-                    for parameters in (for_expiry, configured):  # steps 1 and 2
-                        partition.configure(parameters)
-                        partition.append_event(*self._build_noop_query(partition.partition_id, now_ms), now_ms)
-                        decisions += partition.flush(steady_ms)
-                        partition.on_commit()
+                    # Parameters take effect one flush late: the second expires the calls, then restores the retention.
+                    decisions += self._flush_parameters(partition, for_expiry, now_ms, steady_ms)
+                    decisions += self._flush_parameters(partition, configured, now_ms, steady_ms)
         except EpochfenceError as error:  # the partitions are ahead of the file now, so the processor must end
             raise DiskError(f"old calls could not be forgotten: {error}") from None
         return ArchiveCommandResult(has_more=batch_cutoff_ms < final_cutoff_ms, result=batch_cutoff_ms), decisions
 
     def _find_cutoffs_ms(self, steady_ms: int, older_than_ms: int, has_fixed_retention: bool) -> tuple[int, int]:
-        """Return the closing times before which calls expire: in the end, and in this batch.
+        """Return the final cutoff and this batch's. Calls that closed before a cutoff expire.
 
-        The times are in this order:
-
-            batch cutoff   <=   final cutoff        <=   age cutoff      <=   steady_ms
-            fits in one         spares calls that        old enough to
-            transaction         are still needed         be archived
+        If 30 days are requested but a 40-day-old call is still needed, the final cutoff is 40 days ago. The batch's is
+        earlier still if there are too many calls for one transaction.
         """
         min_age_ms = self._parameters.retention_ms if has_fixed_retention else MIN_ARCHIVE_AGE_MS
-        age_cutoff_ms = max(0, steady_ms - max(older_than_ms, min_age_ms))
-        final_cutoff_ms = expiry_cutoff.find_safe_cutoff_ms(self._log, self._output_decoder, age_cutoff_ms)
+        requested_ms = max(0, steady_ms - max(older_than_ms, min_age_ms))
+        final_cutoff_ms = expiry_cutoff.find_safe_cutoff_ms(self._log, self._output_decoder, requested_ms)
         if has_fixed_retention:  # the retention alone determines what expires, so there are no batches
             return final_cutoff_ms, final_cutoff_ms
         return final_cutoff_ms, expiry_cutoff.find_batch_cutoff_ms(self._log, final_cutoff_ms)
 
-    def _build_noop_query(self, partition_id: int, now_ms: int) -> tuple[int, bytes, bytes]:
-        event = build_archive_query(partition_id, self.topic_metadata.partition_count, now_ms)
-        return TIMEOUTS_INDEX, event.call_id.encode(), encode_event(event)
+    def _flush_parameters(
+        self, partition: FilePartition, parameters: Parameters, now_ms: int, steady_ms: int
+    ) -> Sequence[DecisionRecord]:
+        """Log `parameters`. A flush needs an event, so add one to the timeouts topic for a call that does not exist."""
+        partition.configure(parameters)
+        event = build_noop_timeout(partition.partition_id, self.topic_metadata.partition_count, now_ms)
+        partition.append_event(TIMEOUTS_INDEX, event.call_id.encode(), encode_event(event), now_ms)
+        decisions = partition.flush(steady_ms)
+        partition.on_commit()
+        return decisions
 
     # ---- the watchdog -----------------------------------------------------------------------------------------------
 

@@ -32,7 +32,7 @@ from epochfence.audit.archive import Extent
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.live_sources import ClusterSource
 from epochfence.log import retention_needs
-from epochfence.log.archive_marks import build_archive_query
+from epochfence.log.archive_marks import build_noop_timeout
 from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_for_missing_acls
 from epochfence.log.kafka.admin_requests import (
     RESPONSE_TIMEOUT_S,
@@ -113,7 +113,7 @@ class ClusterArchiver:
             self._segments.validate_directory(self._recorded_directory)
             progress("reading the table")
             count = self._topics.partition_count
-            noop_events = [build_archive_query(partition, count, now_ms) for partition in range(count)]
+            noop_events = [build_noop_timeout(partition, count, now_ms) for partition in range(count)]
             broker_ms = self._send_and_wait(noop_events)
             # Use the earlier clock, so that one clock running ahead cannot archive recent records.
             result = ArchiveResult(min(now_ms, broker_ms) - self._older_than_ms)
@@ -126,7 +126,7 @@ class ClusterArchiver:
             result.decision_count = sum(cut.decision_count for cut in cuts.values())
             result.blocked_by = _list_blockers(needs, cuts.values())
             checkpoints = {partition: cut.checkpoint for partition, cut in cuts.items() if cut.checkpoint is not None}
-            cut_events = [build_archive_query(partition, count, now_ms, cut) for partition, cut in checkpoints.items()]
+            cut_events = [build_noop_timeout(partition, count, now_ms, cut) for partition, cut in checkpoints.items()]
             self._send_events(cut_events)
             end_offsets = {partition: cut.end_offset for partition, cut in cuts.items()}
             while (path := self._segments.write_next(end_offsets, self._read_log_extents(), progress)) is not None:
