@@ -13,6 +13,10 @@ sends an event and waits for its decision, and `resolve_state` then fetches what
 
 A decision may carry a *dispatch*, an order to run the tool or its undo. A call's dispatches are numbered by *epoch*.
 `live_epoch` is the newest, and `committed_epoch` is the one in which the call first finished.
+
+`Status.COMMITTED` and the `committed_*` fields mean finished, successfully or not. Only the outcome `Committed` means
+success. `CommittedDecision` uses the word in Kafka's sense: it is any decision read from the log.
+A `seq` is a decision's position in its partition. `commit_seq` is that of the decision that finished the call.
 """
 
 import asyncio
@@ -200,9 +204,8 @@ async def _fetch_final_outcome(
         Kept           the call was aborted, but an operator accepted its effect
         KeptAnswer     the call was aborted, but the tool's late result was used after all
 
-    A later decision repeats only the `committed_*` fields, which describe the event that finished the call, and
-    `commit_seq`, the position of the decision on that event. Those fields do not tell the last three outcomes apart,
-    and they omit the tool's result, so both are fetched from the log.
+    A later decision neither tells the last three apart nor has the tool's result (`payload`), so both are fetched.
+    `unsettled` means that a late result arrived after the call finished, and its undo is still pending.
 
     Raises ClusterError, LogError or TimeoutError rather than guess that an effect was undone.
     """
@@ -211,24 +214,24 @@ async def _fetch_final_outcome(
     incarnation = _require_incarnation(decision)
     epoch = decision.committed_epoch
     assert epoch is not None, "a committed call has a committed epoch"
-    if _has_closed_undo(decision):
-        view = await _fetch_view_with_closing(connection, cache, record)
+    if _has_undo_ended(decision):
+        view = await _fetch_undo_summary(connection, cache, record)
         if view.state is State.KEPT and view.kept_answer_seq is not None:
-            result = await _fetch_kept_result(connection, record, view.kept_answer_seq)
-            return KeptAnswer(call_id, incarnation, epoch, result, seq=decision.commit_seq or 0)
+            late_result = await _fetch_late_result(connection, record, view.kept_answer_seq)
+            return KeptAnswer(call_id, incarnation, epoch, late_result, seq=decision.commit_seq or 0)
         if view.state is State.KEPT:
             return Kept(call_id, incarnation, decision.live_epoch, await cache.find_abort_reason())
     if decision.committed_by is CommittedBy.COMPENSATION:
         return Compensated(call_id, incarnation, epoch, decision.unsettled, await cache.find_abort_reason())
-    payload = await _fetch_result_payload(connection, record)
+    result = await _fetch_result(connection, record)
     if decision.committed_outcome is Outcome.FAILURE:
-        return Failed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
-    if payload is None:
+        return Failed(call_id, incarnation, epoch, result, decision.unsettled, seq=decision.commit_seq or 0)
+    if result is None:
         raise LogError(f"call {call_id!r}: the decision that commits its success carries no payload")
-    return Committed(call_id, incarnation, epoch, payload, decision.unsettled, seq=decision.commit_seq or 0)
+    return Committed(call_id, incarnation, epoch, result, decision.unsettled, seq=decision.commit_seq or 0)
 
 
-async def _fetch_kept_result(connection: Connection, record: CommittedDecision, seq: int) -> bytes:
+async def _fetch_late_result(connection: Connection, record: CommittedDecision, seq: int) -> bytes:
     """Fetch the tool's late result. Decision `seq` ordered its undo, and attached the result as `evidence`."""
     decision = (await connection.decision(record.partition, seq)).decision
     if decision.call_id != record.decision.call_id or decision.dispatch is None or decision.dispatch.evidence is None:
@@ -236,7 +239,7 @@ async def _fetch_kept_result(connection: Connection, record: CommittedDecision, 
     return decision.dispatch.evidence
 
 
-async def _fetch_result_payload(connection: Connection, record: CommittedDecision) -> bytes | None:
+async def _fetch_result(connection: Connection, record: CommittedDecision) -> bytes | None:
     decision = record.decision
     assert decision.commit_seq is not None, "a committed call has a commit_seq"
     if decision.seq == decision.commit_seq:
@@ -250,40 +253,34 @@ def _require_incarnation(decision: Decision) -> int:
     return decision.incarnation
 
 
-def _has_closed_undo(decision: Decision) -> bool:
-    if decision.unsettled:  # the undo of a late result is still pending
-        return False
+def _has_undo_ended(decision: Decision) -> bool:
     was_aborted = decision.committed_by is not CommittedBy.RESULT
-    return was_aborted or _has_later_undo(decision)
+    return not decision.unsettled and (was_aborted or _has_later_undo(decision))
 
 
-async def _fetch_view_with_closing(connection: Connection, cache: DecisionCache, record: CommittedDecision) -> CallView:
-    """Summarize the call up to `record`, including the *closing*, which says whether its effect was undone or kept.
+async def _fetch_undo_summary(connection: Connection, cache: DecisionCache, record: CommittedDecision) -> CallView:
+    """Summarize the call up to `record`, including the decision that ended its last undo as "undone" or "kept".
 
-    A tool's late result starts another undo after the call has finished, so the last closing is in one of two places:
-
-        timeout, undo, closing                                at `commit_seq`
-        timeout, undo, closing, late result, undo, closing    somewhere after `commit_seq`
+    That decision is at `commit_seq`, unless a late result started another undo after the call had finished.
     """
     decision = record.decision
     view = cache.build_view(record)
-    if view.closed_by is not None:  # the closing was cached
+    if view.closed_by is not None:  # that decision was cached
         return view
     assert decision.commit_seq is not None, "a committed call has a commit_seq"
     if _has_later_undo(decision):
-        return await _search_after(connection, cache, record, decision.commit_seq)
-    closing = await connection.decision(record.partition, decision.commit_seq)
-    return cache.build_view(record, closing)
+        return await _search_for_undo_end(connection, cache, record, decision.commit_seq)
+    return cache.build_view(record, await connection.decision(record.partition, decision.commit_seq))
 
 
-async def _search_after(
+async def _search_for_undo_end(
     connection: Connection, cache: DecisionCache, record: CommittedDecision, commit_seq: int
 ) -> CallView:
     decision = record.decision
-    is_closing = partial(_closes_epoch, decision.live_epoch)
-    earlier = await cache.fetch_history(stop_at=is_closing)
+    ends_last_undo = partial(_ends_undo, decision.live_epoch)
+    earlier = await cache.fetch_history(stop_at=ends_last_undo)
     view = cache.build_view(record)
-    is_history_complete = len(earlier) >= decision.call_seq - 1  # `call_seq` counts this call's decisions
+    is_history_complete = len(earlier) >= decision.call_seq - 1  # `call_seq` numbers this call's decisions from 1
     if view.closed_by is not None or is_history_complete:
         return view
     # The connection could not supply the call's history, so read the partition's decisions one by one.
@@ -291,7 +288,7 @@ async def _search_after(
         if seq > commit_seq + _MAX_SCANNED_DECISIONS:
             raise ClusterError("the decision that says whether the effect was undone or kept was not found")
         candidate = await connection.decision(record.partition, seq)
-        if candidate.decision.call_id == decision.call_id and is_closing(candidate):
+        if candidate.decision.call_id == decision.call_id and ends_last_undo(candidate):
             return cache.build_view(record, candidate)
     return cache.build_view(record)
 
@@ -300,7 +297,7 @@ def _has_later_undo(decision: Decision) -> bool:
     return decision.committed_epoch != decision.live_epoch
 
 
-def _closes_epoch(epoch: int, record: CommittedDecision) -> bool:
+def _ends_undo(epoch: int, record: CommittedDecision) -> bool:
     decision = record.decision
     is_accepted_ok = decision.outcome is Outcome.OK and decision.verdict in (Verdict.COMMIT, Verdict.SETTLE)
     return is_accepted_ok and decision.live_epoch == epoch

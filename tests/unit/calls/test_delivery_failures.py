@@ -36,7 +36,7 @@ async def read_pending(fleet):
     """What a new replica finds."""
     async with connected(await fleet.replica()) as deliveries:
         await deliveries.refresh()
-        return {call_id: delivery.status for call_id, delivery in deliveries.pending.items()}
+        return {call_id: delivery.status for call_id, delivery in deliveries.undelivered.items()}
 
 
 @pytest.mark.parametrize(("seconds", "pending"), [(9.9, {"a": EffectStatus.SUCCEEDED}), (10.1, {})])
@@ -46,7 +46,7 @@ async def test_a_close_waits_ten_seconds_for_its_entries(fleet, seconds, pending
     await replica.book("a")
     replica.delay(to_ledger(CLIENTS), seconds)
     async with connected(replica) as deliveries:
-        deliveries.mark_pending(delivery_of("a"))
+        deliveries.mark_undelivered(delivery_of("a"))
     await asyncio.sleep(1)
     assert await read_pending(fleet) == pending
 
@@ -57,7 +57,7 @@ async def test_a_failed_entry_is_retried_before_the_next_one(fleet, is_received)
     replica = await fleet.replica()
     replica.fail(to_ledger(CLIENTS))
     async with connected(replica) as deliveries:
-        deliveries.mark_pending(delivery_of("a"))
+        deliveries.mark_undelivered(delivery_of("a"))
         if is_received:
             deliveries.mark_received(delivery_of("a"))
     assert await read_pending(fleet) == ({} if is_received else {"a": EffectStatus.UNKNOWN})
@@ -67,7 +67,7 @@ async def test_a_failed_entry_is_retried_before_the_next_one(fleet, is_received)
 @scenario
 async def test_an_outcome_is_owed_for_a_day(fleet, seconds, pending):
     async with connected(await fleet.replica()) as deliveries:
-        deliveries.mark_pending(delivery_of("a"))
+        deliveries.mark_undelivered(delivery_of("a"))
     await asyncio.sleep(seconds)
     assert list(await read_pending(fleet)) == pending
 
@@ -76,9 +76,9 @@ async def test_an_outcome_is_owed_for_a_day(fleet, seconds, pending):
 async def test_the_newest_250_outcomes_are_owed(fleet):
     async with connected(await fleet.replica()) as deliveries:
         for number in range(251):
-            deliveries.mark_pending(delivery_of(str(number), arguments=b""))
+            deliveries.mark_undelivered(delivery_of(str(number), arguments=b""))
         await deliveries.refresh()
-    assert list(deliveries.pending) == [str(number) for number in range(1, 251)]
+    assert list(deliveries.undelivered) == [str(number) for number in range(1, 251)]
 
 
 @scenario
@@ -86,7 +86,7 @@ async def test_an_entry_of_another_program_hides_no_later_one(fleet):
     replica = await fleet.replica()
     await replica.book("foreign", conversation="~clients/")
     async with connected(replica) as deliveries:
-        deliveries.mark_pending(delivery_of("a"))
+        deliveries.mark_undelivered(delivery_of("a"))
     assert list(await read_pending(fleet)) == ["a"]
 
 
@@ -97,7 +97,7 @@ async def test_a_call_is_followed_after_a_reconnection_and_a_failed_read(fleet):
     await replica.start("a")
     delivery = delivery_of("a")
     async with connected(replica) as deliveries:
-        deliveries.mark_pending(delivery)
+        deliveries.mark_undelivered(delivery)
     replica.fail(of_type(Timeout, call_id="a"))
     async with deliveries.connected(replica.calls.log, ""):
         await delivery.outcome_ready
@@ -117,8 +117,8 @@ async def test_an_equal_call_of_a_dead_replica_runs_until_its_lease_ends(fleet, 
         await asyncio.sleep(asks_at - now())
         own = delivery_of("b", account)
         await second.record_request(own)
-        assert (await second.find_running_duplicate(own) is not None) is is_open
-        assert list(second.pending) == pending
+        assert (await second.reconcile_duplicates(own) is not None) is is_open
+        assert list(second.undelivered) == pending
 
 
 @scenario

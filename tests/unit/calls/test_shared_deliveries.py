@@ -32,10 +32,10 @@ async def test_a_pending_call_arrives_with_its_age_its_newest_fields_and_its_ref
         if is_known:
             await first.record_request(delivery)
         delivery.has_write_after, delivery.rejected_accounts = True, ["bo"]
-        await first.mark_pending(delivery)
+        await first.mark_undelivered(delivery)
         await asyncio.sleep(2)
         await second.refresh()
-    read = second.pending["a"]
+    read = second.undelivered["a"]
     assert (read.age_s, read.has_write_after, read.rejected_accounts, read.timeout_ms) == (
         about(3),
         True,
@@ -49,12 +49,12 @@ async def test_a_pending_call_arrives_with_its_age_its_newest_fields_and_its_ref
 @scenario
 async def test_another_replica_does_not_speak_for_a_connected_client(fleet, has_left, pending):
     async with two_views(await fleet.replica()) as (first, second):
-        await first.mark_pending(delivery_of("a", client=lambda: SimpleNamespace(is_disconnected=has_left)))
+        await first.mark_undelivered(delivery_of("a", client=lambda: SimpleNamespace(is_disconnected=has_left)))
         await second.refresh()
-        second.mark_received(second.pending["a"])
+        second.mark_received(second.undelivered["a"])
         await asyncio.sleep(1)
         await first.refresh()
-    assert list(first.pending) == pending
+    assert list(first.undelivered) == pending
 
 
 @pytest.mark.parametrize("writer", [0, 1])
@@ -67,7 +67,7 @@ async def test_only_a_different_call_of_the_same_account_is_a_write_between(flee
         await views[0].record_request(delivery_of("a"))
         await views[writer].record_request(delivery_of("b", digest, account))
         await views[1].adopt("a")
-    assert views[1].pending["a"].has_write_after is counts
+    assert views[1].undelivered["a"].has_write_after is counts
 
 
 @scenario
@@ -77,7 +77,7 @@ async def test_a_doubt_that_its_client_has_read_is_not_adopted(fleet):
         first.mark_received(delivery)
         await asyncio.sleep(1)
         await second.adopt("a")
-    assert second.pending == {}
+    assert second.undelivered == {}
 
 
 @pytest.mark.parametrize(("reply", "found"), [(HANGS, "b"), (REFUSES, "a"), (None, "a"), (Reply(), None)])
@@ -91,8 +91,8 @@ async def test_the_search_for_a_running_call_passes_only_calls_without_an_effect
             if fleet.tool.replies[0] is not None:
                 await replica.start(call_id)
         await second.record_request(own := delivery_of("own"))
-        other = await second.find_running_duplicate(own)
-        assert (other and other.call_id, second.pending) == (found, {})
+        other = await second.reconcile_duplicates(own)
+        assert (other and other.call_id, second.undelivered) == (found, {})
 
 
 @scenario
@@ -105,9 +105,9 @@ async def test_of_two_equal_calls_only_the_later_waits_for_the_other(fleet):
             await view.record_request(delivery)
             await replica.start(delivery.call_id)
         await first.refresh()
-        assert await first.find_running_duplicate(early) is None
-        assert await second.find_running_duplicate(delivery_of("c", "other", entry_number=3)) is None
-        other = await second.find_running_duplicate(late)
+        assert await first.reconcile_duplicates(early) is None
+        assert await second.reconcile_duplicates(delivery_of("c", "other", entry_number=3)) is None
+        other = await second.reconcile_duplicates(late)
         await asyncio.sleep(4)
         assert (other.call_id, other.status) == ("a", EffectStatus.SUCCEEDED)
 
@@ -123,7 +123,7 @@ async def test_a_failed_attempt_counts_as_running_while_it_can_be_finished(fleet
         await delivery.outcome_ready
         assert now() == about(unknown_at)
         await asyncio.sleep(20)
-    assert (delivery.status, first.pending) == (EffectStatus.FAILED, {})
+    assert (delivery.status, first.undelivered) == (EffectStatus.FAILED, {})
 
 
 @scenario(retention_ms=60_000)
@@ -132,9 +132,9 @@ async def test_a_ledger_that_was_forgotten_is_read_from_its_new_start(fleet):
         await second.record_request(delivery_of("a"))
         await asyncio.sleep(31 * 86_400)
         await first.refresh()
-        await first.mark_pending(delivery_of("b"))
+        await first.mark_undelivered(delivery_of("b"))
         await second.refresh()
-    assert list(second.pending) == ["b"]
+    assert list(second.undelivered) == ["b"]
 
 
 @scenario

@@ -139,7 +139,7 @@ async def test_an_error_after_the_tool_has_run_is_not_reported_as_nothing_done(p
     assert told in await client.call("put", **WRITE)
 
 
-@pytest.mark.parametrize("step", ["record_request", "find_running_duplicate"])
+@pytest.mark.parametrize("step", ["record_request", "reconcile_duplicates"])
 @with_proxy
 async def test_a_call_is_not_sent_if_the_check_for_a_repeat_fails(proxy, step):
     async def fails(*_):

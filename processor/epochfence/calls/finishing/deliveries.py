@@ -2,16 +2,17 @@
 
 A client disconnects from replica A during `charge_card`, and repeats the call on replica B. It should get the first
 result, not a second charge. But had it received that result, the repeat would be a new purchase. To tell the two apart,
-the replicas share a *ledger* (an append-only list in the log). A call is *pending* if its client has left without
-the outcome. The proxy calls:
+the replicas share a *ledger* (an append-only list in the log). A call is *undelivered* if its client has left
+without the outcome. The proxy calls:
 
-    replica   method           when                         ledger entry
-    A         record_request   before the tool starts       CallRequested
-    A         mark_pending     the client leaves            InterimReported (it has no final outcome)
-    B         refresh          to read A's entries
-    B         mark_received    the client has the outcome   OutcomeReported
+    replica   method             when                         ledger entry
+    A         record_request     before the tool starts       CallRequested
+    A         mark_undelivered   the client leaves            InterimReported
+    B         refresh            to read A's entries
+    B         mark_received      the client has the outcome   OutcomeReported
 
-If A has not marked the call as pending, perhaps because it died, B finds it with `find_running_duplicate`.
+The entry types are borrowed from agent conversations. Here `InterimReported` means only "the outcome is still owed".
+If A never wrote that entry, perhaps because it died, B finds the call with `reconcile_duplicates`.
 The ledger holds no outcomes: `watcher` reads those from each call's own state in the log.
 
 A `Delivery` is one call and its outcome. An *account* is the user as whom a client acts. Calls are matched by hashes:
@@ -48,7 +49,7 @@ DELIVERY_RETENTION_S = 24 * 3600
 
 _READ_WINDOW = 1_000
 """Replicas read only this many recent entries."""
-_MAX_PENDING = _READ_WINDOW // 4
+_MAX_UNDELIVERED = _READ_WINDOW // 4
 _FLUSH_TIMEOUT_S = 10.0
 
 
@@ -67,11 +68,8 @@ class Delivery:
     requested_at_s: float
     """On the event loop's clock."""
     digest: str
-    """A fingerprint of the call, which is the same for identical calls."""
     account_digest: str
-    """A fingerprint of the client's credentials. Clients with the same value certainly use the same account."""
     identity_digest: str | None
-    """A weaker fingerprint that survives token rotation. Clients with the same value may use the same account."""
     timeout_ms: int = 0
     has_write_after: bool = False  # the account has made a different call since
     rejected_accounts: list[str] = field(default_factory=list)
@@ -83,7 +81,7 @@ class Delivery:
     was_reported_here: bool = False
     """This replica reported the call to a client, so it must also deliver any correction."""
     entry_number: int = 0
-    """The position of the call's latest entry in the list that the replicas share."""
+    """The ledger position of the call's latest entry, or a lower bound if that was appended in the background."""
     outcome_ready: "asyncio.Future[None]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
     @property
@@ -121,7 +119,7 @@ class DeliveryTracker:
     """One replica's view of an agent's deliveries. If the log is too old for ledgers, it sees only its own."""
 
     def __init__(self) -> None:
-        self.pending: dict[str, Delivery] = {}
+        self.undelivered: dict[str, Delivery] = {}
         self._peer_calls: dict[str, Delivery] = {}
         """Calls made through other replicas, whose clients are presumed to be connected."""
         self._latest_peer_call_by_account: dict[str, Delivery] = {}
@@ -131,7 +129,7 @@ class DeliveryTracker:
         self._read_lock = asyncio.Lock()
         self._append_lock = asyncio.Lock()
         self._append_tasks = RunningTasks()
-        self.watcher = _OutcomeWatcher(self.pending, self.mark_pending)
+        self.watcher = _OutcomeWatcher(self.undelivered, self.mark_undelivered)
 
     @asynccontextmanager
     async def connected(self, call_log: CallLog, agent: str) -> AsyncIterator[None]:
@@ -139,7 +137,7 @@ class DeliveryTracker:
         self._call_log = self.watcher.call_log = call_log
         self._agent = agent
         self._ledger = call_log.ledger(ledgers.conversation(f"~clients/{agent}"))
-        for delivery in self.pending.values():
+        for delivery in self.undelivered.values():
             self.watcher.watch(delivery)
         try:
             yield
@@ -156,31 +154,32 @@ class DeliveryTracker:
         await self._read_up_to(head)
         self.record_account_call(delivery.account_digest, delivery.digest)
         delivery.entry_number = 0 if head is None else head.count  # None: the log does not support ledgers
-        self._republish_old_pending()
+        self._republish_old_undelivered()
 
-    def _republish_old_pending(self) -> None:
-        """Append old pending calls again, or a replica that starts later would not find them in its read window."""
-        for pending in list(self.pending.values()):
-            if pending.entry_number < self._read_position - _READ_WINDOW // 2:
-                self.mark_pending(pending)
+    def _republish_old_undelivered(self) -> None:
+        """Append old undelivered calls again, to keep them in the read window of replicas that start later."""
+        for delivery in list(self.undelivered.values()):
+            if delivery.entry_number < self._read_position - _READ_WINDOW // 2:
+                self.mark_undelivered(delivery)
 
-    def mark_pending(self, delivery: Delivery) -> "asyncio.Task[None]":
+    def mark_undelivered(self, delivery: Delivery) -> "asyncio.Task[None]":
         """Record that no client has the call's outcome. Call this again whenever a stored field changes."""
-        delivery.entry_number = self._read_position
+        delivery.entry_number = self._read_position  # the new entry will land after this
         self._peer_calls.pop(delivery.call_id, None)
-        self.pending[delivery.call_id] = delivery
-        entry = InterimReported(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
+        self.undelivered[delivery.call_id] = delivery
+        metadata = self._build_metadata(delivery)
+        entry = InterimReported(delivery.call_id, delivery.tool, self._agent, metadata=metadata)
         return self._append_in_background(entry)
 
-    def save_if_pending(self, delivery: Delivery) -> None:
+    def save_if_undelivered(self, delivery: Delivery) -> None:
         """Share a changed field with the other replicas."""
-        if delivery.call_id in self.pending:
-            self.mark_pending(delivery)
+        if delivery.call_id in self.undelivered:
+            self.mark_undelivered(delivery)
 
     def mark_received(self, delivery: Delivery) -> None:
         """Record that a client has the call's current outcome. A result that was delivered on time needs no entry."""
         delivery.was_reported_here = True
-        if self.pending.pop(delivery.call_id, None) is not None or delivery.status is EffectStatus.UNKNOWN:
+        if self.undelivered.pop(delivery.call_id, None) is not None or delivery.status is EffectStatus.UNKNOWN:
             entry = OutcomeReported(delivery.call_id, self._agent, build_received_metadata(self._replica_id))
             self._append_in_background(entry)
 
@@ -211,7 +210,7 @@ class DeliveryTracker:
         async with self._read_lock:
             if head is not None:
                 await self._apply_new_records(head)
-            await self._update_pending()
+            await self._update_undelivered()
 
     async def _apply_new_records(self, head: LedgerHead) -> None:
         for record in await self._read_new_records(head):
@@ -219,11 +218,11 @@ class DeliveryTracker:
                 self._apply_record(record)
         self._read_position = max(self._read_position, head.count)
 
-    async def _update_pending(self) -> None:
-        """Evict old pending calls, and start watching new ones."""
-        for newer_count, delivery in enumerate(reversed(list(self.pending.values()))):
-            if newer_count >= _MAX_PENDING or delivery.age_s > DELIVERY_RETENTION_S:
-                self.pending.pop(delivery.call_id, None)
+    async def _update_undelivered(self) -> None:
+        """Evict old undelivered calls, and start watching new ones."""
+        for newer_count, delivery in enumerate(reversed(list(self.undelivered.values()))):
+            if newer_count >= _MAX_UNDELIVERED or delivery.age_s > DELIVERY_RETENTION_S:
+                self.undelivered.pop(delivery.call_id, None)
             elif delivery.arguments is None:  # its call has not been read yet
                 await self.watcher.read_outcome(delivery)
                 self.watcher.watch(delivery)
@@ -251,21 +250,21 @@ class DeliveryTracker:
         entry = record.entry
         if not isinstance(entry, CallRequested | InterimReported | OutcomeReported) or entry.metadata is None:
             return
-        existing = self.pending.get(entry.call_id) or self._peer_calls.get(entry.call_id)
+        existing = self.undelivered.get(entry.call_id) or self._peer_calls.get(entry.call_id)
         stored = DeliveryView(entry.metadata)
         if stored.replica_id == self._replica_id or (existing is not None and existing.has_client):
             return
         self._peer_calls.pop(entry.call_id, None)
         if isinstance(entry, OutcomeReported):
-            self.pending.pop(entry.call_id, None)
+            self.undelivered.pop(entry.call_id, None)
             return
         at_s = asyncio.get_running_loop().time() - (self._call_log.now_ms() - stored.requested_at_ms) / 1000
         delivery = existing or _parse_delivery(entry.call_id, entry.tool, at_s, stored)
         delivery.entry_number = record.number
         if isinstance(entry, InterimReported):
-            delivery.has_write_after = stored.has_write_after  # the account has made a different call since
-            delivery.rejected_accounts = stored.rejected_accounts  # each had an ambiguous repeat rejected once
-            self.pending[entry.call_id] = delivery
+            delivery.has_write_after = stored.has_write_after
+            delivery.rejected_accounts = stored.rejected_accounts
+            self.undelivered[entry.call_id] = delivery
         else:
             self._add_peer_call(entry.call_id, delivery)
 
@@ -277,15 +276,15 @@ class DeliveryTracker:
             if self._latest_peer_call_by_account.get(evicted.account_digest) is evicted:
                 del self._latest_peer_call_by_account[evicted.account_digest]
 
-    async def find_running_duplicate(self, delivery: Delivery) -> Delivery | None:
-        """Return an earlier identical call that another replica is running, possibly for the same account.
+    async def reconcile_duplicates(self, delivery: Delivery) -> Delivery | None:
+        """Update other replicas' earlier identical calls that may share the account. Return one that is still running.
 
         Only a later entry waits for an earlier one, so two calls never wait for each other. Newest first, by status:
 
-        - RUNNING: return it.
+        - RUNNING: return it. Any other status removes the call from `_peer_calls`.
         - FAILED: it did nothing, so look at the next older one.
-        - SUCCEEDED: stop. Unless it is pending, its client is presumed to have the result.
-        - UNKNOWN: stop. A live replica reports this status. If none has, presume it dead and make the call pending.
+        - SUCCEEDED: stop. Unless it is undelivered, its client is presumed to have the result.
+        - UNKNOWN: stop. If its replica has not recorded this, presume that replica dead and mark the call undelivered.
         """
         duplicates = [other for other in self._peer_calls.values() if other.digest == delivery.digest]
         for other in reversed(duplicates):
@@ -298,20 +297,20 @@ class DeliveryTracker:
                 return other
             # The other call's client may have disconnected since the last read.
             await self.refresh()
-            # `refresh` removes the call from `_peer_calls` if its replica has marked it as pending or received.
+            # `refresh` removes the call from `_peer_calls` if its replica has marked it as undelivered or received.
             is_replica_silent = self._peer_calls.pop(other.call_id, None) is not None
             if is_replica_silent and other.status is EffectStatus.UNKNOWN:
-                self.mark_pending(other)
+                self.mark_undelivered(other)
                 self.watcher.watch(other)
             if other.status is not EffectStatus.FAILED:
                 break
         return None
 
     async def adopt(self, call_id: str) -> None:
-        """Mark a call as pending because its replica is known to have died."""
+        """Mark a call as undelivered because its replica is known to have died."""
         await self.refresh()
         if call_id in self._peer_calls:
-            await self.mark_pending(self._peer_calls[call_id])
+            await self.mark_undelivered(self._peer_calls[call_id])
 
 
 class _OutcomeWatcher:
@@ -322,14 +321,14 @@ class _OutcomeWatcher:
         UNKNOWN     the call is overdue, has expired from the log, or its rollback is incomplete
         RUNNING     otherwise
 
-    If a client was told UNKNOWN and the call then succeeds, it becomes pending again, so the client gets a correction.
+    If a client was told UNKNOWN and the call then succeeds, it is undelivered again until the client is corrected.
     """
 
     call_log: CallLog  # set by the owner each time it connects
 
-    def __init__(self, pending_call_ids: Container[str], mark_pending: Callable[[Delivery], object]) -> None:
-        self._pending_call_ids = pending_call_ids
-        self._mark_pending = mark_pending
+    def __init__(self, undelivered_call_ids: Container[str], mark_undelivered: Callable[[Delivery], object]) -> None:
+        self._undelivered_call_ids = undelivered_call_ids
+        self._mark_undelivered = mark_undelivered
         self.tasks: dict[Delivery, asyncio.Task[None]] = {}
 
     async def read_outcome(self, delivery: Delivery) -> None:
@@ -361,7 +360,7 @@ class _OutcomeWatcher:
         delivery.arguments = tool_call.arguments
         _, undo = await self.call_log.fetch_with_undo(state)
         if undo is not None:  # the call succeeded, and its rollback was requested later
-            is_undone = has_no_effect(undo)
+            is_undone = has_no_effect(undo)  # an undo's state describes the original call's effect
             status = EffectStatus.FAILED if is_undone else EffectStatus.UNKNOWN
             delivery.set_outcome(status, b"it was rolled back")
         elif isinstance(state, Committed):  # the tool succeeded
@@ -373,10 +372,10 @@ class _OutcomeWatcher:
         return None
 
     def _handle_missing_call(self, delivery: Delivery) -> None:
-        """A pending call was in the log once, so it has expired from there. Any other counts as never started."""
+        """An undelivered call was in the log once, so it has expired from there. Any other counts as never started."""
         delivery.arguments = delivery.arguments or b""
         if delivery.status is EffectStatus.RUNNING:
-            has_expired = delivery.call_id in self._pending_call_ids
+            has_expired = delivery.call_id in self._undelivered_call_ids
             delivery.set_outcome(EffectStatus.UNKNOWN if has_expired else EffectStatus.FAILED)
 
     async def _time_out_if_overdue(self, delivery: Delivery, state: OpenedState, opened_at_ms: int) -> float | None:
@@ -389,8 +388,8 @@ class _OutcomeWatcher:
         return None
 
     def resolve(self, delivery: Delivery, status: EffectStatus, payload: bytes | None) -> None:
-        """Set the outcome. If this replica already reported a different one, the call becomes pending again."""
+        """Set the outcome. If this replica already reported a different one, the call becomes undelivered again."""
         needs_correction = delivery.status not in (EffectStatus.RUNNING, status) and delivery.was_reported_here
         delivery.set_outcome(status, payload or delivery.payload)
         if needs_correction:
-            self._mark_pending(delivery)
+            self._mark_undelivered(delivery)

@@ -8,8 +8,11 @@ hotel and then the flight. The command calls these methods of `OperatorRollback`
 2. `preview` plans their undos, newest call first, and predicts from the log how each will go.
 3. `apply` stores the request, and then polls one undo after the other.
 
-For each call, the plan has a *step*. A *row* is that step plus its predicted outcome (`Forecast`), and a *line* is what
-the operator reads about it.
+Each call goes from `UndoStep` (its planned undo) to `PreviewRow` (plus a `Forecast`) to `UndoStatusLine` (the output).
+
+A tool may make *nested* calls, which are undone with it. Parents that use the same deduplication key *share* one such
+call, which is reference counted: each parent is a *holder*, and the call is undone when the last one rolls back.
+`OPENER` stands for the holder that first made the call.
 """
 
 import asyncio
@@ -110,8 +113,8 @@ def _describe_single_call(selected: PreviewRow, rows: list[PreviewRow], inputs: 
     """Describe the undo of one call. Of its nested calls in `rows`, only the shared ones get their own lines."""
     lines = [_build_single_call_line(selected, rows, inputs)]
     for row in rows:
-        was_made_by_other_parent = row.step.parent_ledger_id is None
-        if row is not selected and (row.is_held or was_made_by_other_parent):
+        # A step links to the parent that made the call only if that parent is being undone too.
+        if row is not selected and (row.is_held or row.step.parent_ledger_id is None):
             lines.append(_describe_forecast(row))
     return lines
 
@@ -124,7 +127,6 @@ def _build_single_call_line(selected: PreviewRow, rows: list[PreviewRow], inputs
             selected, CANNOT_UNDO, f"its inner call {nested.call_id} stays: {nested.reason}. {_PARTIAL_UNDO_HINT}"
         )
     holds = inputs.holds.get(selected.step.call_id)
-    # OPENER is the hold of the parent or conversation that first made the call.
     if selected.forecast is Forecast.WILL_UNDO and holds is not None and (other_holders := holds.holders - {OPENER}):
         held = Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in other_holders))
         return _build_line(selected, TO_UNDO, f"{held}. This undo does not take back that call or transaction")
@@ -199,7 +201,12 @@ class OperatorRollback:
         """Submit the previewed rollback and yield each call's status, waiting up to `wait_s` per call."""
         # An expired call whose id was reused has no row of its own.
         previewed = {line.call_id: self._row_by_id[line.call_id] for line in lines if line.call_id in self._row_by_id}
-        rollback_id, rows = await self._submit(list(previewed.values()))
+        rows = list(previewed.values())
+        if self._conversation_range is None:
+            rollback_id = None
+            await self._executor.undo(self._scope.selected[0].call_id, wait=False)
+        else:
+            rollback_id, rows = await self._submit_rollback(self._conversation_range, rows)
         newer_undo_progress = None  # set once an undo stays unfinished: the rest cannot start, so are not watched
         for row in rows:
             if row.forecast is Forecast.RESOURCE_CHANGED:
@@ -216,24 +223,20 @@ class OperatorRollback:
                     newer_undo_progress = progress
                 yield _build_line(row, progress, reason)
 
-    async def _submit(self, previewed: list[PreviewRow]) -> tuple[str | None, list[PreviewRow]]:
-        """Store the request. Return the rollback's id (None for a single call) and the rows to watch.
-
-        A conversation's rollback is itself logged as a call, which an agent picks up. No agent may start for a long
-        time, so plan the rollback here and renew the retention of what it needs, which might otherwise expire.
-        """
-        if self._conversation_range is None:
-            await self._executor.undo(self._scope.selected[0].call_id, wait=False)
-            return None, previewed
-        started = await self._rollbacks.find_matching_rollback(self._conversation_range)
+    async def _submit_rollback(self, selection: RollbackRange, rows: list[PreviewRow]) -> tuple[str, list[PreviewRow]]:
+        """Log a conversation's rollback as a call for an agent to pick up. Return its id and the updated rows."""
+        started = await self._rollbacks.find_matching_rollback(selection)
         if started is None:
-            started = await self._rollbacks.open(self._conversation_range, new_rollback_id())
+            started = await self._rollbacks.open(selection, new_rollback_id())
         scope = await load_scope(self._call_log, self._agent, started.entry_range, started.call_id)
         if scope is None:  # the conversation has expired
-            return started.call_id, previewed
+            return started.call_id, rows
+        return started.call_id, await self._replan(scope, rows)
+
+    async def _replan(self, scope: RollbackScope, previewed: list[PreviewRow]) -> list[PreviewRow]:
         loader = PlanLoader(self._call_log, scope, is_preview=False)
         steps = await loader.load_steps()
-        await loader.retention.renew(loader.inputs)
+        await loader.retention.renew(loader.inputs)  # or the calls might expire before an agent starts
         rows = []
         for step in steps:
             row = self._row_by_id.get(step.call_id)
@@ -247,7 +250,7 @@ class OperatorRollback:
             if _was_undone_since_preview(row, planned_ids, loader.inputs)
         ]
         expired = await self._forecaster.build_rows(build_reused_id_steps(scope, steps))
-        return started.call_id, already_undone + rows + expired
+        return already_undone + rows + expired
 
 
 def _was_undone_since_preview(previewed: PreviewRow, planned_ids: Collection[str], inputs: PlanInputs) -> bool:
@@ -321,8 +324,7 @@ class _UndoWatcher:
 
 
 def _describe_if_ended(undo: CallState | None, *, is_rollback_finished: bool) -> tuple[UndoProgress, str] | None:
-    is_effect_removed = has_no_effect(undo)
-    if is_effect_removed:
+    if has_no_effect(undo):  # an undo's state describes the original call's effect, so the undo has succeeded
         return UNDONE, ""
     if isinstance(undo, Kept):
         return CANNOT_UNDO, NotUndoneReason.KEPT_BY_OPERATOR.value

@@ -230,7 +230,7 @@ class CallOpener:
         if call.tool_config.in_doubt == "undo":
             return await self._run_tool(call, context)
         tool_task = asyncio.create_task(self._run_tool(call, context))
-        await wait_for_first(tool_task, call.server_wait_done)
+        await wait_for_first(tool_task, call.response_wait_ended)
         if tool_task.done() or call.has_tool_finished:
             return await tool_task
         # The wait ended although the tool has not, which happens only after a cancellation.

@@ -1,8 +1,8 @@
 """Sees an MCP tool call through to its outcome, even if its client stops waiting (`in_doubt = "finish"`).
 
 If `send_email` is slow and the client keeps waiting, it gets the server's response as the reply. If the client times
-out, the email still goes out, and the outcome (`call.delivery`) becomes *pending*: owed to the client. The proxy later
-sends a pending outcome in reply to a retry, or as a *notice* appended to another tool's result.
+out, the email still goes out, and the outcome (`call.delivery`) is *undelivered*: owed to the client. The proxy later
+sends an undelivered outcome in reply to a retry, or as a *notice* appended to another tool's result.
 
 The call runtime logs and sends the request, in `runtime_task`. That task returns the log's decision, which
 `_resolve_outcome` combines with the server's response into `delivery.status`: SUCCEEDED, FAILED or UNKNOWN.
@@ -30,8 +30,8 @@ log = Logger()
 
 class CallSupervisor:
     def __init__(self, deliveries: DeliveryTracker, recipients: RecipientTracker, read_body: ReadBody) -> None:
-        self._deliveries = deliveries  # the pending outcomes, shared with other daemons through the log
-        self._recipients = recipients  # makes an outcome pending again if the client drops the reply
+        self._deliveries = deliveries  # the undelivered outcomes, shared with other daemons through the log
+        self._recipients = recipients  # makes an outcome undelivered again if the client drops the reply
         self._writes = WriteHistory(deliveries)  # tells whether another write came between two identical calls
         self._running: dict[Delivery, FinishingCall] = {}  # the calls running in this daemon
         self._read_body = read_body
@@ -39,7 +39,7 @@ class CallSupervisor:
 
     @property
     def has_repeatable_calls(self) -> bool:
-        return bool(self._running or self._deliveries.pending)
+        return bool(self._running or self._deliveries.undelivered)
 
     def record_write(self, session: Session, digest: str) -> None:
         self._writes.record_write(session, digest, self._running)
@@ -58,10 +58,10 @@ class CallSupervisor:
             ):  # decided without running, for example as a duplicate of a logged call
                 call.send_reply(build_reply(call, runtime_task.result(), self._read_body))
                 return
-            await wait_for_first(call.server_wait_done, timeout_s=call.tool_config.max_timeout_s)
-            if not call.server_wait_done.done():  # the server has yet to respond
+            await wait_for_first(call.response_wait_ended, timeout_s=call.tool_config.max_timeout_s)
+            if not call.response_wait_ended.done():  # the server has yet to respond
                 self._reply_still_running(call)
-                await wait_for_first(call.server_wait_done)
+                await wait_for_first(call.response_wait_ended)
             call_result = await _wait_for_decision(call, runtime_task)
             reply = self._resolve_outcome(call, call_result)
             self._deliver_outcome(call, reply, is_decided=call_result is not None)
@@ -85,10 +85,10 @@ class CallSupervisor:
             self.record_abandoned(call)
 
     def record_abandoned(self, call: FinishingCall) -> None:
-        """Make the outcome pending, because the client no longer waits for the reply."""
+        """Make the outcome undelivered, because the client no longer waits for the reply."""
         # A client with an MCP task handle polls the server for the result itself.
         if call.server_wait_started.done() and call.delivery in self._running and not call.has_task_handle:
-            self._deliveries.mark_pending(call.delivery)
+            self._deliveries.mark_undelivered(call.delivery)
 
     def _resolve_outcome(self, call: FinishingCall, call_result: CallResult | None) -> bytes | str:
         """Set the delivery's outcome, and return the matching reply. If there is none yet, send "still running".
@@ -127,7 +127,7 @@ class CallSupervisor:
         delivery = call.delivery
         if delivery.status is EffectStatus.UNKNOWN and _has_ambiguous_error(call):
             # Forward the server's error. An "in doubt" notice is appended to it, or to a later result.
-            self._deliveries.mark_pending(delivery)
+            self._deliveries.mark_undelivered(delivery)
             call.send_reply(call.encode_server_response())
         elif delivery.status is EffectStatus.FAILED:
             call.send_reply(reply)  # not tracked: if this reply is lost, a retry can safely run
@@ -141,7 +141,7 @@ class CallSupervisor:
         failed_as_assumed = delivery.status is EffectStatus.FAILED and not call.was_reported_running
         if is_being_undone or failed_as_assumed:
             self._deliveries.mark_received(delivery)  # the model already believes the right thing
-        elif delivery.status is not EffectStatus.UNKNOWN and delivery.call_id not in self._deliveries.pending:
+        elif delivery.status is not EffectStatus.UNKNOWN and delivery.call_id not in self._deliveries.undelivered:
             self.record_abandoned(call)  # an UNKNOWN outcome is left to the watcher, which may yet resolve it
 
 

@@ -1,7 +1,7 @@
 """Answers a *repeat*: an MCP tool call identical to an earlier one whose outcome the client never received.
 
 A client times out on `send_email` and sends the same request again. Only one email must go out. The earlier call, the
-*original*, is known by its `Delivery`: a record of its outcome, which is *pending* while that is owed to the client.
+*original*, is known by its `Delivery`: a record of its outcome, which is *undelivered* while it is owed to the client.
 It may come from another daemon. If it is running in this one, it also has a call object, `local_original`.
 
 A repeat could also be a deliberate second email. It counts as a *retry* only if it comes from the same account with no
@@ -52,24 +52,24 @@ class RepeatHandler:
         running: Mapping[Delivery, FinishingCall],
         read_body: ReadBody,
     ) -> None:
-        self._deliveries = deliveries  # the pending outcomes, shared with other daemons through the log
-        self._recipients = recipients  # makes an outcome pending again if the client drops the reply
+        self._deliveries = deliveries  # the undelivered outcomes, shared with other daemons through the log
+        self._recipients = recipients  # makes an outcome undelivered again if the client drops the reply
         self._writes = writes  # tells whether another write came between two identical calls
         self._running = running  # the calls running in this daemon
         self._read_body = read_body
 
     async def reply_if_repeat(self, call: FinishingCall) -> None:
         """Reply if the call repeats one known to this daemon. A call that gets no reply goes on to run."""
-        # Some clients time out without sending a cancellation, so their call is still running and not yet pending.
+        # Some clients time out without sending a cancellation, so their call is still running and not yet undelivered.
         abandoned = [other.delivery for other in self._running.values() if _appears_abandoned(other, call)]
-        await self._reply_from_candidates(call, dict.fromkeys([*self._deliveries.pending.values(), *abandoned]))
+        await self._reply_from_candidates(call, dict.fromkeys([*self._deliveries.undelivered.values(), *abandoned]))
 
     async def reply_if_remote_repeat(self, call: FinishingCall) -> None:
         """Just before sending, check the log for an identical call on another daemon, and reply if there is one."""
-        while call.is_client_waiting and (other := await self._deliveries.find_running_duplicate(call.delivery)):
+        while call.is_client_waiting and (other := await self._deliveries.reconcile_duplicates(call.delivery)):
             await self._wait_for_original(other, call, timeout_s=None)
-        # Reading the log may have added pending calls of other daemons. Those have no client object here.
-        without_client = [other for other in self._deliveries.pending.values() if other.client() is None]
+        # Reading the log may have added undelivered calls of other daemons. Those have no client object here.
+        without_client = [other for other in self._deliveries.undelivered.values() if other.client() is None]
         await self._reply_from_candidates(call, without_client)
 
     async def _reply_from_candidates(self, call: FinishingCall, candidates: Iterable[Delivery]) -> None:
@@ -92,7 +92,7 @@ class RepeatHandler:
             await self._wait_for_original(original, repeat, timeout_s)
         else:
             await self._deliveries.watcher.read_outcome(original)  # an operator may have rolled it back
-            if original.call_id not in self._deliveries.pending:
+            if original.call_id not in self._deliveries.undelivered:
                 return  # its outcome was delivered to another call in the meantime
         if repeat.is_client_waiting:
             comparison = comparison._replace(original_status=self._get_status(original))
@@ -150,7 +150,7 @@ class RepeatHandler:
         """Reject this repeat, but let the next one run. The outcome is never revealed to another account."""
         outcome = describe_outcome(original, repeat.session, self._read_body) if comparison.is_same_account else None
         rejection = model_messages.format_ambiguous_repeat(repeat.name, original.age_s, outcome)
-        # Delivering the outcome ends the pending state, so the next identical call matches nothing.
+        # Delivering the outcome ends the undelivered state, so the next identical call matches nothing.
         if comparison.is_retry:  # rejected only because the outcome is unknown
             message = model_messages.format_repeat_in_doubt(repeat.name, has_key=repeat.tool_config.key is not None)
             self._reply_with_outcome(repeat, original, message)
@@ -159,7 +159,7 @@ class RepeatHandler:
         else:
             # The outcome is still owed to its client, so only exempt this account from matching it again.
             original.rejected_accounts.append(repeat.session.account.account_digest)
-            self._deliveries.save_if_pending(original)
+            self._deliveries.save_if_undelivered(original)
             repeat.send_reply(rejection)
 
     def _reply_with_outcome(self, call: FinishingCall, delivery: Delivery, reply: bytes | str) -> None:

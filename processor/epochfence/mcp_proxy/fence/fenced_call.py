@@ -5,7 +5,7 @@ and the proxy's `reply` to the client are separate. A call goes through these st
 
 1. Submitted: `runtime_call` is set. The call runtime waits for conflicting calls, then logs this one.
 2. Sent: the runtime invokes `execute`, which sets `execution` and forwards the request.
-3. No longer awaited: `server_wait_done` resolves, because the tool finished or a subclass stopped waiting for it.
+3. No longer awaited: `response_wait_ended` resolves, because the tool finished or a subclass stopped waiting for it.
 4. Replied: the proxy passes the logged outcome to `send_reply`. A cancellation or timeout can resolve `reply` earlier.
 
 The subclasses differ in what happens when the client stops waiting: an `UndoableCall` is aborted and undone, while a
@@ -63,7 +63,7 @@ class ProxiedCall(ABC):
         loop = asyncio.get_running_loop()
         self.reply: asyncio.Future[bytes | None] = loop.create_future()
         """Resolves to the line for the client, or to None if the proxy has nothing to send."""
-        self.server_wait_done: asyncio.Future[None] = loop.create_future()
+        self.response_wait_ended: asyncio.Future[None] = loop.create_future()
         """Resolves when the proxy stops waiting for the response, after which the server may be shut down."""
         self.is_cancelled = False
 
@@ -136,7 +136,7 @@ class ProxiedCall(ABC):
         if not self.is_client_waiting:  # the client has cancelled the call, or was told that nothing was done
             raise NoEffect
         self.execution = context.run
-        self.request_state.is_sent = self.request_state.is_awaited = True
+        self.request_state.is_sent = self.request_state.awaits_response = True
         try:
             self.response = await self._call_server(context.run)
         finally:
@@ -163,9 +163,9 @@ class ProxiedCall(ABC):
         return server_errors.is_timeout(response, self.arguments)
 
     def stop_waiting_for_server(self) -> None:
-        self.request_state.is_awaited = False
-        if not self.server_wait_done.done():
-            self.server_wait_done.set_result(None)
+        self.request_state.awaits_response = False
+        if not self.response_wait_ended.done():
+            self.response_wait_ended.set_result(None)
 
     @property
     def had_no_effect(self) -> bool:

@@ -1,19 +1,18 @@
-"""Connects the MCP proxy's client sessions to the call runtime and its log.
+"""*Fences* MCP tool calls: logs each one before it is sent, so that an effect after a timeout is not overlooked.
 
 Suppose a client stops waiting for `create_issue`, but the server creates the issue anyway. With `in_doubt = "undo"`,
-the proxy removes it. With "finish", the issue stays and the proxy delivers the result later: in reply to
-a *repeat* (an identical call), or as a notice appended to another result.
+the proxy removes it. With "finish" (a `FinishingCall`), the issue stays and the proxy delivers the result later:
+in reply to a *repeat* (an identical call), or as a notice appended to another result.
 
 The daemon runs one `ProxyFence` per config, and `run` keeps it connected to the log. For each `tools/call`:
 
-1. The session asks `is_fenced` whether this class must see it, and if so passes the request to `call`.
-2. `call` starts `_handle_call` as a task of its own, which can outlive the client's wait for the reply.
+1. The session passes the request to `call` if `is_fenced` says so.
+2. `call` starts `_handle_call` as an asyncio task, which can outlive the client's wait for the reply.
 3. `_handle_finishing_call` answers repeats. It also gets the tools that the config does not name, and forwards them
    unlogged if they prove to be read-only, or if the config has `other_tools = "pass"`.
 4. For the rest, `_run_in_runtime` logs the call and sends it to the server, once no conflicting call is in its way.
    If that does not happen in time, `StartTimeouts` tells the model why.
-5. The client gets the outcome that the log decided. For a finishing call, `CallSupervisor` sends it, or keeps it
-   *pending* if the client has stopped waiting.
+5. The client gets the outcome that the log decided.
 """
 
 import asyncio
@@ -79,7 +78,7 @@ class _AlertCommand:
 
 
 class ProxyFence(SessionFence):
-    """The fence shared by all clients of a config. Start `run` as a task.
+    """Connects all client sessions of a config to the call runtime. Start `run` in the background.
 
     `get_undo_session` provides a session for an undo whose original server has exited. `settings` selects the log, and
     defaults to `load_settings()`.
@@ -114,9 +113,10 @@ class ProxyFence(SessionFence):
         self._in_flight: set[ProxiedCall] = set()
         """Calls submitted to the runtime whose tools are running or may still start."""
 
-        # For calls that run on after their client stops waiting. A `Delivery` is the outcome owed to that client.
-        self._deliveries = DeliveryTracker()
+        self._deliveries = DeliveryTracker()  # stores which outcomes are still owed to clients
+        # Decides which client is owed each outcome, and adds the notices.
         self._recipients = RecipientTracker(self._deliveries, self._read_body)
+        # Waits for a `FinishingCall`, then replies to its client or marks the outcome undelivered.
         self._supervisor = CallSupervisor(self._deliveries, self._recipients, self._read_body)
         self._order = CallOrder()
         self._prepare_locks: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()
@@ -198,7 +198,7 @@ class ProxyFence(SessionFence):
             await cancel_and_wait(list(cleanup_tasks))
 
     def stop(self) -> None:
-        """Make `run` return. Call this only when the fence is idle."""
+        """Make `run` return. Call this only while `is_idle`."""
         self._stopping.set()
 
     async def wait_until_ready(self) -> None:
@@ -216,8 +216,8 @@ class ProxyFence(SessionFence):
 
     async def drain_session(self, session: Session, timeout_s: float) -> None:
         """Wait up to `timeout_s` for a disconnected client's running tools, or longer while a repeat awaits one."""
-        while calls := [call for call in self._in_flight if call.session is session and call.request_state.is_awaited]:
-            await asyncio.wait([call.server_wait_done for call in calls], timeout=timeout_s)
+        while calls := [c for c in self._in_flight if c.session is session and c.request_state.awaits_response]:
+            await asyncio.wait([call.response_wait_ended for call in calls], timeout=timeout_s)
             if not any(isinstance(call, FinishingCall) and call.repeats for call in calls):
                 return
             timeout_s = max(timeout_s, 1)  # avoids a busy loop
@@ -240,12 +240,12 @@ class ProxyFence(SessionFence):
             return True
         if self._order.has_unsent_calls(session):
             return True  # it must not overtake them
-        if not self.config.finishes:
-            return False  # no tool finishes its calls, so there are no repeats to detect
+        if not self.config.finishes:  # no tool is set to "finish", so there are no repeats to detect
+            return False
         if session not in self._prepared_sessions:
             return True  # the first call runs `_prepare_session`
         if self.config.server.other_tools == "pass":
-            # The tool is not logged, but `_record_write` must see it while a running or pending call may be repeated.
+            # The tool is not logged, but `_record_write` must see it while an earlier call may be repeated.
             return self._supervisor.has_repeatable_calls
         return unconfigured_tools.may_have_effect(session, tool)
 
@@ -286,8 +286,8 @@ class ProxyFence(SessionFence):
         """Return the response line with notices about outcomes that the model has not seen."""
         return self._recipients.add_notices(session, request_id, line)
 
-    async def find_untracked_task(self, session: Session, task_id: str) -> RecoveredTask | None:
-        """Recover an MCP task of a previous daemon or token from the log. None lets the server respond."""
+    async def recover_mcp_task(self, session: Session, task_id: str) -> RecoveredTask | None:
+        """Find an MCP task (a call that clients poll) of an earlier daemon or token. None lets the server respond."""
         if all(tool_config.in_doubt == "finish" for tool_config in self.config.tools.values()):
             return None  # nothing is undone on a timeout, so the server's own answer is right
         async with timeout(DECISION_TIMEOUT_S):
@@ -309,13 +309,13 @@ class ProxyFence(SessionFence):
     async def _handle_call(self, call: ProxiedCall) -> None:
         """Run a call and reply to its client, converting exceptions into messages for the model."""
         try:
-            if self.config.finishes:
+            if self.config.finishes:  # some tool is set to "finish"
                 await self._prepare_session(call.session, call.name)
             if (reason := find_key_problem(call)) is not None:
                 call.send_reply(model_messages.format_not_started(call.name, reason))
             elif isinstance(call, FinishingCall):
                 await self._handle_finishing_call(call)
-            elif "task" in call.request["params"]:
+            elif "task" in call.request["params"]:  # the client asks for an MCP task
                 reason = "it is fenced, and a fenced tool cannot run as a task"
                 call.send_reply(model_messages.format_not_started(call.name, reason))
             else:

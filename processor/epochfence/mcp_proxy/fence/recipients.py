@@ -1,14 +1,14 @@
 """Decides which client is owed the outcome of an MCP tool call, and tracks whether it has reached the model.
 
-`send_email` times out, but the email goes out. Until the model learns that, the outcome (a `Delivery`) is *pending*,
+`send_email` times out, but the email goes out. Until the model learns that, the outcome (`Delivery`) is *undelivered*,
 and an identical call may be a retry that must not send a second email. The proxy sends the outcome as the reply to such
 a retry, or as a *notice*: text appended to another tool's result.
 
-    pending --(sent as a reply)----------------------------------------------> received
-    pending --(sent as a notice)--> unconfirmed --(client is idle for 1 s)---> received
-    unconfirmed or received --(client drops that response within 5 s)--------> pending
+    undelivered --(sent as a reply)------------------------------------------> received
+    undelivered --(sent as a notice)--> unconfirmed --(client idle for 1 s)--> received
+    unconfirmed or received --(client drops that response within 5 s)--------> undelivered
 
-An unconfirmed notice leaves the outcome pending: a model sees no results until all calls in its message have finished,
+An unconfirmed notice leaves the outcome undelivered: a model sees no results until all calls in its message finish,
 and one of those may still be the retry.
 
 MCP has no client ids, so a client that has reconnected is recognized by hashes of its credentials.
@@ -84,7 +84,7 @@ class _UnconfirmedNotice:
 
 
 class RecipientTracker:
-    """One per daemon. `deliveries` stores which outcomes are pending."""
+    """One per daemon. `deliveries` stores which outcomes are undelivered."""
 
     def __init__(self, deliveries: DeliveryTracker, read_body: ReadBody) -> None:
         self._read_body = read_body
@@ -97,11 +97,11 @@ class RecipientTracker:
         self._sent_as_notice: WeakSet[Delivery] = WeakSet()
 
     def add_notices(self, session: Session, request_id: object, line: bytes) -> bytes:
-        """Return a tool's response line with notices about the pending calls that have finished."""
-        pending = self._deliveries.pending.values()
-        if not pending or not session.has_client or not session.presence.is_reading(request_id):
+        """Return a tool's response line with notices about the undelivered calls that have finished."""
+        undelivered = self._deliveries.undelivered.values()
+        if not undelivered or not session.has_client or not session.presence.is_reading(request_id):
             return line
-        due_deliveries = [other for other in pending if self._needs_notice(session, other)]
+        due_deliveries = [other for other in undelivered if self._needs_notice(session, other)]
         response = parse_message(line) if due_deliveries else None
         if response is None or not result_notices.can_append_notices(response):
             return line
@@ -148,8 +148,8 @@ class RecipientTracker:
         if self._unconfirmed_notices.get(delivery) is not notice:
             return
         remaining_s = round(TURN_WINDOW_S - min(caller.idle_s for caller in notice.callers), 3)
-        if notice.status is not delivery.status or delivery.call_id not in self._deliveries.pending:
-            # The outcome has changed and needs a new notice, or is no longer pending.
+        if notice.status is not delivery.status or delivery.call_id not in self._deliveries.undelivered:
+            # The outcome has changed and needs a new notice, or is no longer undelivered.
             del self._unconfirmed_notices[delivery]
         elif remaining_s > 0:
             asyncio.get_running_loop().call_later(remaining_s, self._mark_received_when_idle, delivery, notice)
@@ -175,13 +175,13 @@ class RecipientTracker:
                 notice.callers.add(session)
 
     def on_stream_dropped(self, session: Session, request_id: object) -> None:
-        """Make the outcomes that a response carried pending again, since the client stopped listening for it."""
+        """Make the outcomes that a response carried undelivered again, since the client stopped listening for it."""
         for delivery in self._recently_sent.pop((session, normalize_id(request_id)), []):
             self._record_dropped(delivery, session, request_id)
 
     def on_stream_resumed(self, session: Session, request_id: object) -> None:
         """Count a dropped response as sent again, since the client has reconnected to fetch it."""
-        for delivery in list(self._deliveries.pending.values()):
+        for delivery in list(self._deliveries.undelivered.values()):
             if delivery.client() is session and self._dropped_response_ids.get(delivery) == normalize_id(request_id):
                 self.record_sent(delivery, session, request_id, as_notice=delivery in self._sent_as_notice)
 
@@ -189,7 +189,7 @@ class RecipientTracker:
         self._unconfirmed_notices.pop(delivery, None)
         delivery.client = ref(session)
         self._dropped_response_ids[delivery] = normalize_id(request_id)
-        self._deliveries.mark_pending(delivery)
+        self._deliveries.mark_undelivered(delivery)
 
 
 class WriteHistory:
@@ -204,10 +204,10 @@ class WriteHistory:
         """Record a write, so that in `set(1)`, `set(2)`, `set(1)` the third call is not taken for a retry."""
         self._last_write[session] = digest, asyncio.get_running_loop().time()
         self._deliveries.record_account_call(session.account.account_digest, digest)
-        for delivery in [*self._deliveries.pending.values(), *running]:
+        for delivery in [*self._deliveries.undelivered.values(), *running]:
             if not delivery.has_write_after and delivery.digest != digest and _is_recipient(session, delivery):
                 delivery.has_write_after = True
-                self._deliveries.save_if_pending(delivery)
+                self._deliveries.save_if_undelivered(delivery)
 
     def has_written_since(self, session: Session, delivery: Delivery) -> bool:
         """Whether the original client or this session has made a different write since the call."""

@@ -73,8 +73,7 @@ class LocalRequestState:
 
     session: Session
     is_sent: bool = False
-    is_awaited: bool = False
-    """The proxy is still waiting for the response."""
+    awaits_response: bool = False
     has_final_error: bool = False
     """The tool returned an error that rules out later effects, so one undo is enough."""
     is_undone: bool = False
@@ -157,7 +156,7 @@ class McpUndoer:
         state = self._find_request_state(values)
         if self._needs_no_undo(effect, values):  # never sent, or already undone
             return None
-        if tool.in_doubt == "finish" and state is not None and state.is_awaited:
+        if tool.in_doubt == "finish" and state is not None and state.awaits_response:
             return None  # the server's own response may still come, and a lookup's result must not replace it
         self._require_same_backend(server, values)
         arguments = fill_template(tool.lookup_arguments, values)

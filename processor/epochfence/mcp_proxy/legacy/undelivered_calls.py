@@ -19,7 +19,7 @@ async def import_open_call(
     """Mark a call that was running when its daemon died as undelivered."""
     event = await runtime.log.fetch_tool_call(call.call_id, call.incarnation)
     undelivered = UndeliveredCall.from_open_call(event, read_body(event.arguments), runtime.log.now_ms())
-    await deliveries.mark_pending(_to_delivery(undelivered, event.tool))
+    await deliveries.mark_undelivered(_to_delivery(undelivered, event.tool))
 
 
 async def import_undelivered_calls(
@@ -28,7 +28,7 @@ async def import_undelivered_calls(
     """Move 0.4.0's outcome files into the log, leaving those that belong to a different log."""
     for file, undelivered in read_undelivered_calls(files.shared_directory):
         if files.directory == files.shared_directory or await runtime.log.fetch_state(undelivered.call_id) is not None:
-            await deliveries.mark_pending(_to_delivery(undelivered, f"{server}/{undelivered.tool}"))
+            await deliveries.mark_undelivered(_to_delivery(undelivered, f"{server}/{undelivered.tool}"))
             file.unlink(missing_ok=True)
 
 

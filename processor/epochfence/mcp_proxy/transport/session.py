@@ -93,7 +93,7 @@ class SessionFence:
         """Append text to a tool response that tells the model about earlier calls whose outcomes it has not seen."""
         return line
 
-    async def find_untracked_task(self, session: "Session", task_id: str) -> FencedTask | None:
+    async def recover_mcp_task(self, session: "Session", task_id: str) -> FencedTask | None:
         """Look up a task unknown to the session, e.g. after a daemon restart. Return None if it is not fenced.
 
         Raises EpochfenceError, TimeoutError or ServerGoneError if that cannot be determined.
@@ -362,7 +362,7 @@ class Session:
         request_id = request["id"]
         task_id = str(get_object(request, "params").get("taskId"))
         try:
-            task = self.mcp_tasks.fenced_by_id.get(task_id) or await self._fence.find_untracked_task(self, task_id)
+            task = self.mcp_tasks.fenced_by_id.get(task_id) or await self._fence.recover_mcp_task(self, task_id)
             if task is None:
                 await self._server.send(line)
                 return
@@ -515,7 +515,7 @@ class Session:
         The server's "completed" would otherwise report success for a call that the fence has aborted.
         """
         with suppress(EpochfenceError, TimeoutError, ServerGoneError):  # the client can still poll
-            task = await self._fence.find_untracked_task(self, str(notification["params"]["taskId"]))
+            task = await self._fence.recover_mcp_task(self, str(notification["params"]["taskId"]))
             if task is not None:
                 notification = task_registry.with_task_state(notification, await task.fetch_client_state())
             await self.send_to_client(to_line(notification))
