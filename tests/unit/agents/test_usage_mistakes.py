@@ -254,3 +254,31 @@ def test_each_rejected_lookup_result_is_logged_with_the_fix():
         run(main())
     (advice,) = {line.get("what_to_do", "") for line in logs if line["event"] == "a lookup has failed"}
     assert "return the tool's answer, or None" in advice
+
+
+def test_uuid_for_without_a_name_shows_an_example():
+    @fenced(undo=None)
+    def pay():
+        with pytest.raises(TypeError) as raised:
+            this_call().uuid_for()
+        return str(raised.value)
+
+    with MemoryFence.start([pay]) as fence, fence.step("trip", step=1, tool_call_id="a"):
+        assert 'uuid_for("refund")' in pay()
+
+
+def test_a_step_that_decorates_a_coroutine_function_is_named_as_a_cause():
+    with MemoryFence.start([book]) as fence:
+
+        @fence.step("trip", step=1, tool_call_id="a")
+        async def handle():
+            book(1)
+
+        with pytest.raises(UsageError, match="As a decorator"):
+            asyncio.run(handle())
+
+
+def test_a_log_is_not_called_a_database_of_another_program(tmp_path):
+    path = tmp_path / "agent.db"
+    with pytest.raises(UsageError, match="The log and the journal need separate files"):
+        Fence.start([book], connection=f"file:{path}", journal=path)

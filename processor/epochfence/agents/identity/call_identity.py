@@ -56,7 +56,8 @@ def resolve_identity(
         if site is None:
             raise UsageError(
                 "call it within a `with fence.step(…):` block, or add the fence's adapter to your agent "
-                f"({suggest_adapter()}). For a new thread, wrap its target in epochfence.agents.carry(function)"
+                f"({suggest_adapter()}). For a new thread, wrap its target in epochfence.agents.carry(function). "
+                "As a decorator, fence.step does not cover an async function"
             )
         if model_call is None:
             return _identify_by_step(fence, arguments, site.numbering, matcher)

@@ -343,7 +343,10 @@ class _JournalConnection:
         """Return True for an existing journal and False for an empty database. Otherwise raise UsageError."""
         names = execute("SELECT name FROM sqlite_master").fetchall()
         if names and ("epochfence_journal_format",) not in names:
-            raise UsageError(f"{self._path} is another program's database, not a journal: choose another path")
+            raise UsageError(
+                f"{self._path} is a database, but not a journal: choose another path. "
+                "The log and the journal need separate files"
+            )
         return bool(names)
 
     @contextmanager
