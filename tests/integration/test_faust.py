@@ -343,12 +343,24 @@ async def count(stream):
         print(json.dumps(dict(count=counts[committed.decision.call_id])), file=output, flush=True)
 """
 
+SLOW_CHANGELOG = """
+import asyncio
+from faust.transport.producer import ProducerBuffer
 
-def test_a_table_with_exactly_once_survives_a_worker_that_joins_and_leaves(sandbox, tmp_path):
+async def send_slowly(buffer, message, send=ProducerBuffer._send_pending):
+    await asyncio.sleep(0.5)  # longer than Faust's flush waits, and than the commit interval
+    await send(buffer, message)
+
+ProducerBuffer._send_pending = send_slowly
+"""
+
+
+@pytest.mark.parametrize("fault", ["", SLOW_CHANGELOG], ids=["no fault", "slow changelog"])
+def test_a_table_with_exactly_once_survives_a_worker_that_joins_and_leaves(sandbox, tmp_path, fault):
     """The first worker becomes the standby of some partitions, and gets them back."""
     header = SHIPPING.format(topic="decisions_topic", guarantee="exactly_once", commit_interval=0.2).split("@app")[0]
     for module in ("first", "second"):
-        (tmp_path / f"{module}.py").write_text(header + COUNTING.format(partitions=sandbox.partitions))
+        (tmp_path / f"{module}.py").write_text(header + fault + COUNTING.format(partitions=sandbox.partitions))
     writer = Producer({"bootstrap.servers": sandbox.bootstrap})
     places = [TopicPartition(f"{sandbox.prefix}decisions", partition) for partition in range(sandbox.partitions)]
 

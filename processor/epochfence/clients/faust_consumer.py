@@ -17,6 +17,7 @@ import logging
 import warnings
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, nullcontext
+from types import SimpleNamespace
 from typing import Any, Protocol, cast
 
 from epochfence.clients.faust_batches import OpenBatches
@@ -108,6 +109,26 @@ def _shorten_timeouts(client: Any) -> None:
 
     client._request_timeout_ms = CONNECT_TIMEOUT_MS
     client._get_conn = connect_with_timeout
+
+
+async def _drain_send_buffer(buffer: Any) -> bool:
+    """Wait until the producer has every message that is buffered now. Return False if the buffer stops first.
+
+    A Table's changelog records pass through this buffer. Faust's own flush gives up after 0.1 s, and overlooks the
+    message being sent. One task sends the messages in order, so queue a marker and wait for its turn.
+    """
+    if not buffer.started or buffer.should_stop:
+        return buffer.size == 0 and not buffer.crashed
+    reached = asyncio.get_running_loop().create_future()
+
+    async def on_marker(marker: object, wait: bool) -> None:
+        reached.set_result(None)
+
+    channel = SimpleNamespace(publish_message=on_marker)
+    buffer.pending.put_nowait(SimpleNamespace(message=SimpleNamespace(channel=channel)))
+    while not reached.done() and not buffer.should_stop:
+        await asyncio.wait([reached], timeout=_CRASH_POLL_S)
+    return reached.done()
 
 
 class _CommittedConsumer(driver.Consumer):
@@ -265,9 +286,12 @@ class _CommittedConsumer(driver.Consumer):
         return None if progress is None else progress.pop_offset_to_commit()
 
     async def _commit_offsets(self, offsets: Any, start_new_transaction: bool = True) -> bool:
-        """Flush first: events bypass Faust's transactions, and must be stored before their input is committed."""
+        """Send the outputs of the processed records first, or a rebalance or crash could lose them."""
+        producer: Any = self.app.producer
+        if self.app.tables and not await _drain_send_buffer(producer.buffer):
+            return False
         if self.in_transaction:
-            await self.app.producer.flush()
+            await producer.flush()  # events bypass Faust's transactions
         return await super()._commit_offsets(offsets, start_new_transaction)
 
     async def commit_and_end_transactions(self) -> None:
