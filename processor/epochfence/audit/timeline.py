@@ -1,8 +1,11 @@
 """The timeline of a call: each of its input events, paired with the processor's decision on it.
 
-`read_timeline` builds it for `epochfence audit timeline` and the console. It scans only the call's partition, and
-fetches only the inputs that its decisions refer to. `seq` numbers the decisions of a partition, and `call_seq` those of
-a call. A call_id can be reused after it expires. Each use is an *incarnation*, and a timeline covers all of them.
+A `Moment` is one such pair: the gateway (`speaker`) sent RESULT SUCCESS (`said`), and it was rejected (`decision`).
+A `Timeline` adds a summary (`story`), the latest status (`standing`) and what data is missing (`lacks`).
+
+`seq` numbers the decisions of a partition, and `call_seq` those of a call. An *epoch* is an attempt at the tool or its
+undo. A call_id can be reused after it expires, and each use is an *incarnation*. A `LogSource` is the live log or an
+export of it, with its topic metadata in `facts` and its schemas in `lookup`.
 """
 
 from collections.abc import Collection, Container, Iterable
@@ -119,10 +122,8 @@ class Timeline:
     moments: tuple[Moment, ...]
     """Excludes state queries, which do not change the call."""
     within: TimeRange = ALL_TIME
-    """The requested time range."""
     ends_early: bool = False
     """Whether the source is an export that stops before the end of the log."""
-
     begins_with_log: bool = False
     """Whether the source goes back to the log's very first decision."""
     gap: str | None = None
@@ -241,7 +242,7 @@ def read_timelines(
     log_start = history.bounds(log.facts.decisions_topic).earliest
     timelines = {}
     for call_id, call_moments in moments_by_call.items():
-        visible_moments = tuple(moment for moment in call_moments if not moment.decision.is_question)
+        visible_moments = tuple(moment for moment in call_moments if not moment.decision.is_question)  # state query
         if not visible_moments:
             continue
         later_gap = gap.description if gap is not None and gap.offset > call_moments[-1].offset else None
@@ -297,8 +298,8 @@ def _load_rollback_states(log: LogSource, timelines: dict[str, Timeline]) -> dic
     summaries = {call_id: timeline.story for call_id, timeline in timelines.items()}
     succeeded = {call_id: summary for call_id, summary in summaries.items() if summary and summary.is_success}
     since_ms = max(0, min((summary.changed_at_ms for summary in succeeded.values()), default=0) - MAX_CLOCK_SKEW_MS)
-    # A top-level call can only be rolled back under its undo id, so look for that. A nested call may also have been
-    # rolled back with its parent, so reread the call itself. Both lookups return the summary of the original call.
+    # A call without a parent (`outer`) is only rolled back under its undo id. A nested call may also be rolled back
+    # with its parent, so reread the call itself. Either id yields the original call's summary.
     ids_to_read = [to_undo_id(call_id) if summary.outer is None else call_id for call_id, summary in succeeded.items()]
     for summary in read_summaries(log, ids_to_read, since_ms):
         if summary.call_id in succeeded and summary.incarnation == succeeded[summary.call_id].incarnation:

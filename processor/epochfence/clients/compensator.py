@@ -2,21 +2,14 @@
 
 Suppose a seat reservation times out. The seat may be reserved anyway, so the processor's decision on the timeout
 carries a *dispatch*: a command to undo (compensate) the call. If the undo fails or times out, the processor dispatches
-it again, with a new fencing token and the same idempotency key. Reporting OK means that no effect remains.
+it again, with a new fencing token and the same idempotency key.
 
-The base class, `DispatchLoop`, reads the decisions and keeps the unanswered dispatches in `_dispatches`. It calls:
+The base class, `DispatchLoop`, reads the decisions, keeps the pending dispatches in `_dispatches`, and passes each to
+`_handle_dispatch`. That runs the undo, records a success in the *journal* (the compensator's own durable store), and
+only then reports it. After a crash, a journaled success is reported without running the function again. Otherwise the
+function reruns, so it must first check what is left of the effect.
 
-1. `_open_journal` at startup, to learn where to resume reading. The *journal* is the compensator's own durable store.
-2. `_on_decision` for each decision, and `_recover` once, when the reader has caught up.
-3. `_handle_dispatch` for each dispatch, after `_start_delay_s`. It runs the undo, journals a success, and then reports.
-4. `_save` periodically and on exit, to store the read positions.
-5. `_drain`, `_close` and `_log_remaining_work` after `stop`.
-
-The order within step 3 makes a crash safe: a journaled success is reported again without running the function.
-Otherwise the function runs again, so it must first look up what an earlier attempt has left of the effect.
-
-The default `RecoveryPolicy` only caps the retry delay, so the `_policy` calls can be skipped on a first reading. They
-exist for `CallRecovery`, the policy of a `Fence`, which also recovers the calls that other processes have abandoned.
+`_policy` holds optional hooks for recovering calls that other processes abandoned. By default it only caps retry delay.
 """
 
 import asyncio
@@ -64,7 +57,7 @@ from epochfence.wire.call_uuid import HasUuid
 log = Logger()
 
 _LOG_ERROR_FROM_ATTEMPT = 3
-"""A threshold, because that exact attempt may never run: a tool's late result can replace its dispatch."""
+"""Compared with >=, because a tool's late result can cause an attempt to be skipped."""
 _MAX_FAILING_KEYS = 10_000
 OWNER_HEAD_START_MS = 3_000
 """How long other compensators wait, so that the process that made a call can undo it first."""
@@ -132,8 +125,8 @@ class Compensator(DispatchLoop):
       64 slots, and each is guaranteed 8 even when those are full.
     - `is_ours`: for replicas with the same handlers. Given a call_id, returns whether this process made the call. Other
       replicas wait 3 s, or half the call's `timeout_ms` if that is shorter, before undoing it.
-    - `on_attention`: receives the `epochfence.stories.Story` of each call to these tools that needs an operator, at
-      least once. It is retried if it raises.
+    - `on_attention`: receives a summary (`epochfence.stories.Story`) of each call to these tools that needs an
+      operator, at least once. It is retried if it raises.
     - `policy`: a plug-in that adjusts retry delays, alert delivery and shutdown.
     - `grace_ms`: how long to wait for pending undos when the `async with` block exits.
 

@@ -1,10 +1,10 @@
 """The interfaces for storing closed (finished) calls, and an implementation on a sorted key-value store.
 
-`StoredTable` is a local copy of one partition of the `epoch-table` topic, so that only open calls need memory. In each
-Kafka transaction:
+The compacted `epoch-table` topic holds each tool call's state, and *ledgers* (named lists, stored like closed calls).
+`StoredTable` is a local copy of one partition, so that only open calls need memory. In each Kafka transaction:
 
-1. `Partition` finds expired calls with `list_closed_before`. It reads every closed call with `get_record` before it
-   changes or expires it, for example when a late result reopens the call.
+1. `Partition`, the state machine, finds expired calls with `list_closed_before`. It reads every closed call with
+   `get_record` before it changes or expires it, for example when a late result reopens the call.
 2. `stage` prepares the writes. It updates the count and indexes from what `get_record` saw, without reading again.
 3. `commit` writes them after Kafka's commit. Recovery replays the transaction if a crash comes in between.
 
@@ -86,7 +86,7 @@ class StoredTable:
 
     Every key starts with the four-byte partition number, followed by:
     - `o` call_id: the record of an open call
-    - `c` call_id: the record of a closed call, or of a ledger (a named list, whose key starts with NUL)
+    - `c` call_id: the record of a closed call, or of a ledger (whose key starts with NUL)
     - `l` call_id: marks a *lingering* call, a closed one whose side effect may still exist. The mark may be stale
     - `t` closed_at_ms call_id: the expiry index. `Partition` skips the old entry of a call that was reopened
     - `s`: the number of closed calls (eight bytes), then the checkpoint
@@ -103,7 +103,7 @@ class StoredTable:
         self._state_key = self._prefix + b"s"
         self._staged: list[KeyValueRow] = []
         # What `get_record` saw in this transaction: calls included in `closed_count`, `l` marks and ledgers' `t` keys.
-        self._was_closed_ids: set[str] = set()
+        self._counted_ids: set[str] = set()
         self._lingering_keys: set[bytes] = set()
         self._ledger_expiry_keys: dict[bytes, bytes] = {}
         self._scan_from_ms = 0
@@ -178,7 +178,7 @@ class StoredTable:
             key = call_id.encode()
             self._ledger_expiry_keys[key] = self._expiry_prefix + _encode_sortable_time(record.closed_at_ms or 0) + key
             return record
-        self._was_closed_ids.add(call_id)
+        self._counted_ids.add(call_id)
         if has_lingering_effect(record):
             self._lingering_keys.add(call_id.encode())
         return record
@@ -209,10 +209,10 @@ class StoredTable:
             self._stage_record(record, key, value)
             if not is_ledger_key(record.call_id):
                 # +1 if the call has just closed, -1 if it was reopened, otherwise 0.
-                self._closed_delta += (record.closed_at_ms is not None) - (record.call_id in self._was_closed_ids)
+                self._closed_delta += (record.closed_at_ms is not None) - (record.call_id in self._counted_ids)
         for call_id in table_changes.expired:
             self._stage_delete(call_id.encode())
-            self._closed_delta -= call_id in self._was_closed_ids
+            self._closed_delta -= call_id in self._counted_ids
         self._stage_state(self._closed_count + self._closed_delta, rows[-1][1] or b"")  # the encoded checkpoint
 
     def _stage_record(self, record: CallRecord, key: bytes, value: bytes) -> None:
@@ -247,7 +247,7 @@ class StoredTable:
         self._reset_transaction()
 
     def _reset_transaction(self) -> None:
-        self._was_closed_ids, self._lingering_keys, self._ledger_expiry_keys = set(), set(), {}
+        self._counted_ids, self._lingering_keys, self._ledger_expiry_keys = set(), set(), {}
         self._closed_delta = 0
 
     def _flush(self) -> None:
@@ -263,7 +263,8 @@ def write_to_store(table: TransactionalCallStore, table_changes: TableChanges, c
 
 
 def has_lingering_effect(record: CallRecord) -> bool:
-    return record.may_stand or record.has_flagged_effect  # one that can still be undone, or one that cannot
+    """Whether an unwanted side effect may remain, either undoable (`may_stand`) or not (`has_flagged_effect`)."""
+    return record.may_stand or record.has_flagged_effect
 
 
 def _encode_sortable_time(time_ms: int) -> bytes:

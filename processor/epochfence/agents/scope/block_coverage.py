@@ -1,10 +1,11 @@
 """Decide whether the running code is still inside a `with fence.step(…)` or `with fence.transaction(…)` block.
 
-A tool call finds its block in a context variable, which can be stale. Suppose a generator yields inside a transaction.
-Its consumer shares its context, so the consumer's own calls would be rolled back with that transaction.
+Both blocks group tool calls: a step supplies their ids, and a transaction undoes them if it fails. A call finds its
+block in a context variable. If a generator yields inside a transaction, that variable stays set for its *consumer*,
+the code that iterates it, whose own calls would wrongly be rolled back too.
 
 1. On entry, `find_block_frame` finds the frame with the `with` statement, and a `BlockExtent` is created for it.
-2. Before it trusts the variable, `get_current_site` asks `BlockExtent.is_caller_outside`.
+2. Before it trusts the variable, a tool call checks `BlockExtent.is_caller_outside`.
 
 Some generators yield precisely so that other code runs inside their block: context managers, fixtures and injected
 dependencies. Step 1 skips their frames.
@@ -58,7 +59,7 @@ def _is_in_modules(frame: FrameType | None, modules: tuple[str, ...]) -> bool:
 def find_block_frame(caller: FrameType, name: str, *, covers_reader: bool | None = None) -> FrameType:
     """Return the frame that opened a block, looking through context managers and dependency injectors.
 
-    With `covers_reader=False`, the application has excluded the generator's consumer, even if that is an injector.
+    `covers_reader` is the user's option to count the consumer as inside. If False, injectors are not skipped.
     """
     wrapper_modules = _CONTEXT_MANAGERS if covers_reader is False else _CONTEXT_MANAGERS + _INJECTORS
     frame = _skip_wrapper_frames(caller, wrapper_modules)
@@ -103,21 +104,20 @@ class BlockExtent:
         self.is_committed = False  # set by a transaction when it commits
         self._opener: object = _get_task_or_thread()
         self._has_ended = False
-        self._tasks_at_foreign_exit: WeakSet[asyncio.Task[object]] | None = None
+        self._tasks_at_exit: WeakSet[asyncio.Task[object]] | None = None  # only if it exits in another context
 
     def end(self, *, is_same_context: bool) -> None:
         """Mark the block as exited. Tasks that it started may still be running.
 
-        An exit normally resets the context variable. A *foreign* exit cannot, because it runs in another context, as
-        when Python closes an abandoned async generator. The consumer's later tasks then inherit the stale block, so
-        record which tasks exist now.
+        An exit in another context, as when Python closes an abandoned async generator, cannot reset the variable.
+        Tasks created later then inherit the stale block, so record which tasks exist now.
         """
         self._has_ended = True
         self.generator = None
         if is_same_context:
             return
-        runner = _get_task_or_thread()
-        self._tasks_at_foreign_exit = WeakSet(asyncio.all_tasks() if isinstance(runner, asyncio.Task) else ())
+        current = _get_task_or_thread()
+        self._tasks_at_exit = WeakSet(asyncio.all_tasks() if isinstance(current, asyncio.Task) else ())
 
     def is_caller_outside(self) -> bool:
         """Return whether the running code is outside the block, even though its context still holds the block.
@@ -139,13 +139,13 @@ class BlockExtent:
         return self.is_suspended_at_yield() and self._is_awaited_by_opener()
 
     def _is_caller_spawned_inside(self) -> bool:
-        runner = _get_task_or_thread()
-        if runner is self._opener:
+        current = _get_task_or_thread()
+        if current is self._opener:
             return False
-        if self._tasks_at_foreign_exit is None:
+        if self._tasks_at_exit is None:
             return True  # a normal exit has reset the variable, so the caller copied it while the block was open
-        if runner not in self._tasks_at_foreign_exit:
-            return False  # it was not among the running tasks at the exit
+        if current not in self._tasks_at_exit:
+            return False
         return not self._is_awaited_by_opener()  # the opener has left the block, and so has whatever it awaits
 
     def is_opener_done(self) -> bool:

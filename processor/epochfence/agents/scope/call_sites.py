@@ -1,4 +1,4 @@
-"""Track the scope in which a fenced function is called.
+"""Track the scope in which a *fenced* function is called: one whose calls a `Fence` logs, times out and undoes.
 
 Code that reruns after a crash must find its earlier calls in the log instead of repeating them. So a call's id comes
 from where it is made, its `CallSite`, which also supplies its conversation and parent call. Sites nest:
@@ -9,8 +9,9 @@ from where it is made, its `CallSite`, which also supplies its conversation and 
           with fence.step(...):                enter_step
             book_flight(); book_hotel()        get_current_site
 
+A *transaction* undoes its calls together if it fails. A *step* gives its calls an identity chosen by the application.
 Each site copies its parent and overrides a few fields, and CURRENT_SITE holds the innermost. Its `CallNumbering` gives
-the two bookings numbered *slots*, whose call ids are the same in every process.
+each booking a number (*slot*), from which every process derives the same call id.
 """
 
 import sys
@@ -60,7 +61,7 @@ class CallIdentity:
 
 @dataclass(frozen=True)
 class ModelCall:
-    """A model's tool call, fenced or not. Adapters pass it to `Fence.around`.
+    """A model's tool call, fenced or not. An agent framework's adapter creates it.
 
     `name`, `tool_call_id` and `arguments` are as the model sent them. Different arguments make a new call.
     """
@@ -87,7 +88,7 @@ class ModelCall:
     turn: Callable[[], Turn | None] | None = None
     """Identifies the user message that the model is answering."""
     was_unconverted: bool = False
-    """Whether an older release skipped converting `arguments` (say "7" to 7), so that its `key=` value may differ."""
+    """Whether an older release skipped converting `arguments` (say "7" to 7), which affects the deduplication key."""
     exclusive_run: ExclusiveRun | None = None
     """The current agent run, if only a conversation's newest run may start calls."""
 
@@ -111,7 +112,7 @@ class EnclosedCall(Protocol):
 
     @property
     def error_for_model(self) -> NotDone | None:
-        """The error with which the call ended, if any."""
+        """The failure to show to the model, if any."""
 
     async def roll_back(self) -> NotDone | None:
         """Roll back a call whose result will not reach the model. Return the error to show instead."""
@@ -127,7 +128,7 @@ class RunningModelCall:
     call: ModelCall
     fenced_calls: list[EnclosedCall] = field(default_factory=list)
     fatal_error: FenceAwayError | SupersededError | None = None
-    """An error that must stop the agent, even if a tool or a sub-agent has caught it."""
+    """The log is unavailable, or a newer run took over. Stops the agent even if a tool or sub-agent caught it."""
     has_failed: bool = False
     """The framework has failed the call, so its tool must no longer start."""
     sub_agent_sites: set[str] = field(default_factory=set)
@@ -194,7 +195,7 @@ class CallSite(NamedTuple):
     # Set by a fenced tool or a transaction, which is the parent of the calls inside it.
     parent_execution: ToolExecution | None = None
     parent_fence: FenceInterface | None = None
-    running_tool: ExecutionContext | None = None  # what `this_call()` returns
+    running_tool: ExecutionContext | None = None  # the innermost fenced tool
     tool_depth: int = 0  # how many of `model_calls` enclose `running_tool`
     salt: str = ""  # mixed into nested calls' ids if the parent was undone and runs again
     transaction: Transaction | None = None  # None if the parent is a tool
@@ -349,7 +350,6 @@ def enter_fallback_site(fence: FenceInterface) -> AbstractContextManager[None]:
 def enter_step(
     fence: FenceInterface, identity: CallIdentity, *, deduplicate: bool, undo_if_cancelled: bool = False
 ) -> Iterator[None]:
-    """Implement `fence.step`."""
     parent_site = get_parent_site()
     salted_identity = identity if parent_site is None else parent_site.apply_salt(identity)
     numbering = CallNumbering(lambda: salted_identity, deduplicate=deduplicate)
@@ -407,7 +407,7 @@ def create_tool_site(
 
 
 def create_transaction_site(fence: FenceInterface, transaction: Transaction, parent_site: CallSite | None) -> CallSite:
-    execution = transaction.outer  # a transaction is logged as a call too
+    execution = transaction.outer  # the parent call that represents it in the log
     assert execution is not None
     conversation = (None if parent_site is None else parent_site.conversation()) or transaction.name
     is_rerun = transaction.number > 0  # an earlier transaction with this name was undone

@@ -1,11 +1,8 @@
 """Turns an incident `Report` into the headline, figures and tables that the terminal and HTML output share.
 
-An *orphaned effect* is a side effect whose result was rejected, such as a booking that went through after its timeout.
-The output leads with the *unresolved* calls, whose effect may still exist, and with CLI commands that resolve them.
-Statistics and call lists follow. The labels are those of the manual, in which an *epoch* is an attempt at a tool or its
-undo (compensation).
-
-An unresolved call is labelled by what it waits for:
+An *epoch* is an attempt at a tool or its undo (compensation). An *orphaned effect* is a side effect whose result was
+rejected, such as a booking that went through after its timeout. The output leads with the *unresolved* calls
+(`report.may_stand`), whose effect may still exist, and with CLI commands that resolve them. They wait for:
 
 - unsettled: an automatic undo;
 - escalated: an operator, because all attempts are used up;
@@ -37,7 +34,7 @@ from epochfence.audit.report import (
 from epochfence.audit.time_ranges import TimeRange, format_duration, format_timestamp
 from epochfence.stories.commands import SuggestedCommand
 
-CallEntryT = TypeVar("CallEntryT", Noted, Late, WaitingCall, Slow)
+CallEntryT = TypeVar("CallEntryT", Noted, Late, WaitingCall, Slow)  # `Noted` counts one problem of a call
 
 _WAITING_COLUMNS = (Column("status", CellKind.TEXT), Column("epoch"), Column("since", CellKind.TIME), Column("for"))
 _PROBLEM_COLUMNS = (Column("times"), Column("last seq"), Column("decided", CellKind.TIME, is_wide=True))
@@ -50,7 +47,6 @@ class ReportSections(NamedTuple):
     """Counts the calls whose effect may still exist. Empty if there are none."""
     advice: list[SuggestedCommand]
     manual_undo_advice: str
-    """The advice for the calls that no command can undo. Empty if there are none."""
     tool_warnings: list[str]
     """A warning for each tool that succeeded after an undo that was meant to rule that out."""
     range: str
@@ -93,8 +89,9 @@ def _suggest_commands(report: Report, log_options: str = "") -> list[SuggestedCo
 
 
 def describe_report_range(report: Report) -> str:
-    missing_suffix = f" In part: {'; '.join(report.lacks)}." if report.lacks else ""
-    range_suffix = format_range_suffix(report.asked)
+    missing_data = report.lacks
+    missing_suffix = f" In part: {'; '.join(missing_data)}." if missing_data else ""
+    range_suffix = format_range_suffix(within=report.asked)
     if report.first_ms is None or report.last_ms is None:
         return f"Nothing was decided in this range{range_suffix}.{missing_suffix}"
     partitions = "" if report.has_all_partitions else f" (partitions: {', '.join(map(str, report.partitions))})"
@@ -139,7 +136,7 @@ def _build_figures(report: Report) -> Iterator[Figure]:
         meaning += f"; {late.unmeasured:,} not measured, because their epoch ended before the range"
     yield Figure("late results", late.count, meaning, tile="late results, all rejected")  # its label atop the HTML page
 
-    # A simulation: the late successes that an agent without fencing would have applied after the undo.
+    # A simulation: the late successes that an agent ("planner") without fencing would have applied after the undo.
     ghosts = report.ghost_writes
     meaning = f"of a planner without epochs; {ghosts.rejected:,} rejected here, {ghosts.accepted:,} accepted"
     yield Figure("ghost writes", ghosts.count, meaning, tile="ghost writes of a planner without epochs")
@@ -165,7 +162,8 @@ def _build_count_tables(report: Report) -> Iterator[CountTable]:
     yield CountTable("By verdict and reason", "verdict, reason", verdicts)
     epochs = [(str(epoch), count) for epoch, count in sorted(report.epochs_per_call.items())]
     yield CountTable("Epochs per call", "epochs per call", epochs, "The epoch that is live at the end of the range.")
-    statuses = [(str(status), count) for status, count in report.standing.most_common()]
+    count_by_status = report.standing
+    statuses = [(str(status), count) for status, count in count_by_status.most_common()]
     yield CountTable("How the calls stand at the end", "status at the end", statuses)
 
 
@@ -227,7 +225,7 @@ def _describe_late_results(report: Report) -> str:
 def _format_waiting(call: WaitingCall) -> list[str]:
     since = format_timestamp(call.since_ms)
     duration = format_duration(call.for_ms)
-    if call.since_before:
+    if call.since_before:  # the wait may predate the range
         return [str(call.status), str(call.live_epoch), f"before {since}", f"over {duration}"]
     return [str(call.status), str(call.live_epoch), since, duration]
 

@@ -1,11 +1,9 @@
-"""Log and backend operations on an `in_doubt="finish"` call, shared by `RetryLoop` and `Reconciler`.
+"""Find out and report the outcome of a call whose tool is declared with `in_doubt="finish"`.
 
-If a payment times out, such a call is completed instead of being undone. `LookupRunner` runs the tool's `lookup`, the
-user's function that searches the backend for the payment. `OpenedCall` reports what a lookup or retry has shown:
-
-- `send_success`: the payment was made.
-- `send_no_effect`: it certainly was not.
-- `drop`: the call cannot be completed, so it must be undone or escalated after all.
+If such a call, say a payment, times out, it is completed instead of undone. `LookupRunner` runs the tool's `lookup`,
+the user's function that searches the backend for the payment. `OpenedCall` writes the outcome to the event log, where
+the *processor* accepts or rejects it in a `Decision`. A tool's `settle_ms` is how long after its timeout a request can
+still take effect. Its *resources* are the things that it locks while it runs.
 """
 
 import zlib
@@ -41,7 +39,7 @@ log = Logger()
 _INITIAL_BACKOFF_MS = 100
 _MAX_BACKOFF_MS = 5_000
 _MIN_LOOKUPS = 10
-"""The backoff is capped so that this many lookups fit into `timeout + settle`."""
+"""The backoff is capped so that this many lookups fit into `timeout_ms + settle_ms`."""
 _MIN_LOOKUP_TIMEOUT_MS = 30_000
 _SUCCESS_EXECUTION_ID = "finishing"
 """Shared by all successes, so that the processor treats a second result as a duplicate and dispatches no undo."""
@@ -96,15 +94,15 @@ class OpenedCall:
         await self._send(Outcome.UNKNOWN, payload=None, reason=reason, execution_id=new_id())
 
     async def drop(self, reason: str) -> None:
-        """Stop trying to complete the call, unless a late result has been accepted first (KEPT)."""
+        """Leave the call to be undone or escalated to an operator, unless a late result was accepted first (KEPT)."""
         attempts = await retry(partial(self.ledger.set_outcome, AttemptOutcome.UNKNOWN))
         if attempts.outcome is not AttemptOutcome.KEPT:
             await self.send_unknown(reason)
 
     async def _send(self, outcome: Outcome, payload: bytes | None, reason: str, execution_id: str) -> Decision:
-        """Send a Result event. Every attempt uses epoch 1. An abort starts epoch 2, so later results cannot commit."""
+        """Send a Result with epoch (fencing token) 1. An abort raises the epoch, so later results are rejected."""
         call_log = self.call_log
-        call_id, incarnation = self.ref
+        call_id, incarnation = self.ref  # the incarnation distinguishes reuses of an id
         now_ms = call_log.connection.now_ms()
         event = Result(new_id(reason), call_id, 1, incarnation, execution_id, outcome, payload, call_log.source, now_ms)
         with call_log.connection.watch(call_id) as watch:
@@ -129,7 +127,7 @@ def retry_delay_ms(call: OpenedCall, request_count: int, retry_after_ms: int | N
 
 
 class LookupRunner:
-    """Runs a call's `lookup` and tracks its timing for `rules.next_step`."""
+    """Runs a call's `lookup` and tracks its timing for the retry rules."""
 
     def __init__(self, call_log: CallLog, tool: Tool) -> None:
         self._call_log = call_log
@@ -154,8 +152,8 @@ class LookupRunner:
     async def run(self, effect: Effect, attempt_count: int) -> bytes | None:
         """Return the call's result, or None if the backend shows no effect. Errors from `lookup` propagate.
 
-        `lookup` raises NoEffect if the backend refused the request. After a retry of an idempotent tool, an earlier
-        attempt may still have succeeded, so that counts as None. Other tools are retried only once that is ruled out.
+        `effect` describes what to search for. NoEffect means that the backend refused a request. It becomes None if an
+        idempotent tool was retried, as an earlier attempt may have succeeded. Other tools rule that out before a retry.
         """
         assert self._tool.lookup is not None
         self._last_lookup_ms = self._call_log.now_ms()

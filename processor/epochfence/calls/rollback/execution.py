@@ -1,8 +1,8 @@
 """The entry points for undoing tool calls: a whole plan, the nested calls of a parent, or a single call.
 
-Each has `PlanLoader` list the calls to undo, newest first, as one `UndoStep` per call, and has `StepExecutor` undo
-them. A `Blocker` is the reason why a call cannot be undone. Undos are stored in the log before they run, so any process
-with the tool can complete them after a crash.
+`PlanLoader` reads a *plan* from the event log: one `UndoStep` per call, newest first, with a `Blocker` if the call
+cannot be undone. `StepExecutor` logs each undo before running it, so another process can complete it after a crash.
+A call's state is `Committed` (succeeded), `Compensating` (being undone) or `Escalated` (left to an operator).
 
 A tool can call other tools: the undo of the parent `book_trip` calls `roll_back_nested_calls`, which undoes its
 `buy_visa`. Trips that use the same deduplication key share one visa. Each has a *hold* on it, as in reference counting,
@@ -97,7 +97,7 @@ class RollbackExecutor:
         if not steps:
             return []
         await retry(partial(self._abort_retrying_calls, steps))
-        # A failing undo can stall the plan for days. What the remaining steps need must not expire meanwhile.
+        # A failing undo can stall the plan for days. Keep the loaded records (`inputs`) from expiring.
         await retry(partial(loader.retention.renew, loader.inputs))
         renewal_task = asyncio.create_task(loader.retention.renew_periodically(loader.inputs))
         wait_limits_s = None
@@ -144,7 +144,7 @@ class RollbackExecutor:
         if not self._context.has_tool(loaded.call.tool):
             blocker = Blocker(NotUndoneReason.TOOL_NOT_REGISTERED)
             return build_report([UndoResult(listed.call_id, loaded.call.tool, blocker)])
-        if loaded.is_keyed:
+        if loaded.is_keyed:  # has a deduplication key, so may be shared
             ledger = HoldsLedger(self._call_log, loaded, is_preview=False)
             loader.inputs.holds[listed.call_id] = await ledger.update(override_holds)
         result = await StepExecutor(self._context, loader, wait=wait).execute(step)
@@ -158,7 +158,7 @@ class RollbackExecutor:
     async def wait_until_undone(self, aborted: Compensating | Escalated) -> RollbackReport:
         """Wait for the undo of an aborted transaction: a block of calls that is logged as their parent call.
 
-        The report also lists the shared calls that the transaction held.
+        The report also lists the shared calls that it held.
         """
         call = await self._call_log.fetch_tool_call(aborted.call_id, aborted.incarnation)
         blocker = await wait_for_undo(self._call_log, self._call_log.watch_states(call.call_id), call)
@@ -213,12 +213,12 @@ async def _fetch_wait_limits_s(
     if not locked_resources:
         return {}
     refs = [to_call_ref(loaded.state) for loaded in older]
-    claims = {ref.call_id: await fetch_claim_positions(call_log, ref) for ref in refs}
-    return compute_wait_limits_s(parent, steps, locked_resources, claims)
+    lock_positions = {ref.call_id: await fetch_claim_positions(call_log, ref) for ref in refs}
+    return compute_wait_limits_s(parent, steps, locked_resources, lock_positions)
 
 
 def _preview_nested_calls(call_log: CallLog, parent: LoadedCall) -> PlanLoader:
-    """Return a read-only loader of the calls that `parent` made or reused. It yields one `UndoStep` for each."""
+    """Return a read-only loader of the calls that `parent` made or reused."""
     return PlanLoader(call_log, RollbackScope(ScopeKind.NESTED_CALLS, parent.nested_ledger_id), is_preview=True)
 
 

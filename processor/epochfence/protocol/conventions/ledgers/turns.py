@@ -2,6 +2,9 @@
 
 When a user edits a message, the tool calls of that turn and all later ones are rolled back. To find them, turns are
 recorded in ledgers (append-only lists in the log): by id in a `TurnMark`, or by content in a `TurnReceipt`.
+
+A *bookmark* is a position in the conversation's list of tool calls. A `MappedEntry` is stored as a JSON object, in
+which `JsonKey` renames a field. `to_label` shortens an id that is too long to store.
 """
 
 from dataclasses import dataclass
@@ -23,11 +26,11 @@ class TurnMark:
     """Whether the application supplied the ids. If not, `turn` is the framework's and `previous_turn` is unknown."""
     is_end: bool = False
     bookmark: str | None = None
-    """On end marks: the position up to which the model had seen the conversation's calls."""
+    """On end marks: how far the model had been informed."""
     adopted_call_ids: tuple[str, ...] = ()
     """Calls that were logged without a turn id, and count as part of this turn from now on."""
     run_id: str | None = None
-    """A random id, set if this attempt takes exclusive use of the conversation from any earlier attempt."""
+    """A random id, set if this attempt supersedes the earlier runs in its conversation."""
 
     def to_fields(self) -> dict[str, Any]:
         fields = drop_none(agent=self.agent, after=self.previous_turn, declared=self.is_declared or None)
@@ -60,7 +63,7 @@ class TurnReceipt(MappedEntry):
     text_digest: Annotated[str, JsonKey("text")]
     previous_turn_digest: Annotated[str, JsonKey("base")]
     bookmark: str | None = None
-    """The position up to which the model had seen the conversation's calls."""
+    """How far the model had been informed."""
     end_bookmark: Annotated[str | None, JsonKey("end")] = None
     """The position at the end of the turn, which may include a call that the model never saw."""
     reply_digest: Annotated[str, JsonKey("reply")] = ""
@@ -70,7 +73,6 @@ class TurnReceipt(MappedEntry):
     previous_reply_digest: Annotated[str, JsonKey("base_reply")] = ""
     """The model's last reply before this turn."""
     attachments_digest: Annotated[str, JsonKey("attachments")] = ""
-    """The attachments of the user message."""
     message_id_digest: Annotated[str, JsonKey("message")] = ""
     """The framework's id for the user message."""
 
