@@ -137,7 +137,7 @@ class FencedCall:
         """Wait for the outcome. Raises NotDone if the call cannot start, and FenceAwayError if the log is down."""
         resources = self._evaluate_option(self.tool.resource)
         if inspect.isawaitable(resources):
-            with self._convert_option_errors("its resource="):
+            with self._convert_option_errors("its resource=", self.tool.resource):
                 resources = await resources
         request = self._build_request(tool_body, resources)
         with self._handle_wait_errors():
@@ -146,7 +146,7 @@ class FencedCall:
     def run_blocking(self, tool_body: ToolBody) -> CallResult:
         resources = self._evaluate_option(self.tool.resource)
         if inspect.isawaitable(awaitable := resources):
-            with self._convert_option_errors("its resource="):
+            with self._convert_option_errors("its resource=", self.tool.resource):
                 resources = self._bridge.run_blocking(lambda: _to_coroutine(awaitable), self.tool.name)
         request = self._build_request(tool_body, resources)
         self._runner.caller_loop = None  # the caller's loop is about to be blocked
@@ -163,11 +163,13 @@ class FencedCall:
     def _evaluate_option(self, function: Callable[[dict[str, Any]], Any] | None) -> Any:
         if function is None:
             return None
-        with self._convert_option_errors("its resource=" if function is self.tool.resource else "its labels="):
+        with self._convert_option_errors(
+            "its resource=" if function is self.tool.resource else "its labels=", function
+        ):
             return function(self._arguments.values)
 
     @contextmanager
-    def _convert_option_errors(self, option: str) -> Iterator[None]:
+    def _convert_option_errors(self, option: str, callback: Callable[..., Any] | None) -> Iterator[None]:
         """Convert an exception from an option's callback, such as `resource`, to NotDone: the tool never started."""
         try:
             yield
@@ -175,7 +177,7 @@ class FencedCall:
             if isinstance(error, (FenceAwayError, MisplacedError, *self.invocation.interrupt_types)):
                 raise
             self.has_ended = True
-            reason = self.results.record_option_failure(option, error)
+            reason = self.results.record_option_failure(option, callback, error)
             self.results.error_for_model = build_no_effect_error(self.tool.name, outcome=None, message=reason)
             raise self.results.error_for_model from error
 
@@ -237,7 +239,7 @@ class FencedCall:
 
     def _build_not_started_error(self, error: Exception, cause: BaseException) -> NotDone:
         if isinstance(error, BeforeFailedError) and error.__cause__:
-            reason = self.results.record_option_failure("its before=", cause)
+            reason = self.results.record_option_failure("its before=", self.tool.before, cause)
         elif isinstance(error, CallRefusedError | TooLargeError):
             subject = "the old state is" if isinstance(error, EntryTooLargeError) else "its arguments are"
             reason = f"{subject} too large"

@@ -153,6 +153,16 @@ def test_each_time_option_of_a_fence_is_checked(long, short, warning_count):
     ],
 )
 def test_a_mistake_in_a_callback_logs_its_fix(options, fix):
+    assert any(fix in advice for advice in collect_advice(options))
+
+
+@pytest.mark.parametrize("option", ["before", "resource", "labels"])
+def test_a_type_error_in_a_callback_is_not_blamed_on_a_correct_signature(option):
+    options = {"undo": None, "resource": lambda args: "a", option: lambda args: args["seat"] + "A"}
+    assert not any("one dict" in advice for advice in collect_advice(options))
+
+
+def collect_advice(options):
     async def fail(seat: int) -> None:
         raise OSError
 
@@ -164,7 +174,7 @@ def test_a_mistake_in_a_callback_logs_its_fix(options, fix):
 
     with capture_logs() as logs:
         run(main())
-    assert any(fix in line.get("what_to_do", "") for line in logs)
+    return [line.get("what_to_do", "") for line in logs]
 
 
 def test_input_that_has_no_effect_is_explained():
