@@ -121,6 +121,10 @@ def translate_thread_start_error() -> Iterator[None]:
         raise ClusterError(f"no more threads are available ({error}): check `ulimit -u` and memory limits") from None
 
 
+def build_write_error(path: str | os.PathLike[str], error: OSError) -> UsageError:
+    return UsageError(f"cannot write {path}: {error.strerror}; name a file in a writable directory")
+
+
 def format_install_command(extra_name: str) -> str:
     """Return the command that installs an extra's dependencies into this environment.
 

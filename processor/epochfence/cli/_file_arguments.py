@@ -7,9 +7,10 @@ from epochfence.cli._streams import notify
 from epochfence.errors import UsageError
 from epochfence.text.input import is_database
 
+SEND_ADVICE = "use `epochfence send < FILE`"
 _USAGE_BY_SUFFIX = {
     ".toml": "Pass a settings file with --config FILE, or an MCP config as `epochfence mcp status FILE`",
-    ".jsonl": "To add events to the log, use `epochfence send < FILE`",
+    ".jsonl": f"To add events to the log, {SEND_ADVICE}",
     ".py": "Start your own program with `python FILE`",
 }
 

@@ -15,7 +15,7 @@ from typing import Annotated, NoReturn
 import typer
 
 from epochfence.cli._file_arguments import check_output_file
-from epochfence.errors import UsageError
+from epochfence.errors import UsageError, build_write_error
 from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.simulation.exploration_report import as_json, format_report, has_passed, render_diagram, to_trace_lines
 from epochfence.simulation.explorer import Explorer
@@ -172,4 +172,4 @@ def _write_if_requested(path: Path | None, content: bytes) -> None:
     try:
         path.write_bytes(content)
     except OSError as error:
-        raise UsageError(f"cannot write {path}: {error.strerror}; name a file in a writable directory") from None
+        raise build_write_error(path, error) from None

@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from epochfence.cli._file_arguments import SEND_ADVICE
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import show_progress
 from epochfence.errors import UsageError
@@ -39,7 +40,7 @@ def import_command(
     if directory.suffix in (".jsonl", ".ndjson") and directory.is_file():
         raise UsageError(
             f"{directory} is not a directory: `import` restores what `epochfence audit export DIR` wrote. "
-            "To produce events from JSON Lines, use `epochfence send < FILE`"
+            f"To produce events from JSON Lines, {SEND_ADVICE}"
         )
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)

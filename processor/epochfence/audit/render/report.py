@@ -19,7 +19,7 @@ from epochfence.audit.render.timeline import page
 from epochfence.audit.report import Report
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.audit.timeline import read_timelines
-from epochfence.errors import UsageError
+from epochfence.errors import build_write_error
 from epochfence.wire.routing import partition_for_key
 
 MAX_CALLS_PER_LIST = 50
@@ -79,9 +79,7 @@ def write_pages(
                 links[call_id] = quote(os.path.relpath(directory / name, file.parent).replace(os.sep, "/"))
         file.write_text(render_report_page(report, links, log_options, warnings), "utf-8")
     except OSError as error:
-        raise UsageError(
-            f"cannot write {error.filename or file}: {error.strerror}; name a file in a writable directory"
-        ) from None
+        raise build_write_error(error.filename or file, error) from None
     return len(links)
 
 

@@ -18,7 +18,7 @@ from epochfence.cli._print_timeline import render_timeline
 from epochfence.cli._streams import notify, print_json
 from epochfence.cli._unknown_call import suggest_search
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
-from epochfence.errors import EpochfenceError, UsageError, mark_missing
+from epochfence.errors import EpochfenceError, UsageError, build_write_error, mark_missing
 from epochfence.stories.commands import shell_quote
 from epochfence.wire.routing import key_of
 
@@ -92,4 +92,4 @@ def _write_file(path: Path, text: str) -> None:
     try:
         path.write_text(text, "utf-8")
     except OSError as error:
-        raise UsageError(f"cannot write {path}: {error.strerror}; name a file in a writable directory") from None
+        raise build_write_error(path, error) from None
