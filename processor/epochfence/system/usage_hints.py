@@ -119,15 +119,16 @@ def explain_attributes(get_usage: Callable[[], str]) -> Callable[[Class], Class]
     """Add a note on the use of a class to the AttributeError for any attribute that an instance lacks."""
 
     def decorate(cls: Any) -> Any:
-        def get_missing(self: object, name: str) -> object:
-            parent = super(cls, self)  # a subclass may mix in a `__getattr__` of its own
+        def get_attribute(self: object, name: str) -> object:
             try:
-                return getattr(parent, "__getattr__", parent.__getattribute__)(name)
+                return super(cls, self).__getattribute__(name)
             except AttributeError as error:
-                error.add_note(get_usage())
+                if not hasattr(type(self), name):
+                    error.add_note(get_usage())
                 raise
 
-        cls.__getattr__ = get_missing
+        # Not `__getattr__`: Python discards the AttributeError of a failing property before it calls that.
+        cls.__getattribute__ = get_attribute
         return cls
 
     return decorate
