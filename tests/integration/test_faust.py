@@ -354,8 +354,20 @@ async def send_slowly(buffer, message, send=ProducerBuffer._send_pending):
 ProducerBuffer._send_pending = send_slowly
 """
 
+# A broker learns of a new topic some time after the controller has confirmed its creation.
+LATE_CHANGELOG_TOPIC = """
+from faust.transport.drivers.aiokafka import Transport
 
-@pytest.mark.parametrize("fault", ["", SLOW_CHANGELOG], ids=["no fault", "slow changelog"])
+async def create_later(transport, *args, create=Transport._create_topic, **kwargs):
+    app.loop.call_later(5, asyncio.ensure_future, create(transport, *args, **kwargs))
+
+Transport._create_topic = create_later
+"""
+
+
+@pytest.mark.parametrize(
+    "fault", ["", SLOW_CHANGELOG, LATE_CHANGELOG_TOPIC], ids=["no fault", "slow changelog", "late changelog topic"]
+)
 def test_a_table_with_exactly_once_survives_a_worker_that_joins_and_leaves(sandbox, tmp_path, fault):
     """The first worker becomes the standby of some partitions, and gets them back."""
     header = SHIPPING.format(topic="decisions_topic", guarantee="exactly_once", commit_interval=0.2).split("@app")[0]
@@ -382,4 +394,22 @@ def test_a_table_with_exactly_once_survives_a_worker_that_joins_and_leaves(sandb
         decide_in_each_partition(3)
     assert second.lines()
     counts = [json.loads(line)["count"] for line in first.lines() + second.lines()]
-    assert sorted(counts) == sorted([1, 2, 3] * sandbox.partitions)
+    assert sorted(counts) == sorted([1, 2, 3] * sandbox.partitions), first.said()[-4_000:]
+
+
+NO_CHANGELOG_TOPIC = """
+from epochfence.clients import faust_consumer
+
+app.conf.topic_allow_declare = False
+faust_consumer._METADATA_POLL_S = 0.01
+"""
+
+
+def test_a_worker_names_a_missing_changelog_topic_and_stops_on_sigterm(sandbox, tmp_path):
+    header = SHIPPING.format(topic="decisions_topic", guarantee="at_least_once", commit_interval=0.2).split("@app")[0]
+    (tmp_path / "waiting.py").write_text(header + NO_CHANGELOG_TOPIC + COUNTING.format(partitions=sandbox.partitions))
+    with FaustWorker(sandbox, "waiting", tmp_path) as worker:
+        warning = f"Create them or check their ACLs: {sandbox.prefix}view.shipping-counts-changelog"
+        until(lambda: warning in worker.said(), "the worker names the topic", 90)
+        worker.terminate()
+        assert worker.wait_exit() == 0

@@ -15,7 +15,7 @@ The app's other topics keep Faust's own offset tracking. `tp` is Faust's name fo
 import asyncio
 import logging
 import warnings
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager, nullcontext
 from types import SimpleNamespace
 from typing import Any, Protocol, cast
@@ -37,6 +37,8 @@ with extra("faust"):
 
 _READ_COMMITTED = "read_committed"
 _CRASH_POLL_S = 1.0
+_METADATA_POLL_S = 1.0
+_METADATA_POLLS_PER_WARNING = 30
 _LOGGER = logging.getLogger("epochfence.clients.faust")  # the public module's name, for Faust's own messages
 _LOGGER.addHandler(logging.NullHandler())  # like all of Faust's loggers, silent until the app configures logging
 
@@ -68,6 +70,30 @@ class _ReadCommittedThread(driver.AIOKafkaConsumerThread):
         if conf.broker_request_timeout == type(conf).broker_request_timeout.default:
             _shorten_timeouts(kafka_consumer._client)
         return kafka_consumer
+
+    async def subscribe(self, topics: Iterable[str]) -> None:
+        """Subscribe once the consumer's metadata includes the changelog topic of every Table.
+
+        Faust has just created those topics, and a broker may not know them yet. Faust would count 0 partitions until
+        the next metadata refresh, minutes later. Each Table update would raise, and its offset be committed anyway.
+        """
+        names = set(topics)
+        polls = 0
+        while missing := await self.call_thread(self._fetch_missing_changelogs, names):
+            polls += 1
+            if polls % _METADATA_POLLS_PER_WARNING == 0:
+                _LOGGER.warning("waiting for changelog topics. Create them or check their ACLs: %s", ", ".join(missing))
+            await asyncio.sleep(_METADATA_POLL_S)
+        await super().subscribe(names)
+
+    async def _fetch_missing_changelogs(self, topics: set[str]) -> list[str]:
+        changelogs = topics & self.app.tables.changelog_topics
+        if not changelogs:
+            return []
+        client = self._ensure_consumer()._client
+        client.set_topics(topics)  # all of them, or subscribing would refetch, perhaps from a broker that lags
+        await client.force_metadata_update()
+        return sorted(topic for topic in changelogs if not client.cluster.partitions_for_topic(topic))
 
     async def _fetch_records(self, consumer: Any, *args: Any, **kwargs: Any) -> Any:
         records = await super()._fetch_records(consumer, *args, **kwargs)
