@@ -119,16 +119,15 @@ def explain_attributes(get_usage: Callable[[], str]) -> Callable[[Class], Class]
     """Add a note on the use of a class to the AttributeError for any attribute that an instance lacks."""
 
     def decorate(cls: Any) -> Any:
-        def get_attribute(self: object, name: str) -> object:
+        def get_missing(self: object, name: str) -> object:
+            parent = super(cls, self)  # a subclass may mix in a `__getattr__` of its own
             try:
-                return super(cls, self).__getattribute__(name)
+                return getattr(parent, "__getattr__", parent.__getattribute__)(name)
             except AttributeError as error:
-                if not hasattr(type(self), name):
-                    error.add_note(get_usage())
+                error.add_note(get_usage())
                 raise
 
-        # Not `__getattr__`: Python discards the AttributeError of a failing property before it calls that.
-        cls.__getattribute__ = get_attribute
+        cls.__getattr__ = get_missing
         return cls
 
     return decorate

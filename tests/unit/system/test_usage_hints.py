@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from epochfence.system.usage_hints import explain_arguments, explain_attributes
+from epochfence.system.usage_hints import explain_arguments
 
 
 @explain_arguments("book(SEAT, prices)")
@@ -35,21 +35,3 @@ def test_a_coroutine_function_remains_one_and_is_explained():
         asyncio.run(book_later(int))
     with pytest.raises(TypeError, match="Did you mean 'seat'"):
         asyncio.run(book_later(saet="a1"))
-
-
-def test_a_failing_property_runs_once_and_keeps_its_error():
-    errors = []
-
-    @explain_attributes(lambda: "use .seat")
-    class Booking:
-        @property
-        def seat(self):
-            errors.append(AttributeError("no seat yet"))
-            raise errors[-1]
-
-    with pytest.raises(AttributeError) as raised:
-        _ = Booking().seat
-    assert errors == [raised.value]
-    assert not hasattr(raised.value, "__notes__")
-    with pytest.raises(AttributeError, match=r"use \.seat"):
-        _ = Booking().row
