@@ -104,14 +104,3 @@ def test_a_client_in_a_folder_that_was_deleted_is_told(tmp_path: Path) -> None:
     )
     assert told.returncode == 2
     assert told.stderr == "epochfence: the working directory was deleted: start the client in another one\n"
-
-
-def test_tools_without_a_table_are_shown_as_fenced_under_finish(tmp_path: Path) -> None:
-    for other_tools in ("pass", "finish"):
-        text = f'[server]\nname = "seats"\ncommand = {json.dumps(server(tmp_path))}\nother_tools = "{other_tools}"\n'
-        (tmp_path / "seats.toml").write_text(text)
-        rows = [line.split()[:2] for line in mcp(tmp_path, "check", "seats.toml").stdout.splitlines()]
-        assert (["mail", "yes"] in rows) == (other_tools == "finish")
-        assert ["read", "only"] in rows
-    lines = mcp(tmp_path, "check", "seats.toml", "--json").stdout.splitlines()
-    assert {json.loads(line)["fenced"] for line in lines} == {False}

@@ -413,12 +413,10 @@ def _print_assessments(
         for assessment in assessments:
             print_json(assessment.as_json())
         return
-    is_config_saved = applied or not config_header
     width = max([len("TOOL"), *(len(printable(assessment.tool.name)) for assessment in assessments)])
     printer.print_row([Cell("TOOL", width, "bold"), Cell("FENCED", 6, "bold"), Cell("UNDONE", style="bold")])
     for assessment in assessments:
-        has_table = assessment.existing_table is not None or (applied and assessment.tool.has_effect)
-        fenced = "yes" if has_table or (is_config_saved and assessment.is_fenced_by_default) else ""
+        fenced = "yes" if assessment.existing_table is not None or (applied and assessment.tool.has_effect) else ""
         name = printable(assessment.tool.name)
         printer.print_row([Cell(name, width), Cell(fenced, 6), Cell(printable(assessment.undo_summary))])
     for assessment in assessments:

@@ -96,8 +96,6 @@ class ToolAssessment(NamedTuple):
     warnings: list[str]
     new_keys: ToolTable
     comment_lines: list[str]
-    is_fenced_by_default: bool = False
-    """Whether `other_tools = "finish"` fences the tool even without a table."""
 
     @property
     def new_lines(self) -> list[str]:
@@ -220,8 +218,7 @@ def _assess_tool(
         guess = None  # users opt out of unproven guesses by deleting the generated comment
     elif guess is not None:
         comment = _format_comment_if_new(path, config_text, tool, guess)
-    is_fenced_by_default = config.server.other_tools == "finish" and not tool.is_safe_to_call
-    return ToolAssessment(tool, table, guess, warnings, new_keys, comment, is_fenced_by_default)
+    return ToolAssessment(tool, table, guess, warnings, new_keys, comment)
 
 
 def _needs_undo(tool: ListedTool, table: ToolConfig | None) -> bool:
