@@ -58,24 +58,24 @@ class ToolReportedError(Exception):
 class WrapOptions:
     """The options of `fenced(framework_tool, undo=…)`, ready to be applied to the function behind that tool."""
 
-    template: FencedTool
-    """Holds the options. Its `function` is still the framework's tool object."""
-    wrap: Callable[[FencedTool], Any]
+    settings: FencedTool
+    """`undo`, `lookup`, `refused` and so on. `fence` copies it, with a function in place of the framework's tool."""
+    decorate: Callable[[FencedTool], Any]
     """Builds the wrapper that logs each call, as the `@fenced` decorator does."""
     original_lookup: Callable[..., object] | None = None
     """The user's `lookup`, if `with_lookup_converter` has wrapped it. Kept to validate its signature."""
 
-    def apply(self, function: Callable[..., Any]) -> Any:
+    def fence(self, function: Callable[..., Any]) -> Any:
         """Return `function` as if decorated with `@fenced` and these options."""
-        no_effect = (*self.template.no_effect, ToolRefusedError)  # the errors that need no undo
-        # Do not share the template's mutable state: where it is registered, and which warnings it has logged.
-        tool = replace(self.template, function=function, no_effect=no_effect, fences=[], warned=set())
+        no_effect = (*self.settings.no_effect, ToolRefusedError)  # the errors that need no undo
+        # The copy gets its own mutable state: where it is registered, and which warnings it has logged.
+        tool = replace(self.settings, function=function, no_effect=no_effect, fences=[], warned=set())
         check_callback(tool, "lookup", self.original_lookup)
-        return self.wrap(tool)
+        return self.decorate(tool)
 
     def with_lookup_converter(self, convert: Callable[[Any], Any]) -> "WrapOptions":
         """Return a copy whose `lookup`, which recovers a lost result from the backend, returns the tool's type."""
-        original_lookup = self.template.lookup
+        original_lookup = self.settings.lookup
         if original_lookup is None:
             return self
 
@@ -84,10 +84,10 @@ class WrapOptions:
             if value is None:
                 return None
             # Reject [], which could mean "not found" or an empty result, before `convert` hides it.
-            self.template.require_answer(value)
+            self.settings.require_answer(value)
             return convert(value)
 
-        return replace(self, template=replace(self.template, lookup=lookup), original_lookup=original_lookup)
+        return replace(self, settings=replace(self.settings, lookup=lookup), original_lookup=original_lookup)
 
 
 def list_class_names(obj: object) -> list[tuple[str, str]]:
@@ -120,7 +120,7 @@ def _detect_refusals(options: WrapOptions) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if _is_error_response(error) and _is_refusal(str(error), options.template):
+        if _is_error_response(error) and _is_refusal(str(error), options.settings):
             raise ToolRefusedError(str(error)) from error
         raise
 
@@ -146,12 +146,13 @@ def fence_function(function: Callable[..., Any], name: str, options: WrapOptions
     is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
     renamed = wraps(function)(async_wrapper if is_async else sync_wrapper)
     renamed.__name__ = name
-    return options.apply(renamed)
+    return options.fence(renamed)
 
 
 def make_fenced_stub(name: str, options: WrapOptions, returns: type | None = None) -> Callable[..., Awaitable[Any]]:
+    """Return a fenced function that only forwards its arguments to the `send` given to `call_fenced_stub`."""
 
-    async def stub(**arguments):  # type: ignore[no-untyped-def]  # `fenced` would act on an annotation
+    async def stub(**arguments):  # type: ignore[no-untyped-def]  # annotations decide how values are serialized
         with _detect_refusals(options):
             return await _SEND.get()(arguments)
 
@@ -160,7 +161,7 @@ def make_fenced_stub(name: str, options: WrapOptions, returns: type | None = Non
     stub.__qualname__ = "_fenced_request.<locals>.request"
     if returns is not None:
         stub.__annotations__["return"] = returns
-    return options.apply(stub)
+    return options.fence(stub)
 
 
 async def call_fenced_stub(stub: Callable[..., Awaitable[Any]], arguments: dict[str, Any], send: Send) -> Any:

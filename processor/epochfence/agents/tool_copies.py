@@ -136,7 +136,7 @@ def _fence_openai_agents_tool(tool: Any, options: WrapOptions) -> Any:
                 raise ToolRefusedError(str(error)) from error
             raise
         if server is not None and _IS_MCP_ERROR.get():
-            raise_unless_refused(result, options.template)
+            raise_unless_refused(result, options.settings)
         return result
 
     async def invoke_fenced(context: Any, arguments_json: str) -> Any:
@@ -160,7 +160,7 @@ class _ErrorWatcher:
 
 
 def _reject_client_retries(server: Any, name: str, options: WrapOptions) -> None:
-    if getattr(server, "max_retry_attempts", 0) and not options.template.idempotent:
+    if getattr(server, "max_retry_attempts", 0) and not options.settings.idempotent:
         raise UsageError(
             f"the client of {name} retries lost requests without the fence's knowledge, which can duplicate an "
             "effect: remove max_retry_attempts, or write idempotent=True if a second request has no second effect"
@@ -195,7 +195,7 @@ def _fence_pydantic_ai_tool(tool: Any, options: WrapOptions) -> Any:
 
 def _fence_toolset(adapter: str, toolset: Any, options: WrapOptions) -> Any:
     """Wrap the whole toolset and select the tool by name, because a toolset recreates its tools on every run."""
-    name = options.template.given_name
+    name = options.settings.given_name
     if name is None:
         raise UsageError('a toolset has many tools: say which one to fence, with fenced(name="…", undo=…)(toolset)')
     wrapper = import_module(f"epochfence.agents.{adapter}").FencedToolset
@@ -280,7 +280,7 @@ def _fence_fastmcp_tool(tool: Any, options: WrapOptions) -> Any:
     async def send(arguments: dict[str, Any]) -> Any:
         result = await tool.run(arguments)
         if result.is_error:
-            raise_unless_refused(result, options.template)
+            raise_unless_refused(result, options.settings)
         return result
 
     async def run(arguments: dict[str, Any]) -> Any:

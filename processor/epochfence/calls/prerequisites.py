@@ -2,7 +2,8 @@
 
 Suppose a tool changes a seat from 12 to 14, and its process dies. Another replica can roll the conversation back only
 if the log says that the call belongs to it, and that the seat was 12. Such facts go into *ledgers*, named append-only
-lists in the log. If a write is rejected, the tool does not start.
+lists in the log. If a write is rejected, the tool does not start. A ledger's retention is extended by the tool's
+`quiet_ms`: how long after its start a call may still take effect.
 """
 
 from epochfence.calls import used_keys
@@ -39,7 +40,7 @@ class Prerequisites:
     async def complete(self, execution: ToolExecution, resources_to_lock: list[FreeResource]) -> bytes | None:
         """Make all writes, and return the old value if the request has a `before` callback to read it.
 
-        Raise NoEffect if the tool must not start.
+        Each `FreeResource` was unlocked when `admission` checked it. Raise NoEffect if the tool must not start.
         """
         start_entry = None
         try:
@@ -64,7 +65,7 @@ class Prerequisites:
         """Return whether another attempt may start."""
         # A rollback cancels this call only after undoing newer ones, so the call may still look live. But it closes the
         # call's list of nested calls first.
-        nested_ledger_id = str(execution.lineage)
+        nested_ledger_id = str(execution.lineage)  # identifies this call, or the one that it resumes after user input
         is_in_rollback = await self._call_log.ledger(ledgers.nested_calls(nested_ledger_id)).is_closed()
         if is_in_rollback or not await self.registration.try_register(execution.call_id):
             return False
@@ -83,7 +84,7 @@ class Prerequisites:
             return None
         if resources_to_lock:
             return await self._lock_and_store_old_value(execution, resources_to_lock)
-        await self._protect_from_late_undo(execution)
+        await self._protect_from_late_undo(execution)  # with locks, an undo finds later writers by their claims instead
         return StartEntry(claims={})
 
     async def _lock_and_store_old_value(
@@ -96,8 +97,7 @@ class Prerequisites:
         before = None if self._request.before is None else await self._request.before()
         start_entry = StartEntry(claims, before)
         start_ledger = self._call_log.ledger(ledgers.tool_start(execution.ref))
-        # Keep the entry for as long as this call, or any call that encloses it, can be undone.
-        keep_ms = max(enclosing.tool.quiet_ms for enclosing in execution.chain)
+        keep_ms = max(call.tool.quiet_ms for call in execution.chain)  # this call and its ancestors may need the entry
         response = await start_ledger.append(start_entry, keep_ms=keep_ms)
         return start_entry if response is not None and response.accepted else None
 
@@ -119,19 +119,19 @@ class Prerequisites:
         arguments = self._request.arguments
         follows_undo = self.admission.has_waited_for_undo or self._runs.undone_run_id is not None
         if not follows_undo and not self._services.open_calls.targets.may_get_late_result(self._tool, arguments):
-            return
+            return  # this process knows of no equal call whose undo could run again
         target = compute_target(self._tool, arguments)
         if target is not None:
-            target_ledger = self._call_log.ledger(ledgers.equal_calls(*target))
+            target_ledger = self._call_log.ledger(ledgers.equal_calls(*target))  # never closed, so it rejects no append
             await target_ledger.append(EqualCall(execution.call_id), keep_ms=self._tool.quiet_ms)
 
     async def _legacy_block_undo(self, execution: ToolExecution) -> bool:
-        """Keep 0.3.0 replicas from undoing a timed-out call that forward recovery is still trying to complete.
+        """Keep 0.3.0 replicas from undoing a timed-out call that is still being retried (`in_doubt="finish"`).
 
         Return False if an undo has already started. If no such replica seems to be running, the write is deferred until
         the call is left without a result.
         """
-        if not self._tool.finishes:
+        if not self._tool.finishes:  # its timed-out calls are meant to be undone
             return True
         if not self._services.open_calls.older_replicas.may_be_running(self._tool.name, self._call_log.now_ms()):
             return True

@@ -8,7 +8,10 @@ Registering also reveals whether the tool must not start, because:
 - the parent has ended, or the conversation was rolled back (OuterCallEndedError);
 - a newer agent turn has taken over the conversation (SupersededError);
 - the call repeats an earlier one, and is redirected to that one's result;
-- the call was already made again, under the call_id of a later *run*.
+- a later run of the call exists.
+
+The log accepts each call_id once, so a call that is made again, say after an undo, gets a new one. These are its
+*runs*, numbered from 0. The call_id of run 0 is `first_id`, or `base_id` in a ledger entry.
 
 With forward recovery, a `book(12)` that times out is still completed in the background. If the model repeats it under a
 new call_id, the seat would be booked twice. So the new call is *redirected*: it fails with a NoEffect error that names
@@ -36,7 +39,7 @@ class Registration:
     """Registers one request. The usual order is:
 
     1. `check_for_duplicate` and `record_waiting`, only if other calls block the request.
-    2. `start_early`, while the call is being opened in the log.
+    2. `start_early`, while the call is being opened in the log, or else `register_if_deferred` afterwards.
     3. `complete` before the tool's first attempt, or `try_register` before a retry.
     """
 
@@ -47,7 +50,7 @@ class Registration:
         self._tool = request.tool
         self._runs = runs
         self.original_id: str | None = None
-        """The earlier call to which this one is redirected."""
+        """The call_id to which this call is redirected: that of a separate, identical call."""
         self._task: asyncio.Task[bool] | None = None
         self._has_started_early = False
         self._entry_sent_s = 0.0
@@ -83,8 +86,8 @@ class Registration:
     def start_early(self, call_id: str) -> None:
         """Register in the background while the call is being opened, which saves a round trip.
 
-        Only the request's first call_id is registered this early. If that was taken, the next may be taken too, so it
-        is registered only when the tool is about to start.
+        Only the first run that the request tries is registered this early. If the log already had that run, it may have
+        the next ones too, so those are registered only when the tool is about to start.
         """
         self._task = None
         if not self._has_started_early:
@@ -174,7 +177,7 @@ class Registration:
 
     async def _raise_if_superseded(self, head: LedgerHead | None) -> None:
         """Raise SupersededError if a newer turn or rollback took over the conversation. A missing head is fetched."""
-        if self._request.exclusive_run is not None:
+        if self._request.exclusive_run is not None:  # the agent's turn, unrelated to the runs of a call
             await self._request.exclusive_run.check(head)
 
     def _build_request_entry(self, call_id: str) -> CallRequested:

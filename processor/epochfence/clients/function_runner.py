@@ -6,9 +6,9 @@
 - FAILURE if it raises NoEffect or an error declared in `no_effect`, so it definitely changed nothing.
 - UNKNOWN after any other error. If a connection breaks after a request, the backend may still have processed it.
 
-`call_function` runs undos, lookups and callbacks, and lets their errors propagate. Synchronous functions run in
-threads, which are limited per *owner* (any hashable key), so that one slow function cannot starve the others. The
-enclosing block decides how it gets a thread:
+`call_function` runs undos, lookups and callbacks, and lets their errors propagate. Unlike `run_tool`, it stops waiting
+for a thread when cancelled, and limits its threads per *owner* (any hashable key) and nesting depth, so that one slow
+function cannot starve the others. The enclosing block decides how a synchronous function gets a thread:
 
     (none)                              each call waits for one, and the function is its own owner
     with use_owner_threads(owner, ...)  each call waits for one of that owner's
@@ -112,7 +112,7 @@ async def run_tool(
     result = await run_and_capture(function, run, start_deadline_s=run.deadline_s)
     matches_no_effect = result.error is not None and no_effect is not None and no_effect.covers(result.error)
     is_declared = matches_no_effect or isinstance(result.error, NoEffect)
-    verdict = classify_attempt(result.error, is_declared_no_effect=is_declared)
+    verdict = classify_attempt(result.error, is_declared_no_effect=is_declared)  # REFUSED, IN_DOUBT: both UNKNOWN here
     if verdict is AttemptVerdict.SUCCESS:
         return FunctionOutcome(Outcome.SUCCESS, result.payload or b"")
     assert result.error is not None
@@ -195,7 +195,7 @@ async def run_and_capture(
         if not needs_thread(function):
             value = await await_fully(function(argument))
         else:
-            thread_result = await _run_in_thread(function, argument, start_deadline_s, threads)
+            thread_result = await _run_uncancellable(function, argument, start_deadline_s, threads)
             if isinstance(thread_result, CapturedResult):
                 return thread_result
             value = await await_fully(thread_result)
@@ -206,7 +206,7 @@ async def run_and_capture(
         return CapturedResult(None, error)
 
 
-async def _run_in_thread(
+async def _run_uncancellable(
     function: Callable[[Any], Any], argument: Any, start_deadline_s: float, threads: ThreadRunner
 ) -> _ThreadResult:
     """Run a synchronous function in a thread. A `start_deadline_s` that is already in the past is ignored."""
@@ -320,8 +320,8 @@ _THREAD_STRATEGY: ContextVar[_ThreadStrategy | None] = ContextVar("epochfence_th
 async def call_function(function: Callable[[Any], Any], argument: Any) -> Any:
     """Call a function, in a thread if it is synchronous. Unlike `run_and_capture`, let errors propagate."""
     if needs_thread(function):
-        run_in_thread = _THREAD_STRATEGY.get() or partial(run_in_owner_thread, id(function))
-        value = await run_in_thread(partial(function, argument))
+        strategy = _THREAD_STRATEGY.get() or partial(run_in_owner_thread, id(function))
+        value = await strategy(partial(function, argument))
     else:
         value = function(argument)
     try:
@@ -342,7 +342,7 @@ async def run_in_owner_thread(
             await slot.wait()
             if pre_start_check is not None:
                 await pre_start_check()
-        return await _run_job(jobs, work)
+        return await _run_abandonable(jobs, work)
     finally:
         slot.release_after(jobs)
 
@@ -353,7 +353,7 @@ async def reserved_thread(owner: Hashable) -> AsyncIterator[None]:
     jobs: list[asyncio.Future[Any]] = []
     try:
         await slot.wait()
-        with _use_strategy(partial(_run_job, jobs)):
+        with _use_strategy(partial(_run_abandonable, jobs)):
             yield
     finally:
         slot.release_after(jobs)
@@ -376,10 +376,10 @@ def _use_strategy(strategy: _ThreadStrategy) -> Iterator[None]:
         _THREAD_STRATEGY.set(previous)  # `reset` would fail if the garbage collector ends the block
 
 
-async def _run_job(jobs: "list[asyncio.Future[Any]]", work: Callable[[], Any]) -> Any:
+async def _run_abandonable(jobs: "list[asyncio.Future[Any]]", work: Callable[[], Any]) -> Any:
     job = callback_threads.start(partial(_convert_stop_iteration, work))
     jobs.append(job)
-    await asyncio.wait([job])  # a cancellation must not mark the job as done
+    await asyncio.wait([job])  # if cancelled, the thread runs on, so the job must stay pending to keep its slot
     return job.result()
 
 

@@ -24,5 +24,5 @@ def test_a_tool_with_a_pydantic_model_keeps_its_signature() -> None:
 
 
 def test_the_stub_of_a_framework_tool_keeps_its_signature() -> None:
-    options = WrapOptions(find_fenced_tool(fenced(undo=None)(buy)), wrap=lambda tool: tool)
+    options = WrapOptions(find_fenced_tool(fenced(undo=None)(buy)), decorate=lambda tool: tool)
     assert make_fenced_stub("book", options).parameters.digest == "542162ba"

@@ -87,7 +87,7 @@ class RetryLoop:
         self._launcher = _AttemptLauncher(services, self.caller, call, opening_event, self._observer, self._lookups)
 
     def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
-        """Start the tool of a call that this caller opened."""
+        """Start the tool. `is_delayed` means that the call may have opened well before now."""
         self._observer.may_have_started = True
         slot = self.caller.prerequisites.admission.hand_over_slot()
         self._launcher.spawn(self._launcher.run_first_attempt(resources_to_lock, is_delayed=is_delayed), slot)
@@ -163,7 +163,7 @@ class RetryLoop:
             return action is not RecoveryAction.KEEP
         outcome = self._observer.snapshot.attempts.outcome
         if isinstance(state, Escalated) and can_rerun_without_operator(self._call.options, outcome):
-            return False  # escalated only because all processes were down. It will close, and can then be run afresh
+            return False  # it needs no operator after all: wait for it to close, so that the tool can be called again
         return action in _GIVE_UP_ACTIONS
 
     def _to_loop_time_s(self, at_ms: int | None) -> float:
@@ -174,8 +174,8 @@ class RetryLoop:
 
     async def _wait_for_change(self, state: CallState, until_s: float) -> CallState:
         """Wait for a change in the log, for a local attempt to end, or until `until_s`. Return the call's state."""
-        committed = await self.caller.waiter.wait_for(self._history.next(), min(until_s, self.caller.deadline_s))
-        return state if committed is None else await self._observer.apply_decision(state, committed)
+        decision = await self.caller.waiter.wait_for(self._history.next(), min(until_s, self.caller.deadline_s))
+        return state if decision is None else await self._observer.apply_decision(state, decision)
 
     async def _load_inputs(self, state: CallState) -> RecoveryInputs:
         """Load the inputs for `rules.next_step`. Skip the log while the call is open and our attempt is running."""
@@ -201,11 +201,12 @@ class RetryLoop:
 
     def _can_start_another_attempt(self, state: CallState) -> bool:
         attempts = self._observer.snapshot.attempts
-        has_time_left = self.caller.can_wait_ms(attempts.retry_after_ms - self._call.call_log.now_ms())
+        # `can_wait_ms` is also False once `caller.wants_retries` has been cleared.
+        can_caller_wait = self.caller.can_wait_ms(attempts.retry_after_ms - self._call.call_log.now_ms())
         has_attempts_left = self._call.tool.has_attempt_after(attempts.started_count)
         is_parent_finished = self.execution.parent is not None and self.execution.parent.rejects_nested_calls
         may_have_lost_locks = isinstance(state, Escalated) and self._call.has_resources
-        return has_time_left and has_attempts_left and not is_parent_finished and not may_have_lost_locks
+        return can_caller_wait and has_attempts_left and not is_parent_finished and not may_have_lost_locks
 
     async def _run_lookup(self) -> None:
         """Run the tool's `lookup` once, and report the result or definite failure that it finds."""
@@ -282,7 +283,7 @@ class _AttemptLauncher:
         self._execution = caller.execution  # the call in this process: its task, thread and deadline
         self._call = call  # the call in the log, whose `ledger` records the attempts of all processes
         self._opening_event = opening_event
-        self._cache = observer  # what was last read from the log. Our own writes update it too
+        self._observer = observer  # caches the call's state in the log. Our own writes update it too
         self._lookups = lookups  # searches the backend for the result of a failed attempt
         self._overlaps_other_attempt = False
         self._retry_slot: ThreadSlot | None = None  # requested for a retry that has not started yet
@@ -306,12 +307,12 @@ class _AttemptLauncher:
         if not await self._caller.prerequisites.prepare_retry(self._execution):
             self._caller.wants_retries = False
             return
-        acquired = await self._new_lease().acquire_next(self._cache.snapshot)
+        acquired = await self._new_lease().acquire_next(self._observer.snapshot)
         if acquired is None:
             return
-        previous_lease_end_ms = attempt_state.lease_end_ms(self._cache.snapshot.attempts)
+        previous_lease_end_ms = attempt_state.lease_end_ms(self._observer.snapshot.attempts)
         self._overlaps_other_attempt |= self._call.call_log.now_ms() < previous_lease_end_ms
-        self._cache.snapshot = acquired
+        self._observer.snapshot = acquired
         self._execution.apply(ExecutionEvent.PREPARED)
         self._retry_slot = None  # the attempt owns it from here on
         attempt_number = acquired.attempts.started_count
@@ -337,13 +338,13 @@ class _AttemptLauncher:
         self._services.open_calls.track_attempt(self._execution)
 
     async def run_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
-        """Lock the resources and execute the tool. Opening a call implies a lease, unless the start `is_delayed`."""
+        # Other processes assume a lease that began when the call opened. A delayed start must write its own.
         if is_delayed and not await self._new_lease().acquire_first():
             self._execution.apply(ExecutionEvent.ABORTED)
             return
         try:
             # This takes the locks, and returns the backend's old value, which a lookup or an undo may need.
-            self._cache.before_state = await self._caller.prerequisites.complete(self._execution, resources_to_lock)
+            self._observer.before_state = await self._caller.prerequisites.complete(self._execution, resources_to_lock)
         except NoEffect as not_started:
             await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), not_started)
         else:
@@ -357,7 +358,7 @@ class _AttemptLauncher:
             self._call,
             context,
             is_earlier_attempt_in_doubt=is_earlier_attempt_in_doubt,
-            before_state=self._cache.before_state,
+            before_state=self._observer.before_state,
             previous=self.latest_attempt,
         )
         self.latest_attempt = attempt

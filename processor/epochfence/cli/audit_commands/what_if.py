@@ -5,6 +5,10 @@
     seq 3  RESULT SUCCESS of epoch 1  (results:0:17)
          logged   REJECT STALE_EPOCH, ...
          what if  COMMIT, COMMITTED in epoch 1
+
+An *epoch* is a call's fencing number: a timeout advances it, and results of older epochs are rejected. A `Judgement`
+holds the compared fields of a decision, and a `Differing` pairs the logged one with the computed one. In a result,
+`differing` lists the calls with such pairs, and a call `ends_otherwise` if its final state changes too.
 """
 
 from collections.abc import Iterator
@@ -127,13 +131,14 @@ def _print_what_if(result: WhatIf | LastWriterWins, as_json: bool) -> None:
 
 def _render_what_if(result: WhatIf) -> Iterator[Table | str]:
     yield from _wrap_text(f"{result.prefix}*: what if {result.change.words()}?")
-    skipped_text = f"; {result.not_folded:,} calls could not be decided again" if result.not_folded else ""
+    unreplayable_count = result.not_folded
+    skipped_text = f"; {unreplayable_count:,} calls could not be decided again" if unreplayable_count else ""
     changed_outcomes = sum(call.ends_otherwise for call in result.differing)
     yield from _wrap_text(
         f"{result.differing_decisions:,} of {result.decisions:,} decisions differ, in {len(result.differing):,} "
         f"of {result.calls:,} calls; {changed_outcomes:,} calls have another end{skipped_text}"
     )
-    yield from _format_missing_data(result.lacks)
+    yield from _format_missing_data(result.lacks)  # descriptions of what is missing from the log
     yield ""
     yield _build_totals_table(result)
     for call in result.differing[:_MAX_SHOWN_CALLS]:

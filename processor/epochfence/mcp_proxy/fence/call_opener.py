@@ -103,8 +103,8 @@ class CallOpener:
         account = call.session.account
         body = build_request_values(call.tool_config, call.masker.masked_arguments, call.meta)
         body |= {"by": self._daemon_name, "request": next(self._request_names)}
-        # Hashes of the client's credentials, and of those plus its settings. An undo finds its session by the latter.
-        body |= {"account": account.credentials_digest, "environment": account.account_digest}
+        body["account"] = account.credentials_digest  # who is calling: the credentials alone
+        body["environment"] = account.account_digest  # credentials plus settings, by which an undo finds its session
         return body
 
     def _register_with_undoer(self, call: ProxiedCall, request_name: str) -> None:
@@ -188,9 +188,8 @@ class CallOpener:
         self, identity: Identity, call: ProxiedCall, runtime_tool: Tool, body: CallValues
     ) -> Request:
         undo_digest = runtime_mapping.compute_undo_target(call.tool_config, body)
-        legacy_digest = runtime_mapping.compute_undo_target(
-            call.tool_config, body | {"account": None}
-        )  # as 0.2.0 logged it
+        legacy_body = body | {"account": None}  # as 0.2.0 logged it
+        legacy_digest = runtime_mapping.compute_undo_target(call.tool_config, legacy_body)
         request = Request(runtime_tool, await self._encode_body(call, body), partial(self._execute, call), identity)
         request.resources = call.resources
         # Calls with the same undo request must not overlap: undoing one would remove the other's effect.
@@ -224,8 +223,8 @@ class CallOpener:
     async def _execute(self, call: ProxiedCall, context: ExecutionContext) -> bytes:
         """Run the tool, and return its result encoded for the log.
 
-        With `in_doubt = "finish"`, the proxy may stop waiting some time after the client cancels. The outcome is then
-        unknown, and a response that still arrives is logged in the background.
+        `in_doubt` says whether to "undo" or "finish" a call whose outcome is unknown. With "finish", the proxy may stop
+        waiting some time after the client cancels. A response that still arrives is logged in the background.
         """
         if call.tool_config.in_doubt == "undo":
             return await self._run_tool(call, context)
@@ -237,10 +236,10 @@ class CallOpener:
         return await self._handle_cancellation(context, tool_task)
 
     async def _handle_cancellation(self, context: ExecutionContext, tool_task: asyncio.Task[bytes]) -> bytes:
-        is_switched_to_undo = not context.run.tool.finishes  # the log is too old to finish calls
+        is_switched_to_undo = not context.run.tool.finishes  # by `_legacy_submit`
         if is_switched_to_undo:
-            self._runtime.give_up(context.call_id)
-            return await tool_task
+            self._runtime.give_up(context.call_id)  # aborts it in the log, which triggers the undo
+            return await tool_task  # the server may still act, and the undo must learn of its late result
         self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, context.run, tool_task))
         raise ToolError  # tells the runtime that the outcome is unknown
 

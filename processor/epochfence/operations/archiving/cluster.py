@@ -99,7 +99,9 @@ class ClusterArchiver:
         cutoff_ms = needs[0].since_ms if needs else now_ms - self._older_than_ms
         retained_ids = self._table.read_retained_call_ids(cutoff_ms, now_ms)
         partitions = self._log.partitions
-        cuts = [self._cuts.find(partition, cutoff_ms, now_ms, retained_ids, dry_run=True) for partition in partitions]
+        cuts = [
+            self._cuts.find_cut(partition, cutoff_ms, now_ms, retained_ids, dry_run=True) for partition in partitions
+        ]
         return ArchiveResult(cutoff_ms, sum(cut.decision_count for cut in cuts), blocked_by=_list_blockers(needs, cuts))
 
     def run(
@@ -143,7 +145,7 @@ class ClusterArchiver:
         writes after which the row no longer needs its old records. The second searches those partitions again.
         """
         retained_ids = self._table.read_retained_call_ids(cutoff_ms, now_ms)
-        find_cut = partial(self._cuts.find, cutoff_ms=cutoff_ms, now_ms=now_ms, retained_ids=retained_ids)
+        find_cut = partial(self._cuts.find_cut, cutoff_ms=cutoff_ms, now_ms=now_ms, retained_ids=retained_ids)
         cuts = {partition: find_cut(partition) for partition in self._log.partitions}
         requests = [carryover.build_request(now_ms) for cut in cuts.values() for carryover in cut.carryovers]
         if requests:

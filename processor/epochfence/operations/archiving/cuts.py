@@ -69,7 +69,7 @@ class CutFinder:
         self._decoder = decoder
         self._table = table
 
-    def find(
+    def find_cut(
         self, partition: int, cutoff_ms: int, now_ms: int, retained_ids: set[str], *, dry_run: bool = False
     ) -> Cut:
         """Find the latest checkpoint before `cutoff_ms` that keeps the records of every row in the partition's table.
@@ -80,7 +80,7 @@ class CutFinder:
         history, topic = self._log.partition(partition), self._topics.decisions_topic
         bounds = history.bounds(topic)
         begin, end = bounds.earliest, fetch_offset_for_time(history, topic, cutoff_ms)
-        table_checkpoint, records = self._table.read_old_rows(partition, end)
+        table_checkpoint, rows = self._table.read_old_rows(partition, end)
         newest = deque(read_checkpoints(self._log, partition, begin, end), maxlen=1)
         if table_checkpoint is None or not newest:
             return Cut(begin, checkpoint=None, decision_count=0, blocked_by=[], carryovers=[])
@@ -88,14 +88,15 @@ class CutFinder:
 
         retained_since_ms = now_ms - table_checkpoint.retention_ms
         if dry_run:  # the no-op event would have expired the older rows
-            records = [record for record in records if (record.closed_at_ms or now_ms) >= retained_since_ms]
-        records.sort(key=lambda record: record.opened_at_ms)
-        limits = {record.call_id: _get_cut_limit(record) for record in records}
+            rows = [row for row in rows if (row.closed_at_ms or now_ms) >= retained_since_ms]
+        rows.sort(key=lambda row: row.opened_at_ms)
+        limits = {row.call_id: _get_cut_limit(row) for row in rows}
 
         # Propose carryovers for the ledgers in the way. One that already has an "archived" mark needs nothing older.
-        blocking_ledgers = BlockingLedgers(row for row in records if not limits[row.call_id].allows(cut_by_age))
-        idle_since_ms = min(cutoff_ms, retained_since_ms)
-        blocking_ledgers.scan(read_sealed(self._log, partition, bounds), self._decoder, idle_since_ms, retained_ids)
+        blocking_ledgers = BlockingLedgers(row for row in rows if not limits[row.call_id].allows(cut_by_age))
+        idle_since_ms = min(cutoff_ms, retained_since_ms)  # a ledger with an entry since then is still in use
+        decisions = read_sealed(self._log, partition, bounds)  # only complete transactions
+        blocking_ledgers.scan(decisions, self._decoder, idle_since_ms, retained_ids)
         limits |= {key: _CutLimit(seq=seq) for key, seq in blocking_ledgers.archive_mark_seqs.items()}
         if dry_run:  # the proposed carryovers would have lifted these limits
             limits |= {carryover.record.call_id: _CutLimit() for carryover in blocking_ledgers.carryovers}
@@ -116,13 +117,13 @@ class CutFinder:
         return self._decoder.peek(first.value).seq
 
 
-def _get_cut_limit(record: CallRecord) -> _CutLimit:
+def _get_cut_limit(row: CallRecord) -> _CutLimit:
     """Return the oldest log record that a table row needs. Calls and ledgers are both stored as `CallRecord`."""
-    opening_offset = record.incarnation  # where in `tool-calls` the row was opened
+    opening_offset = row.incarnation  # where in `tool-calls` the row was opened
     if opening_offset is None:
         # A call that was cancelled before it opened has no `tool-calls` offset, so fall back to its time.
-        return _CutLimit(time_ms=record.opened_at_ms)
-    name = record.call_id.removeprefix(ledgers.LEDGER_ROW_PREFIX)
-    if ledgers.is_ledger_key(record.call_id) and needs_only_newest_entry(name) and record.commit_seq:
-        return _CutLimit(seq=record.commit_seq)  # for a ledger, the seq of its newest entry
+        return _CutLimit(time_ms=row.opened_at_ms)
+    name = row.call_id.removeprefix(ledgers.LEDGER_ROW_PREFIX)
+    if ledgers.is_ledger_key(row.call_id) and needs_only_newest_entry(name) and row.commit_seq:
+        return _CutLimit(seq=row.commit_seq)  # for a ledger, the seq of its newest entry
     return _CutLimit(offset=opening_offset)
