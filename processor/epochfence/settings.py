@@ -289,10 +289,23 @@ def load_settings(**options: Any) -> Settings:
     for name in _LONG_DURATIONS:
         if name in settings.model_fields_set:
             _warn_if_wrong_unit(name, getattr(settings, name), _format_source(name, overrides))
+    if "security.protocol" not in settings.kafka and settings.token_provider is None:  # a provider implies SASL_SSL
+        families = {name.partition(".")[0] for name in settings.kafka}
+        if families & {"sasl", "ssl"}:
+            _warn_of_missing_protocol(has_sasl="sasl" in families)
     return settings
 
 
 @cache  # logged once for each process
+def _warn_of_missing_protocol(*, has_sasl: bool) -> None:
+    fix = "SASL_SSL (or SASL_PLAINTEXT without TLS)" if has_sasl else "SSL"
+    log.warning(
+        f"{'sasl' if has_sasl else 'ssl'}.* under [kafka] is ignored, so clients connect without a login or TLS: "
+        f"set security.protocol to {fix}"
+    )
+
+
+@cache
 def _warn_if_wrong_unit(name: str, value_ms: int, source: str) -> None:
     if warning := suspect_round_seconds(name, value_ms):
         log.warning(warning, source=source)

@@ -288,7 +288,7 @@ def test_transactions_that_cannot_be_asked_for_are_a_note_and_what_is_held_back_
     somebody.flush(30)
     processor = running(sandbox)
     # A property that librdkafka takes with any protocol, and kafka-python does not know.
-    said = examined(sandbox, kafka='{"ssl.cipher.suites": "DEFAULT"}')
+    said = examined(sandbox, kafka='{"security.protocol": "PLAINTEXT", "ssl.cipher.suites": "DEFAULT"}')
     assert found(said) == [
         ("WARNING", "OPEN_TRANSACTION", f"{sandbox.prefix}results[0]"),
         ("NOTE", "NOT_EXAMINED", "cluster"),

@@ -178,3 +178,14 @@ def test_secrets_are_not_shown_with_the_settings() -> None:
     settings = load_settings(kafka={"sasl.password": "hidden"})
     assert settings.kafka["sasl.password"] == "hidden"
     assert "hidden" not in f"{settings!r} {settings}"
+
+
+@pytest.mark.parametrize(("name", "fix"), [("sasl.password", "SASL_SSL"), ("ssl.key.password", "SSL")])
+def test_security_properties_without_a_protocol(name: str, fix: str, caplog: pytest.LogCaptureFixture) -> None:
+    settings._warn_of_missing_protocol.cache_clear()
+    load_settings(kafka={name: "hidden", "security.protocol": "PLAINTEXT"})
+    load_settings(kafka={name: "hidden"}, token_provider="auth:token")
+    assert caplog.messages == []
+    load_settings(kafka={name: "hidden"})
+    assert f"security.protocol to {fix}" in caplog.text
+    assert "hidden" not in caplog.text

@@ -23,7 +23,7 @@ _EQUIVALENTS = {
     "--replication": ("--replication-factor", "--replicas"),
     "--json": ("--format", "--formatter", "--output", "-o", "-J", "-j"),
     "--apply": ("--execute", "--yes", "-y", "--force", "--confirm"),
-    "--since": ("--last", "--after", "--start"),
+    "--since": ("--last", "--after", "--start", "--from"),
     "--until": ("--before", "--end", "--to"),
     "--outcome": ("--status", "--state"),
     "--conversation": ("--thread", "--thread-id", "--session"),

@@ -137,6 +137,8 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
             except EpochfenceError as error:
                 if hint := explain_location(get_missing(error), {**kwargs, "log": log}):
                     error.args = (f"{error}{hint}",)
+                elif isinstance(error, UsageError) and _names_comma_list(str(error), kwargs):
+                    error.args = (f"{str(error).rstrip('.')}. For several values, repeat the option, without commas",)
                 raise
 
     # Typer discovers options from the signature and annotations, so extend both.
@@ -147,6 +149,12 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
     wrapper.__signature__ = signature.replace(parameters=[*signature.parameters.values(), *extra_parameters])  # type: ignore[attr-defined]
     wrapper.__annotations__ = {**function.__annotations__, **options}
     return wrapper
+
+
+def _names_comma_list(message: str, arguments: dict[str, Any]) -> bool:
+    """Whether the message quotes `a,b` from a repeatable option. JSON and names like `CN=a,O=b` are not lists."""
+    values = [str(item) for value in arguments.values() if isinstance(value, list) for item in value]
+    return any("," in value and value in message and not re.search(r"[={\[]", value) for value in values)
 
 
 def _blame_options(error: SettingsError, arguments: dict[str, Any]) -> SettingsError:
