@@ -12,6 +12,7 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from epochfence.agents.history.model_messages import NotDone
+from epochfence.calls.record_hints import explain_fields
 from epochfence.protocol.conventions.request_metadata import ModelCallRef
 
 IsKnown = Callable[[str, str], bool]
@@ -24,6 +25,7 @@ def assume_known(_tool_call_id: str, _name: str) -> bool:
     return True
 
 
+@explain_fields
 @dataclass(frozen=True)
 class MissedCall:
     """A call that is missing from the history and whose effect exists or may exist.
@@ -58,6 +60,7 @@ class Audience(Enum):
     """Those that contain a notice about the call."""
 
 
+@explain_fields
 @dataclass(frozen=True)
 class PendingUpdate:
     """A one-line update on a call's state.
@@ -78,6 +81,7 @@ class PendingUpdate:
     answered: MissedCall | None = None
 
 
+@explain_fields
 @dataclass(frozen=True)
 class Missed:
     """Everything to report to the model before its next request. Store `bookmark` with the history."""
@@ -99,6 +103,7 @@ class Missed:
         return "\n".join([*(call.note for call in self.calls), *self.notes])
 
 
+@explain_fields
 class ListedCall(NamedTuple):
     """A call in a conversation. `name` and `tool_call_id` come from the model, and are empty for application calls."""
 

@@ -6,6 +6,7 @@ from datetime import datetime
 from enum import Enum
 from typing import NamedTuple
 
+from epochfence.calls.record_hints import explain_fields
 from epochfence.system.usage_hints import explain_attributes
 
 
@@ -33,6 +34,7 @@ class Blocker(NamedTuple):
         return self.reason.value.format(self.detail)
 
 
+@explain_fields
 class Undone(NamedTuple):
     """A call whose effect has been removed."""
 
@@ -43,6 +45,7 @@ class Undone(NamedTuple):
         return f"{self.tool} ({self.call_id}) was undone"
 
 
+@explain_fields
 class NotUndone(NamedTuple):
     """A call whose effect may remain, and the reason."""
 
