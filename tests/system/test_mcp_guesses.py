@@ -14,7 +14,7 @@ from epochfence.mcp_proxy.authoring import check, probe
 from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
 from epochfence.mcp_proxy.authoring.drafts import format_new_config
 from epochfence.mcp_proxy.config import ToolConfig, read_config
-from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, build_undo_request
+from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, ToolRequest, build_undo_request
 from epochfence.mcp_proxy.state_directory import get_daemon_files
 from tests.support.mcp_peers import store_server
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
@@ -279,3 +279,12 @@ def test_serve_warns_once_of_an_undo_from_the_answer_unless_it_is_proven(tmp_pat
         place = get_daemon_files(store.config).create()
         ConfigWarnings(store.config, read_config(store.config), place, said.append).report_static_mistakes()
     assert ["An unproven undo can destroy data" in line for line in said] == [True] * (not is_probed)
+
+
+def test_only_a_read_without_required_arguments_warns(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    reads = [ToolRequest("get", {}), ToolRequest("get", {"key": "new"})]
+    acted = probe.McpProbe(Store(tmp_path).config, "put", {"key": "new", "value": "v"}, lambda _: None, reads)
+    with pytest.raises(EpochfenceError, match="disconnected"):  # this server crashes on a missing argument
+        asyncio.run(acted.run_unfenced())
+    [warning] = [line for line in capfd.readouterr().err.splitlines() if "--read" in line]
+    assert """arguments: key. Write --read 'get {"key": "..."}'""" in warning

@@ -82,3 +82,8 @@ def test_a_template_for_the_server_does_not_fail_the_check() -> None:
     text = '[server]\nname = "kv"\ncommand = ["kv"]\n[tools.set]\nundo = "drop"\nundo_arguments.route = "/kv/{key}"'
     table = parse_config(text, Path("kv.toml")).tools["set"]
     assert not list(config_mistakes.find_server_mismatches("set", table, {"set": SET, "drop": ListedTool("drop")}))
+
+
+def test_a_path_in_unlogged() -> None:
+    assert "takes an argument's name, not a path" in check('unlogged = ["$.arguments.value"]')
+    assert "not a path" not in check('unlogged = ["values"]')

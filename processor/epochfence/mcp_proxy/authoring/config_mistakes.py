@@ -97,9 +97,7 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
         fix = _WILDCARD_FIX if "*" in name else suggest_name(name, tools)
         yield f"the server has no such tool, so this table fences nothing. {fix}"
         return
-    for argument in table.unlogged or ():
-        if tool.parameters and argument not in tool.parameters:
-            yield f"`unlogged`: the tool has no argument {argument!r}. {suggest_name(argument, tool.parameters)}"
+    yield from _check_unlogged(table, tool)
     for key, (called_tool, arguments) in table.calls.items():
         if called_tool not in tools:
             yield f"`{key}`: the server has no tool {called_tool!r}. {suggest_name(called_tool, tools)}"
@@ -117,6 +115,16 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
     for path in dict.fromkeys(iter_paths([arguments for _, arguments in table.calls.values()])):
         if _requires_optional_argument(path, tool) and table.undo_covers is None:  # no explicit argument list
             yield f"{path}: a call may leave it out, and its undo is then escalated. Append `?` to make it optional"
+
+
+def _check_unlogged(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
+    for argument in table.unlogged or ():
+        if tool.parameters and argument not in tool.parameters:
+            hint = suggest_name(argument, tool.parameters)
+            if is_path(argument):
+                yield f"`unlogged` takes an argument's name, not a path such as {argument!r}. {hint}"
+            else:
+                yield f"`unlogged`: the tool has no argument {argument!r}. {hint}"
 
 
 def is_write_back(name: str, undo: str | None, undo_arguments: Mapping[str, Any] | None) -> bool:

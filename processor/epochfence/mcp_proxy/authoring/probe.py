@@ -12,6 +12,8 @@ works, its config keys are saved as a *proof*.
 
 import asyncio
 import json
+import shlex
+import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
@@ -39,10 +41,12 @@ from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport import messages
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, UpstreamServer, parse_message, to_line
 from epochfence.mcp_proxy.transport.session import Session, SessionFence
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.settings import load_settings
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.usage_hints import suggest_name
+from epochfence.text.printable import printable
 
 DEADLINE_S = 1.0
 _UNDO_TIMEOUT_S = 120.0
@@ -119,6 +123,16 @@ class DelayingServer:
         await self._server.close()
 
 
+def _warn_of_missing_arguments(read: ToolRequest, tool: ListedTool) -> None:
+    """A refused read returns the same error every time, which looks like an unchanged state."""
+    required = tool.required if tool.input_schema.get("required") else []
+    if missing := [name for name in required if name not in read.arguments]:
+        placeholders = dict.fromkeys([*read.arguments, *missing], "...")
+        example = shlex.quote(f"{read.tool} {json.dumps(placeholders)}")
+        warning = f"--read {read.tool} lacks required arguments: {', '.join(missing)}. Write --read {example}"
+        print(printable(f"epochfence: {warning}"), file=sys.stderr)
+
+
 class McpProbe:
     """Probes one tool. Call `run_unfenced`, then `run_fenced`.
 
@@ -178,6 +192,8 @@ class McpProbe:
             for name in (self._tool, *(request.tool for request in self._extra_reads)):
                 if name not in tools:
                     raise UsageError(f"the server has no tool {name!r}. `epochfence mcp check FILE` lists its tools")
+            for read in self._extra_reads:
+                _warn_of_missing_arguments(read, tools[read.tool])
             guess = guess_undo(tools[self._tool], tools) if not self.undo_tool else None
             # A guess chooses its own `before` tool to read the old value, so it cannot be combined with the user's.
             is_guess_usable = guess is not None and guess.arguments is not None and not self._tool_config.before
