@@ -31,7 +31,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter_hints import warn_if_not_fence
@@ -106,15 +106,6 @@ class FenceCapability(AbstractCapability[Any]):
         warn_if_not_fence("FenceCapability", fence)
         self._fence = fence
         self._restore_mode = restoring.checked(restore)
-
-    if not TYPE_CHECKING:  # so that type checkers still reject it as a toolset
-
-        def __call__(self, *_args: object, **_kwargs: object) -> NoReturn:
-            """The framework calls an unknown item of `toolsets=`. It recognizes capabilities by class."""
-            raise TypeError(
-                "'FenceCapability' object is not callable, and is not a toolset. "
-                "Write Agent(..., capabilities=[FenceCapability(fence)])"
-            )
 
     def get_ordering(self) -> CapabilityOrdering:
         """The fence is innermost, so that retries happen outside of it."""

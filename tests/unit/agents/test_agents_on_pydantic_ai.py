@@ -185,13 +185,3 @@ def test_a_foreign_bookmark_hides_no_lost_call(bookmark: Any) -> None:
             copied.metadata = {"epochfence_bookmark": bookmark}
         await agent_with(fence, {}, script).run("please", message_history=[copied], conversation_id="trip-7")
         assert script.times_read("book(seat=1, wait=0) was done") == 1
-
-
-def test_a_capability_passed_as_a_toolset_names_the_right_keyword() -> None:
-    book = Seats().booking()
-
-    @in_a_fence(book)
-    async def _(fence: Fence) -> None:
-        toolsets: list[Any] = [FenceCapability(fence)]
-        with pytest.raises(TypeError, match=r"capabilities=\[FenceCapability\(fence\)\]"):
-            await Agent("test", tools=[book], toolsets=toolsets).run("hi", conversation_id="trip")
