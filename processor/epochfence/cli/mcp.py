@@ -256,6 +256,9 @@ def check(
     if apply:
         checking.apply_draft(file, config_header, assessments)
     _print_assessments(assessments, config_header, file, applied=apply, as_json=as_json)
+    if not apply and not as_json and any(assessment.is_fenced_by_default for assessment in assessments):
+        note = 'FENCED marks the tools with their own table. other_tools = "finish" fences all others that may write'
+        typer.echo(f"epochfence: {note}", err=True)
     raise typer.Exit(int(any(assessment.warnings for assessment in assessments)))
 
 

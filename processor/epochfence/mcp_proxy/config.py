@@ -37,6 +37,7 @@ from pydantic import (
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.client_environment import MASK, SERVER_VARIABLE
 from epochfence.mcp_proxy.config_errors import format_syntax_error, format_validation_error
+from epochfence.mcp_proxy.config_keys import format_example
 from epochfence.mcp_proxy.json_paths import IN, MATCH, PathError, is_path, iter_nodes, iter_paths, parse_path, uses_root
 from epochfence.text.input import read_file
 
@@ -61,7 +62,7 @@ def _validate_pattern(text: str) -> str:
 
 def _validate_path(text: str) -> str:
     if not is_path(text):
-        raise ValueError('must be a path, such as "$.arguments.order"')
+        raise ValueError("must be a path")
     _validate_template({"": text})
     return text
 
@@ -77,7 +78,7 @@ def _to_string_list(value: object) -> list[str]:
         return [value]
     if isinstance(value, list) and all(isinstance(text, str) for text in value):
         return value
-    raise ValueError('must be a path or a name, a list of them, or a table such as { file = "$.arguments.path" }')
+    raise ValueError("must be a path or a name, or a list or table of them")
 
 
 def _validate_template(template: Any) -> Any:
@@ -184,9 +185,11 @@ class ToolConfig(_TomlTable):
         }
         for name, dependency in dependencies.items():
             if getattr(self, name) and getattr(self, dependency) is None:
-                raise ValueError(f"`{name}` needs `{dependency}`. Add `{dependency}`, or remove `{name}`")
+                example = format_example("tools.NAME", dependency)
+                raise ValueError(f"`{name}` needs `{dependency}`. Add `{dependency}`, or remove `{name}`. {example}")
         if uses_root(self.undo_arguments, "before") and self.before is None:
-            raise ValueError("`undo_arguments` uses $.before, but `before` names no tool. Set it to a read tool")
+            fix = f"Set it to a read tool. {format_example('tools.NAME', 'before')}"
+            raise ValueError(f"`undo_arguments` uses $.before, but `before` names no tool. {fix}")
         if self.max_timeout_s is not None and self.max_timeout_s < self.timeout_s:
             raise ValueError(f"`max_timeout_s` must be at least `timeout_s`, which is {self.timeout_s:g}")
         if uses_root(self.lookup_arguments, "result"):
@@ -234,7 +237,8 @@ class OAuth(_TomlTable):
     @model_validator(mode="after")
     def _validate_registered_client(self) -> "OAuth":
         if (self.client_id is None) != (self.issuer is None):
-            raise ValueError("`client_id` and `issuer` go together. Set both, or neither")
+            example = format_example("server.oauth", "issuer" if self.client_id else "client_id")
+            raise ValueError(f"`client_id` and `issuer` go together. Set both, or neither. {example}")
         for name in ("client_secret", "redirect_uri"):
             if getattr(self, name) is not None and self.client_id is None:
                 raise ValueError(f"`{name}` needs `client_id`. Add `client_id` and `issuer`, or remove `{name}`")
@@ -351,10 +355,4 @@ def parse_config(text: str, path: Path) -> Config:
 
 
 def _format_validation_errors(error: ValidationError) -> str:
-    keys_by_table = {
-        "": Config.model_fields,
-        "server": ServerConfig.model_fields,
-        "server.oauth": OAuth.model_fields,
-        "tools.NAME": ToolConfig.model_fields,
-    }
-    return "; ".join(format_validation_error(detail, keys_by_table) for detail in error.errors())
+    return "; ".join(dict.fromkeys(map(format_validation_error, error.errors())))

@@ -41,14 +41,14 @@ def test_a_placeholder_gets_its_path(value: str) -> None:
         ('absent = "gone|"', "extra |"),
         ('absent = "\\bgone"', "single quotes"),
         ('absent = "[Errno 2]"', "brackets"),
-        ('absent = ["a", "b"]', "first text|second text"),
+        ('absent = ["a", "b"]', "not found|already deleted"),
         ('before = { tool = "get" }', "`before_arguments`"),
         ('resource = "key"', "$.arguments.key"),
         ('key = "$.arguments.kye"', "Did you mean 'key'"),
         ('undo_covers = ["$.arguments.key"]', "Valid names: key"),
         ('undo_only_if = { force = "false" }', "without quotes"),
         ('undo_arguments = { id = "{{response.id}}" }', "$.result.json.id"),
-        ('rollback = "drop"', "write `undo`"),
+        ('rollback = "drop"', "did you mean `undo`"),
     ],
 )
 def test_a_mistake_in_a_tool_gets_its_fix(line: str, fix: str) -> None:
@@ -68,7 +68,7 @@ def test_correct_values_get_no_warning() -> None:
 
 
 def test_a_failed_command_gets_a_likely_reason() -> None:
-    for argument, fix in (("absent.py", "absolute path"), ("&&", "without a shell"), ("-m kv", "its own string")):
+    for argument, fix in (("absent.py", "absolute path"), ("-m kv", "its own string")):
         assert fix in str(suspect_values.explain_failed_command(["python", argument]))
     assert suspect_values.explain_failed_command(["python", __file__]) is None
 

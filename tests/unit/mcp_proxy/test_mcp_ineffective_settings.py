@@ -92,7 +92,7 @@ def test_a_setting_that_always_or_never_applies(lines, fix):
         (TABLE + 'key = ["$.arguments.a", "$.arguments.b"]', "all arguments"),
         (TABLE + 'key = "$.arguments.a-$.arguments.b"', "cannot be joined"),
         (TABLE + "retries = 3", "remove it"),
-        ('env_file = ".env"', "in `env`"),
+        ('env_file = ".env"', "did you mean `env`"),
         ('[server.kv]\ncommand = ["kv"]', "one server"),
     ],
 )

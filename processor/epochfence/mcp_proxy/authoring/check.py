@@ -96,6 +96,8 @@ class ToolAssessment(NamedTuple):
     warnings: list[str]
     new_keys: ToolTable
     comment_lines: list[str]
+    is_fenced_by_default: bool = False
+    """Whether the tool has no table, and is fenced by `other_tools = "finish"`."""
 
     @property
     def new_lines(self) -> list[str]:
@@ -218,7 +220,8 @@ def _assess_tool(
         guess = None  # users opt out of unproven guesses by deleting the generated comment
     elif guess is not None:
         comment = _format_comment_if_new(path, config_text, tool, guess)
-    return ToolAssessment(tool, table, guess, warnings, new_keys, comment)
+    is_fenced_by_default = table is None and config.server.other_tools == "finish" and not tool.is_safe_to_call
+    return ToolAssessment(tool, table, guess, warnings, new_keys, comment, is_fenced_by_default)
 
 
 def _needs_undo(tool: ListedTool, table: ToolConfig | None) -> bool:
@@ -227,11 +230,10 @@ def _needs_undo(tool: ListedTool, table: ToolConfig | None) -> bool:
 
 
 def _find_warnings(tool: ListedTool, table: ToolConfig, tools: Mapping[str, ListedTool]) -> list[str]:
-    return [
-        *config_mistakes.find_server_mismatches(tool.name, table, tools),
-        *config_mistakes.find_static_mistakes(table),
-        *config_mistakes.find_risks(tool, table),
-    ]
+    mismatches = config_mistakes.find_server_mismatches(tool.name, table, tools)
+    # Risks are judged from the table's paths, so they would mislead while one of those is malformed.
+    mistakes = list(config_mistakes.find_static_mistakes(table))
+    return [*mismatches, *(mistakes or config_mistakes.find_risks(tool, table))]
 
 
 def _format_comment_if_new(path: Path, config_text: str, tool: ListedTool, guess: UndoGuess) -> list[str]:

@@ -23,7 +23,9 @@ _MALFORMED_PATH = re.compile(
 _PLACEHOLDER = re.compile(r"\$?\{\{[^{}]+\}\}|\$\{[^{}]+\}|\$\[.+\]|\$(response|output|input|params)\..+")
 _RESULT_FIELDS = ("content", "structuredContent", "json", "text", "isError", "_meta", "resultType")
 _PATH_EXAMPLES = 'such as "$.arguments.id", "$.result.json.id" or "$.before.text"'
-_WILDCARD_FIX = 'Names have no wildcards: write one table for each tool, or other_tools = "finish" under [server]'
+_WILDCARD_FIX = (
+    'Names have no wildcards or lists: write one table for each tool, or other_tools = "finish" under [server]'
+)
 _NON_OBJECT_TYPES = ("array", "string", "integer", "number", "boolean")
 PATTERN_KEYS = (
     "absent",
@@ -56,7 +58,9 @@ def find_static_mistakes(table: ToolConfig) -> Iterator[str]:
         for value in json_paths.iter_nodes(template):
             if isinstance(value, str) and not is_path(value) and _MALFORMED_PATH.search(value):
                 rule = "A path must be the whole value and start with `$.`"
-                yield f"{value!r} is sent as literal text. {rule}, {_PATH_EXAMPLES}"
+                intended = re.search(r"\b(?:arguments|args)\.(\w+(\.\w+)*)", value)
+                example = f'such as "$.arguments.{intended[1]}"' if intended else _PATH_EXAMPLES
+                yield f"{value!r} is sent as literal text. {rule}, {example}"
         yield from (warning for path in iter_paths(template) if (warning := _check_result_path(path)))
         if _has_unbound_item(template):
             yield f"$.item has a value only in `{MAKE}`, beside `{EACH}`"
@@ -94,7 +98,7 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
     """Yield warnings where the table disagrees with the server's tools and schemas."""
     tool = tools.get(name)
     if tool is None:
-        fix = _WILDCARD_FIX if "*" in name else suggest_name(name, tools)
+        fix = _WILDCARD_FIX if re.search(r"[*,|]", name) else suggest_name(name, tools)
         yield f"the server has no such tool, so this table fences nothing. {fix}"
         return
     yield from _check_unlogged(table, tool)
@@ -102,7 +106,8 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
         if called_tool not in tools:
             yield f"`{key}`: the server has no tool {called_tool!r}. {suggest_name(called_tool, tools)}"
         else:
-            yield from (f"`{key}_arguments`: {warning}" for warning in _check_arguments(tools[called_tool], arguments))
+            warnings = _check_arguments(tools[called_tool], arguments, tool)
+            yield from (f"`{key}_arguments`: {warning}" for warning in warnings)
     for key, option in find_dropped_options(tool, table, tools):
         yield f'`{key}_arguments`: {option!r} of the call is not passed on. Add {option} = "$.arguments.{option}?"'
     expiry = find_expiry_name(tools)
@@ -146,12 +151,16 @@ def find_unrestored_option(
     return None if expiry in undo_arguments else expiry
 
 
-def _check_arguments(tool: ListedTool, arguments: Mapping[str, Any]) -> Iterator[str]:
+def _check_arguments(tool: ListedTool, arguments: Mapping[str, Any], fenced_tool: ListedTool) -> Iterator[str]:
     for name in arguments:
         if tool.parameters and name not in tool.parameters:
             yield f"{tool.name} takes no {name!r}. {suggest_name(name, tool.parameters)}"
-    if tool.input_schema.get("required"):
-        yield from (f"{tool.name} needs {name!r}. Add it" for name in tool.required if name not in arguments)
+    for name in tool.required if tool.input_schema.get("required") else ():
+        if name not in arguments:
+            # Passing the call's own value to the same tool would repeat the call.
+            can_forward = name in fenced_tool.parameters and tool.name != fenced_tool.name
+            example = f'such as "{json_paths.join_path("$.arguments", name)}"' if can_forward else _PATH_EXAMPLES
+            yield f"{tool.name} needs {name!r}. Add it, with a value or a path {example}"
 
 
 def find_dropped_options(
@@ -209,8 +218,9 @@ def find_risks(tool: ListedTool, table: ToolConfig) -> Iterator[str]:
     if tool.is_read_only:
         yield "the server says that it only reads, so there is nothing to undo. If that is true, remove this table"
     if table.undo not in (None, tool.name) and tool.has_create_verb and not table.needs_result and not table.before:
+        source = "$.arguments alone" if uses_root(table.undo_arguments, "arguments") else "no value from the answer"
         yield (
-            f"{table.undo} is called with $.arguments alone, so it also removes what existed before the call. "
+            f"{table.undo} is called with {source}, so it also removes what existed before the call. "
             "Use values from $.result, or `before` with `undo_new`"
         )
     if uses_root(table.undo_arguments, "before") and table.before_absent is None:  # no "not found" pattern

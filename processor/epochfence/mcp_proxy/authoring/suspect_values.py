@@ -1,17 +1,20 @@
 """Hints for config values that are valid, but probably not read as their author meant. None fails `mcp check`."""
 
+import json
 import os
 import re
 import shutil
 from collections.abc import Iterator, Mapping
-from itertools import combinations
+from itertools import combinations, pairwise
 from pathlib import Path
+from typing import Any
 
 from epochfence.mcp_proxy import json_paths
 from epochfence.mcp_proxy.authoring.config_mistakes import PATTERN_KEYS, find_placeholders
-from epochfence.mcp_proxy.config import Config, ServerConfig, ToolConfig
-from epochfence.mcp_proxy.json_paths import is_path
-from epochfence.mcp_proxy.transport.tool_hints import CONTENT_PARAMETERS, ListedTool
+from epochfence.mcp_proxy.config import Config, OAuth, ServerConfig, ToolConfig
+from epochfence.mcp_proxy.config_keys import KEYS_BY_TABLE, format_example
+from epochfence.mcp_proxy.json_paths import EACH, IN, MAKE, MATCH, is_path, parse_path
+from epochfence.mcp_proxy.transport.tool_hints import CONTENT_PARAMETERS, ListedTool, Schema
 from epochfence.system.usage_hints import suggest_name
 from epochfence.text.alert_hints import suspect_address
 from epochfence.text.time_units import suspect_milliseconds
@@ -28,6 +31,23 @@ _FIX_BY_SUSPECT_PATTERN = {
     r"^\||[^\\]\|$|[\w ]\|\|[\w ]": "has an empty alternative, which can match any text. Remove the extra |",
     r"(?<!\\)\$\.\w|(?<!\\)(?<!\\N)\{ ?[a-z][\w.]* ?\}": "cannot use paths or placeholders. Write .* for any text",
     r"(?<!\\)\[[A-Za-z]{4,} \d+\]": r"has brackets, which match one character. Write \[ and \], in single quotes",
+    r"^\d{3}(, ?\d{3})+$": "matches its commas literally. Separate alternatives with |",
+}
+_FIX_BY_SHELL_SYNTAX = {
+    r"^(&&?|\|\|?|;|<|[12&]?>>?(&\d|[a-z./~]\S*)?)$": 'the server gets >, | or && as text. Write ["sh", "-c", "..."]',
+    r"^\S*\$\{[A-Z_]|^(\S*[=/:])?\$[A-Z_]{2,}\b": "variables are not expanded. Write the value, or use `env`",
+    r"^(\w+=|\w+:///?)~/": "~ is expanded only at the start of an argument. Write an absolute path",
+    r"^(--[\w-]+=)?'.*'$": "the server gets the inner quotes too. Remove them",
+}
+_SHELL_WORD = re.compile(r"(.*/)?((ba|da|z|fi|s)?sh|wsl|cmd|pwsh|powershell|cross-env|dotenv)(\.exe)?|-c|-S")
+"""After such a word in a command, another program may interpret the arguments."""
+_JSON_TYPES = {bool: "boolean", int: "number", float: "number", str: "string", list: "array", dict: "object"}
+_SYNTAX_BY_JSON_TYPE = {
+    "boolean": "true or false without quotes",
+    "number": "one number without quotes",
+    "string": "one value, as a string",
+    "array": "a list, in [ ]",
+    "object": "a table, in { }",
 }
 _CLASSIFYING_PATTERN_KEYS = ("absent", "doubtful", "harmless", "refused")
 """An empty one looks turned off, but matches everything. Other empty patterns, such as `needs_answer`, have a use."""
@@ -37,10 +57,13 @@ def find_suspect_values(config: Config, config_directory: Path = Path()) -> Iter
     """Yield a warning, with its table, for each value that is probably not meant as it will be read."""
     yield from (f"[server]: {warning}" for warning in _find_unexpanded_variables(config.server))
     yield from (f"[server]: {warning}" for warning in _find_ineffective_settings(config.server))
+    for fix in dict.fromkeys(_find_shell_syntax(config.server.command or [])):
+        yield f"[server]: `command` runs without a shell, so {fix}"
     if warning := _check_alert_command(config.server.on_attention or "", config_directory):
         yield f"[server]: `on_attention` {warning}"
     for name, tool in config.tools.items():
         yield from (f"[tools.{name}]: {warning}" for warning in _find_overbroad_settings(tool))
+        yield from (f"[tools.{name}]: {warning}" for warning in _find_ignored_keys(tool))
     tool_tables = ((f"tools.{name}", table) for name, table in config.tools.items())
     for name, table in (("server", config.server), *tool_tables):
         for key, value in table:
@@ -52,6 +75,15 @@ def find_suspect_values(config: Config, config_directory: Path = Path()) -> Iter
                 yield from (f"[{name}]: `{key}` {fix}" for fix in fixes)
             if key in _CLASSIFYING_PATTERN_KEYS and value == "":
                 yield f"[{name}]: `{key}` is empty, so it matches any text. Remove the key, or write a pattern"
+
+
+def _find_shell_syntax(command: list[str]) -> Iterator[str]:
+    for previous, argument in pairwise(command):
+        if _SHELL_WORD.fullmatch(previous):
+            return
+        is_delimiter = previous.startswith("-") and argument in ("|", ";")
+        if not is_delimiter and previous != "--header":  # mcp-remote expands the variables in its headers
+            yield from (fix for syntax, fix in _FIX_BY_SHELL_SYNTAX.items() if re.search(syntax, argument))
 
 
 def _check_alert_command(command: str, directory: Path) -> str | None:
@@ -86,11 +118,33 @@ def _find_overbroad_settings(table: ToolConfig) -> Iterator[str]:
         yield '`resource` is an empty name, so calls run one at a time. Remove it, or write a path, as "$.arguments.id"'
 
 
+def _find_ignored_keys(table: ToolConfig) -> Iterator[str]:
+    if table.needs_answer and not table.has_undo:
+        yield f"`needs_answer` guards an undo, and there is none. {format_example('tools.NAME', 'undo')}"
+    if isinstance(table.resource, dict) and any(map(is_path, table.resource)):
+        yield f"`resource` reads paths only to the right of =. {format_example('tools.NAME', 'resource')}"
+    for node in json_paths.iter_nodes(table.templates):
+        for operator, companion in ((EACH, MAKE), (IN, MATCH)):
+            if isinstance(node, dict) and operator in node:
+                ignored = (key for key in node if key not in (operator, companion))
+                yield from (
+                    f"`{key}` is ignored beside `{operator}`. Write only `{companion}` there" for key in ignored
+                )
+
+
 def _find_ineffective_settings(server: ServerConfig) -> Iterator[str]:
     if server.all_clear and server.on_attention is None:
         yield "`all_clear` does nothing without `on_attention`. Set `on_attention` to a shell command"
     if any(re.search(r"[$=,@ ]", name) for name in server.account or ()):
         yield '`account` takes only names of variables, such as ["API_TOKEN", "REGION"]'
+    if server.command and server.command[0].startswith(("http://", "https://")):
+        yield f"`command` starts a program. For an address, use `url` instead. {format_example('server', 'url')}"
+    for table, names in (("env", server.env), ("headers", server.headers)):
+        for name in names:
+            if "_" in name and name in KEYS_BY_TABLE["server"]:  # `name` or `url` may be meant for the server
+                yield f"`{table}.{name}` is only passed to the server. Move the line directly below [server]"
+    if server.oauth != OAuth() and "authorization" in map(str.lower, server.headers):
+        yield "the Authorization in `headers` is used instead of the `oauth` login. Remove one of them"
 
 
 def find_suspect_names(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
@@ -117,13 +171,38 @@ def find_suspect_names(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
 
 def _find_impossible_conditions(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
     for name, value in table.undo_only_if.items():
-        kind = tool.parameters.get(name.removesuffix("?"), {}).get("type")
-        if is_path(value) or (kind == "boolean" and isinstance(value, str)):
-            yield f"`undo_only_if.{name}` is compared as text. Write the value itself, and true or false without quotes"
-        elif kind in ("integer", "number") and isinstance(value, str):
-            yield f"`undo_only_if.{name}` is compared as text. Write the number without quotes"
-        elif kind in ("boolean", "integer", "number", "string") and isinstance(value, list | dict):
-            yield f"`undo_only_if.{name}` is compared for equality, so it never matches. Write one value"
+        if is_path(value):
+            yield f"`undo_only_if.{name}` is compared as text. Write the value itself, not a path"
+        elif expected := _check_value(value, tool.parameters.get(name.removesuffix("?"), {})):
+            yield f"`undo_only_if.{name}` is compared for equality, so it never matches. Write {expected}"
+
+
+def _get_json_type(schema: Schema) -> str:
+    return "number" if schema.get("type") == "integer" else str(schema.get("type"))
+
+
+def _check_value(value: Any, schema: Schema) -> str | None:
+    """Return what to write instead, if a parameter's schema rules out this literal value."""
+    choices = schema.get("enum")
+    if isinstance(value, str) and isinstance(choices, list) and value not in choices:
+        return f"one of {', '.join(map(json.dumps, choices))}"
+    json_type = _get_json_type(schema)
+    return None if _JSON_TYPES.get(type(value)) == json_type else _SYNTAX_BY_JSON_TYPE.get(json_type)
+
+
+def _check_template(template: Any, schema: Schema, fenced_tool: ListedTool) -> str | None:
+    """Like `_check_value`, for a value that may be computed. Servers often convert scalars, but not lists."""
+    if isinstance(template, dict) and (EACH in template or IN in template):
+        return _check_value([], schema) if EACH in template else None
+    if not is_path(template):
+        return _check_value(template, schema)
+    root, *segments = parse_path(template)
+    if root != "arguments" or len(segments) > 1:
+        return None
+    actual = _get_json_type(fenced_tool.parameters.get(segments[0], {})) if segments else "object"
+    expected = _get_json_type(schema)
+    is_mismatch = actual in _SYNTAX_BY_JSON_TYPE and actual != expected and {actual, expected} & {"array", "object"}
+    return _SYNTAX_BY_JSON_TYPE.get(expected) if is_mismatch else None
 
 
 def _find_ignored_arguments(table: ToolConfig, tool: ListedTool) -> Iterator[str]:
@@ -151,6 +230,9 @@ def find_suspect_roles(name: str, table: ToolConfig, tools: Mapping[str, ListedT
             yield f"`{key}` must only read, but the same call of {helper.name!r} is also the undo. {fix}"
         if key in ("undo", "undo_new") and helper.is_read_only:
             yield f"`{key}`: the server says that {helper.name!r} only reads. Name a tool that reverses the effect"
+        for argument, template in table.calls[key][1].items() if name in tools else ():
+            if expected := _check_template(template, helper.parameters.get(argument, {}), tools[name]):
+                yield f"`{key}_arguments.{argument}` does not match the schema of {helper.name!r}. Pass {expected}"
 
     def accepts(tool: ListedTool, key: str) -> bool:
         return set(tool.required) <= table.calls[key][1].keys() <= tool.parameters.keys()
@@ -170,8 +252,6 @@ def explain_failed_command(command: list[str]) -> str | None:
     for argument in command[1:]:
         if re.fullmatch(r"[\w.][\w./-]*\.(py|[cm]?js|ts|jar|sh|rb)", argument) and not os.path.exists(argument):  # noqa: PTH110
             return "Its script is not in the current directory, where relative paths start. Write an absolute path"
-        if argument in ("&&", "|", ";", ">", "2>&1"):
-            return 'The command runs without a shell. For shell syntax, write ["sh", "-c", "..."]'
         if re.match(r"(--?\w[\w-]*|run|\S+\.(py|js)) \S", argument):
             return 'Write each argument as its own string, as in ["npx", "-y", "some-server"]'
         if re.fullmatch(r"(--transport=)?(sse|http|streamable-?[hH]ttp)", argument):
@@ -184,12 +264,9 @@ def _find_unexpanded_variables(server: ServerConfig) -> Iterator[str]:
     oauth = {"client_secret": server.oauth.client_secret or ""}
     for name, table in (("env", server.env), ("headers", server.headers), ("oauth", oauth)):
         for key, value in table.items():
-            if _MALFORMED_VARIABLE.match(value):
+            if _MALFORMED_VARIABLE.match(value) or f"${key}" in value.split(":"):  # as in PATH = "/opt/bin:$PATH"
                 yield f"`{name}.{key}` is sent as literal text. To use a variable, write exactly ${{NAME}}, with braces"
-    if "${" in (server.url or ""):
-        yield "variables are not expanded in `url`. Write the value, or use `headers`"
-    program, *arguments = server.command or [""]
-    # Other programs, such as sh and ssh, may expand their arguments themselves.
-    is_runtime = re.fullmatch(r"(.*/)?(npx|node|uvx?|python[\d.]*)", program) and "-c" not in arguments
-    if is_runtime and any(re.match(r"(--[\w-]+=)?\$\{?[A-Z_]", argument) for argument in arguments):
-        yield "variables are not expanded in `command`. Write the value, or use `env`"
+    literals = {f"oauth.{key}": value for key, value in server.oauth if key != "client_secret"} | {"url": server.url}
+    for key, literal in literals.items():
+        if re.search(r"\$\{|(^|[/=])\$[A-Z_]{2,}\b", str(literal)):
+            yield f"variables are not expanded in `{key}`, only in `headers` and `client_secret`. Write the value"
