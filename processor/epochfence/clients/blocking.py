@@ -43,7 +43,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.system.event_loops import LoopThread, find_running_loop, wait_for_coroutine
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import ThreadPool, start_spare_threads
-from epochfence.system.usage_hints import explain_arguments, explain_context
+from epochfence.system.usage_hints import explain_arguments, explain_attributes, explain_context
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
@@ -174,6 +174,7 @@ def waiting(
     return wait
 
 
+@explain_attributes(lambda: "Write `with Planner(connection) as planner`, then planner.run() or planner.call()")
 class Planner:
     """Opens calls and waits for their outcomes. The blocking version of `epochfence.clients.Planner`."""
 
@@ -217,6 +218,7 @@ class Planner:
     run = waiting(planner.Planner.run)
 
 
+@explain_attributes(lambda: "Pass the functions to the constructor. Then use `with`, or run() and stop()")
 class _DispatchClient:
     """A gateway or a compensator. It runs in the connection's thread while the `with` block runs."""
 
@@ -292,6 +294,7 @@ class Compensator(_DispatchClient):
         self._compensator.register(tool, function)
 
 
+@explain_attributes(lambda: "Write `for committed in decisions.read()`, or use apply() for a SQL view")
 class Decisions:
     """Reads the decisions that match the filter `wanted`. The blocking version of `epochfence.clients.Decisions`."""
 

@@ -34,6 +34,7 @@ from epochfence.clients.journal.completed_undos import CompletedUndos
 from epochfence.clients.journal.interfaces import CompensatorJournal
 from epochfence.clients.misuse import warn_if_seconds, warn_if_wrong_signature
 from epochfence.clients.open_dispatches import OpenDispatch
+from epochfence.clients.option_rules import check_options
 from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.sent_events import SentEvents
@@ -183,11 +184,16 @@ class Compensator(DispatchLoop):
             warn_if_wrong_signature("`handlers`", handlers)
         else:
             raise UsageError(f"handlers is {handlers!r:.60}: it must be a function, or a dict of them by tool name")
+        check_options(journal=journal, is_ours=is_ours, on_attention=on_attention, policy=policy)
+        check_options(retry_first_ms=retry_first_ms, retry_max_ms=retry_max_ms, grace_ms=grace_ms)
         warn_if_seconds("grace_ms", grace_ms)
         if on_attention is not None:
             require_callable(on_attention, "on_attention")
         if not 0 <= retry_first_ms <= retry_max_ms:
-            raise UsageError("retry_first_ms must be 0 or more, and retry_max_ms must not be smaller")
+            raise UsageError(
+                "retry_first_ms must be 0 or more, and retry_max_ms must not be smaller: "
+                f"they are {retry_first_ms} and {retry_max_ms} milliseconds"
+            )
         super().__init__(connection, name, _is_compensation, concurrency, concurrency_per_tool)
 
         # Options.
@@ -363,10 +369,11 @@ class Compensator(DispatchLoop):
     def _warn_unknown_tool(self, tool: str) -> None:
         if tool not in self._warned_tools and self._policy.is_responsible_for(tool):
             self._warned_tools.add(tool)
+            advice = "add the tool and its undo, unless another process undoes it"
+            if isinstance(self._handlers, Mapping) and self._handlers:
+                advice += f". The keys must be names of tools, as in {{{tool!r}: undo}}, and are {[*self._handlers]}"
             log.warning(
-                "this compensator has no function for the tool, and ignores its calls",
-                tool=tool,
-                what_to_do="add the tool and its undo, unless another process undoes it",
+                "this compensator has no function for the tool, and ignores its calls", tool=tool, what_to_do=advice
             )
 
     async def _compensate(

@@ -37,5 +37,5 @@ class MissingCompensatorCheck:
                 "no compensator in this process undoes this tool: a call that is given up waits for a person, unless "
                 "another process undoes it",
                 tool=tool,
-                what_to_do="open a Compensator for it, or set compensated_elsewhere=True",
+                what_to_do=f"add {{{tool!r}: undo}} to a running Compensator, or set compensated_elsewhere=True",
             )

@@ -25,6 +25,7 @@ from epochfence.clients.misuse import (
     warn_of_argument,
     warn_of_unit,
 )
+from epochfence.clients.option_rules import check_options
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.discovery import find_cluster
@@ -44,7 +45,7 @@ from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import Reason
 from epochfence.settings import Settings, load_settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.system.usage_hints import explain_arguments
+from epochfence.system.usage_hints import explain_arguments, explain_attributes
 from epochfence.text.time_units import suspect_milliseconds
 from epochfence.wire.codec import OutputDecoder, ValueDecoder, encode_event
 from epochfence.wire.errors import DecodeError
@@ -125,6 +126,7 @@ class EventSerializer(Serializer):
 
     @explain_arguments('serialize = EventSerializer(source="NAME"), and use that instance as the serializer')
     def __init__(self, source: str = "") -> None:
+        check_options(source=source)
         self._source = source
 
     def __call__(self, obj: Event | Mapping[str, Any], ctx: SerializationContext | None = None) -> bytes:
@@ -167,13 +169,26 @@ class EventSerializer(Serializer):
         try:
             return parse_event_line(json.dumps(fields).encode(), line_index=0, now_ms=wall_clock_ms()).event
         except (LineError, TypeError, ValueError) as error:
-            raise SerializationError(f"{error}{_suggest_missing_field(str(error))}") from None
+            raise SerializationError(
+                f"{error}{_suggest_missing_field(str(error)) or _suggest_conversion(fields)}"
+            ) from None
 
 
 def _suggest_missing_field(problem: str) -> str:
     if problem in ("epoch is missing", "incarnation is missing"):
         return ". Copy epoch and incarnation into the dict from the decision.dispatch that this event answers"
     return ". Add it to the event's dict" if problem.endswith(" is missing") else ""
+
+
+def _suggest_conversion(fields: Mapping[str, Any]) -> str:
+    """Name the first field that has no JSON form."""
+    for name, value in fields.items():
+        try:
+            json.dumps(value)
+        except (TypeError, ValueError):
+            expected = "an int of milliseconds" if str(name).endswith("_ms") else "a str or another JSON value"
+            return f". In {name}, convert it to {expected}"
+    return ""
 
 
 def _strip_topic_prefix(topic: str) -> str:
@@ -231,6 +246,11 @@ class RecordDeserializer(Deserializer):
         return decoded
 
 
+@explain_attributes(lambda: "poll() returns a list, and raises on errors: write `for committed in decisions.poll(1.0)`")
+class _DecisionList(list[CommittedDecision]):
+    """A list that explains itself to code that expects one message, as from `Consumer.poll`."""
+
+
 class SealedConsumer:
     """Subscribes a `Consumer` to `decisions`, and returns only sealed decisions about calls.
 
@@ -252,6 +272,7 @@ class SealedConsumer:
         """Partitions whose filter has seen every polled record. Elsewhere, `_skip_markers` could skip a decision."""
         consumer.subscribe([self._topic], on_assign=self._on_assign, on_revoke=self._reset_partitions)
 
+    @explain_arguments("poll(1.0), with the timeout in seconds, or -1 for no limit")
     def poll(self, timeout: float = 1.0) -> list[CommittedDecision]:
         """Return the next decisions of one partition, in order, or [] after `timeout` seconds (-1: no limit).
 
@@ -260,7 +281,7 @@ class SealedConsumer:
         """
         warn_of_unit("timeout", suspect_milliseconds("timeout", timeout))
         try:
-            return self._poll(timeout)
+            return _DecisionList(self._poll(timeout))
         except BaseException:
             self._synced_partitions.clear()  # an interrupt may have dropped a message
             raise

@@ -43,6 +43,7 @@ from epochfence.clients.journal.batch_writer import BatchWriter as BatchWriter
 from epochfence.clients.journal.file import JournalError
 from epochfence.clients.misuse import ASYNC_ONLY, require_async_connection, warn_of_argument
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
+from epochfence.clients.option_rules import check_options
 from epochfence.clients.read_barrier import ReadBarrier
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError, require_text
@@ -52,7 +53,7 @@ from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Event
 from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.time_slices import map_chunks
-from epochfence.system.usage_hints import UnsupportedMethod
+from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments, explain_attributes
 
 log = Logger()
 
@@ -62,6 +63,7 @@ _MAX_STALE_ENTRIES = 1_000
 _RECENT_DISPATCH_MS = 250
 
 
+@explain_attributes(lambda: "Pass the functions to the constructor. Then use `async with`, or run() and stop()")
 class DispatchLoop(ABC):
     """The loop of a gateway or a compensator. Use it with `async with`, or `run` it until `stop` is called."""
 
@@ -101,6 +103,7 @@ class DispatchLoop(ABC):
         self._queue: list[QueuedDispatch] = []
         """A heap ordered by earliest start time, and then by `_enqueue_count`."""
         self._enqueue_count = 0
+        check_options(concurrency=concurrency, concurrency_per_tool=concurrency_per_tool)
         self._due = DueDispatches(concurrency, concurrency_per_tool)
         self._deferred_by_call: dict[str, QueuedDispatch] = {}
         """call_id -> dispatch that waits for the call's running handler to finish."""
@@ -205,11 +208,13 @@ class DispatchLoop(ABC):
         """The tasks that the end of the `async with` block waits for."""
         return [task for task in (self._run_task, *self._running, *self._background_tasks) if task is not None]
 
+    @explain_arguments("stop(), or stop(grace_ms=30_000)")
     def stop(self, grace_ms: int = GRACE_MS) -> None:
         """Request a shutdown, after which `run` returns. Functions still running after `grace_ms` are cancelled.
 
         A gateway starts no more tools. A compensator first undoes the calls aborted so far.
         """
+        check_options(grace_ms=grace_ms)
         self._grace_ms = grace_ms
         self._stopping.set()
 

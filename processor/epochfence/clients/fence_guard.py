@@ -29,11 +29,13 @@ from typing import Any, NamedTuple
 from weakref import ref
 
 from epochfence.clients.misuse import warn_of_argument
+from epochfence.clients.option_rules import check_options
 from epochfence.clients.sql_transaction import aborted_transaction_error, detect_aborted_transaction, reject_autocommit
 from epochfence.clients.token import TOKEN_HINT, FenceToken
 from epochfence.errors import EpochfenceError, UsageError, extra
+from epochfence.logger import Logger
 from epochfence.system.clock import wall_clock_ms
-from epochfence.system.usage_hints import explain_arguments, explain_missing_attribute
+from epochfence.system.usage_hints import explain_arguments, explain_attributes, explain_missing_attribute
 from epochfence.wire.routing import key_of
 
 with extra("sql"):
@@ -52,8 +54,11 @@ with extra("sql"):
         tuple_,
     )
     from sqlalchemy.dialects import postgresql, sqlite
+    from sqlalchemy.exc import DBAPIError, ProgrammingError
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
     from sqlalchemy.orm import Session
+
+log = Logger()
 
 _INSERT_BY_DIALECT: Mapping[str, Callable[[Table], postgresql.Insert | sqlite.Insert]] = {
     "sqlite": sqlite.insert,
@@ -91,6 +96,7 @@ class FencedOffError(EpochfenceError):
         self.highest = highest
 
 
+@explain_attributes(lambda: "Call guard.create(engine) once, then guard.check(connection, run.call_id, run.token)")
 class FenceGuard:
     """Stores each call's highest token in a table of the user's database (SQLite 3.35+ or PostgreSQL).
 
@@ -163,7 +169,14 @@ class FenceGuard:
             set_={name: presented[name] for name in ("incarnation", "epoch", "seen_at_ms")},
             where=stored <= tuple_(presented.incarnation, presented.epoch),
         )
-        accepted = core_connection.execute(upsert.returning(table.c.epoch)).one_or_none() is not None
+        try:
+            accepted = core_connection.execute(upsert.returning(table.c.epoch)).one_or_none() is not None
+        except DBAPIError as error:
+            # An invalid statement, not a conflict or an outage. Log the fix, because a tool's errors are not printed.
+            if isinstance(error, ProgrammingError) or getattr(error.orig, "sqlite_errorname", "") == "SQLITE_ERROR":
+                advice = "if the table does not exist, call guard.create(engine) at startup"
+                log.warning("the fence guard cannot write its table", table=table.name, what_to_do=advice)
+            raise
         reject_autocommit(core_connection)
         if not accepted:
             highest = self.highest(core_connection, call_id)
@@ -197,6 +210,7 @@ class FenceGuard:
         `older_than_ms` must exceed both the processor's `retention_ms` and the longest possible request, because a
         write that arrives after the deletion is accepted.
         """
+        check_options(older_than_ms=older_than_ms)
         statement = delete(self.table).where(self.table.c.seen_at_ms < wall_clock_ms() - older_than_ms)
         return _get_core_connection(connection).execute(statement).rowcount
 

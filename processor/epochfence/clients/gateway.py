@@ -25,6 +25,7 @@ from epochfence.clients.journal.batch_writer import BatchWriter
 from epochfence.clients.journal.interfaces import Entry, Journal, RecordedAnswer, Start, StartJournal, SupportsErase
 from epochfence.clients.misuse import require_async_connection, require_attribute, warn_of_argument
 from epochfence.clients.open_dispatches import OpenDispatch
+from epochfence.clients.option_rules import check_options
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration, NoEffectOption, parse_error_matchers
@@ -102,6 +103,7 @@ class ToolGateway(DispatchLoop):
         compensated_elsewhere: bool = False,
         no_effect: NoEffectOption | Mapping[str, NoEffectOption] = (),
     ) -> None:
+        check_options(journal=journal, runner=runner, idempotent=idempotent)
         validate_tool_functions(tools)
         if isinstance(cast(object, idempotent), bool):
             raise TypeError('idempotent takes a list of tool names, such as idempotent=["ship"]')
@@ -239,7 +241,7 @@ class ToolGateway(DispatchLoop):
                 "this gateway does not have the tool, and ignores its calls",
                 tool=tool,
                 runner=self.runner,
-                what_to_do="check the name, and add it to `tools` unless another gateway runs it",
+                what_to_do=f"its tools are {[*self._tools]}: check the name, and add it unless another gateway runs it",
             )
 
     async def _claim_start(self, start: Start, open_dispatch: OpenDispatch) -> bool:

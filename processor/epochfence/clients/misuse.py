@@ -4,11 +4,14 @@ Errors keep the class that Python raises for the same mistake. An argument that 
 """
 
 import inspect
+from collections.abc import Callable
 from functools import lru_cache
 from pathlib import PurePath
+from typing import Any
 
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
+from epochfence.system.usage_hints import Class, explain_arguments
 from epochfence.text.time_units import suspect_seconds
 
 log = Logger()
@@ -20,6 +23,16 @@ _warned_durations: set[str] = set()
 
 class WrongArgumentError(UsageError, AttributeError):
     """An argument lacks the interface that its parameter needs."""
+
+
+def explain_constructor(usage: str) -> Callable[[Class], Class]:
+    """Apply `explain_arguments` to the generated `__init__` of a dataclass."""
+
+    def decorate(cls: Any) -> Any:
+        cls.__init__ = explain_arguments(usage)(cls.__init__)
+        return cls
+
+    return decorate
 
 
 def require_attribute(value: object, attribute: str, name: str, expected: str) -> None:

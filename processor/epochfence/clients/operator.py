@@ -25,6 +25,7 @@ from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.clients.misuse import warn_if_seconds
 from epochfence.clients.operator_watches import ChangeTrackingWatch, IdleTimer
+from epochfence.clients.option_rules import check_options
 from epochfence.clients.round_trip import NoSuchCallError, build_state_query, cancel_and_wait, new_id, submit_event
 from epochfence.errors import ClusterError, EpochfenceError, UsageError, require_text
 from epochfence.log.committed_decision import CommittedDecision
@@ -38,7 +39,7 @@ from epochfence.stories import State, state_after
 from epochfence.stories.progress import ends_call
 from epochfence.stories.resolutions import describe_resolution
 from epochfence.stories.sentences import matches_tool_name
-from epochfence.system.usage_hints import explain_arguments
+from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 _OPEN_STATE_BY_STATUS: dict[Status | None, str] = {
     Status.INFLIGHT: State.RUNNING,
@@ -77,6 +78,7 @@ class Resolved(NamedTuple):
         return self.newest is not None and state_after(self.newest.decision) is State.KEPT
 
 
+@explain_attributes(lambda: "List calls with standing(). Resolve them with compensate_all_again(), done() or keep()")
 class Operator:
     """Resolves calls whose undo has run out of attempts, or whose tool succeeded late and has not been undone.
 
@@ -112,6 +114,7 @@ class Operator:
     def __init__(self, connection: Connection, name: str, *, answer_timeout_ms: int = 30_000) -> None:
         require_text(name=name)
         self._connection = connection
+        check_options(answer_timeout_ms=answer_timeout_ms)
         warn_if_seconds("answer_timeout_ms", answer_timeout_ms)
         self._requests = _OperatorRequests(connection, name, answer_timeout_ms)
 
@@ -126,6 +129,7 @@ class Operator:
 
         Includes calls that cannot be undone, because an old processor dropped their arguments.
         """
+        check_options(tool=tool, since_ms=since_ms, until_ms=until_ms)
         has_exact_name = False
 
         def visit_and_filter(record: CallRecord) -> bool:
@@ -168,6 +172,7 @@ class Operator:
         If nothing happens to any of them for `silence_ms`, the rest are yielded in their current states. A call
         that cannot be retried is yielded with the reason.
         """
+        check_options(call_ids=call_ids, silence_ms=silence_ms)
         ids = iter(call_ids)
         idle_timer = IdleTimer(silence_ms / 1000)
         while batch := list(islice(ids, _BATCH_SIZE)):

@@ -20,7 +20,14 @@ from epochfence.clients.call_ids import mint
 from epochfence.clients.call_state import CallHistory
 from epochfence.clients.connections.interface import Connection, get_owner_loop, require_write_access
 from epochfence.clients.function_runner import LoopBoundFunction, ToolFunction
-from epochfence.clients.misuse import ASYNC_ONLY, require_async_connection, require_attribute, warn_if_seconds
+from epochfence.clients.misuse import (
+    ASYNC_ONLY,
+    explain_constructor,
+    require_async_connection,
+    require_attribute,
+    warn_if_seconds,
+)
+from epochfence.clients.option_rules import check_options
 from epochfence.clients.outcomes import (
     CallOutcome,
     Committed,
@@ -44,7 +51,7 @@ from epochfence.errors import ClusterError, UsageError, require_callable, requir
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.system.annotations import get_signature
-from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments
+from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments, explain_attributes
 
 Value = TypeVar("Value")
 Choice = TypeVar("Choice", bound=StrEnum)
@@ -66,6 +73,7 @@ def _parse_enum(enum_type: type[Choice], name: str, value: str) -> Choice:
         raise UsageError(f"{name} is {value!r:.60}: it must be {choices}") from None
 
 
+@explain_constructor('Terms(policy="COMPENSATE", max_epochs=8)')
 @dataclass(frozen=True, slots=True)
 class Terms:
     """Recovery options for a call whose outcome is in doubt.
@@ -125,6 +133,7 @@ def _in_connection_loop(
     return wrapper
 
 
+@explain_attributes(lambda: "Write `async with Planner(connection) as planner`, then planner.run() or planner.call()")
 class Planner:
     """Opens calls and waits for their outcomes. Thousands of calls may share one connection.
 
@@ -178,6 +187,7 @@ class Planner:
             raise UsageError(f"a planner's name may not be empty or {GATEWAY!r}, which is reserved. Choose another")
         require_text(name=name)
         require_async_connection(connection)
+        check_options(answer_timeout_ms=answer_timeout_ms)
         warn_if_seconds("answer_timeout_ms", answer_timeout_ms)
         self.name = name
         self._connection = connection
@@ -201,6 +211,7 @@ class Planner:
 
         After `grace_ms` they are cancelled and reported as UNKNOWN, which causes their effects to be undone.
         """
+        check_options(grace_ms=grace_ms)
         await self._tools.close(grace_ms)
 
     # ---- individual protocol steps -----------------------------------------------------------------------------------
@@ -288,6 +299,7 @@ class Planner:
 
         Returns the current state if `within_ms` elapses first.
         """
+        check_options(within_ms=within_ms)
         warn_if_seconds("within_ms", within_ms)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + within_ms / 1000
@@ -433,7 +445,7 @@ class Planner:
         terms = terms or self._terms
         if call_id is None:
             call_id = mint()
-        require_type(str, call_id=call_id)
+        require_type(str, call_id=call_id, example='f"ship/{order_id}" or call_ids.mint()')
         try:
             require_text(tool=tool, runner=runner, idempotency_key=idempotency_key)
         except UsageError as error:

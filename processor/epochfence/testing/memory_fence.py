@@ -76,6 +76,7 @@ class MemoryFence(Fence):
     _injector: "_FaultInjector"
 
     @classmethod
+    @explain_arguments("MemoryFence.open([tool], timeout=1, settle=0)")
     @explain_context("use `async with`, or MemoryFence.start() in synchronous code")
     @asynccontextmanager
     async def open(
@@ -122,6 +123,7 @@ class MemoryFence(Fence):
                 await fence._wait_for_undos()
 
     @classmethod
+    @explain_arguments("MemoryFence.start([tool], timeout=1, settle=0)")
     def start(cls, tools: Iterable[object], **options: Any) -> "MemoryFence":
         """Open the fence from synchronous code. Takes the same options as `open`."""
         return cast(MemoryFence, super().start(tools, **options))

@@ -10,13 +10,14 @@ from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, ParamSpec, Protocol, TypeVar, runtime_checkable
 
 from epochfence.clients.connections.interface import Batch, Connection
-from epochfence.clients.misuse import accepts_arguments, warn_of_argument
+from epochfence.clients.misuse import warn_of_argument
+from epochfence.clients.option_rules import check_options
 from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionFilter
 from epochfence.errors import LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.threads import run_in_thread
-from epochfence.system.usage_hints import explain_arguments
+from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 if TYPE_CHECKING:  # SQLAlchemy needs epochfence[sql]
     from sqlalchemy import Engine
@@ -52,6 +53,7 @@ class SupportsGroupReading(Protocol):
         """Join a consumer group. `positions_of` returns the start offsets for the assigned partitions."""
 
 
+@explain_attributes(lambda: "Write `async for committed in decisions.read()`, or use apply() for a SQL view")
 class Decisions:
     """Reads the committed decisions that match the filter `wanted`.
 
@@ -77,8 +79,7 @@ class Decisions:
     def __init__(self, connection: Connection, wanted: DecisionFilter = EVERY_DECISION) -> None:
         if not hasattr(connection, "read"):
             warn_of_argument("Decisions needs the connection from `async with connect() as connection`")
-        if not hasattr(wanted, "fits"):
-            warn_of_argument("Decisions needs a filter such as DecisionFilter(verdicts={Verdict.COMMIT})")
+        check_options(wanted=wanted)
         self._connection = connection
         self._filter = wanted
 
@@ -91,6 +92,7 @@ class Decisions:
         committed when reading started. Raises ClusterError if the cluster rejects the read, and LogError if decisions
         are missing or unreadable.
         """
+        check_options(start=start or None)
         async with _open_batches(self._connection, start or {}) as batches:
             async for batch in batches:
                 for committed in batch.decisions:
@@ -122,12 +124,7 @@ class Decisions:
         """
         from epochfence.clients.reading.sql_view import SqlView
 
-        if not hasattr(engine, "connect"):
-            warn_of_argument(
-                f"apply() needs an engine, not a {type(engine).__name__}: pass sqlalchemy.create_engine(url)"
-            )
-        if not accepts_arguments(handler, 2):
-            warn_of_argument("the handler of apply() takes two arguments: write `def handler(connection, committed)`")
+        check_options(engine=engine, handler=handler, view=view)
         if shared and not follow:
             raise UsageError("shared=True needs follow=True, because no process knows when the others are done")
         connection = self._connection

@@ -1,0 +1,96 @@
+"""What the clients' options accept, each with a correct example.
+
+Many options are first used long after they are passed, so a wrong one fails far from its cause, or matches nothing.
+`check_options` reports it where it enters. It only warns, because a program may work in spite of such a value.
+"""
+
+from collections.abc import Callable, Container, Iterable, Mapping
+from numbers import Number
+from typing import Any, NamedTuple
+
+from epochfence.clients.misuse import accepts_arguments, warn_of_argument
+
+Predicate = Callable[[Any], bool]
+
+
+class OptionRule(NamedTuple):
+    accepts: Predicate
+    expected: str
+    example: str
+    allows_none: bool = True
+
+
+def _is_a(*classes: type) -> Predicate:
+    return lambda value: isinstance(value, classes)
+
+
+def _has_any(*attributes: str) -> Predicate:
+    return lambda value: not isinstance(value, type) and any(hasattr(value, name) for name in attributes)
+
+
+def _takes(count: int) -> Predicate:
+    return lambda value: callable(value) and accepts_arguments(value, count)
+
+
+def _is_names(value: object) -> bool:
+    if isinstance(value, list | tuple | set | frozenset):  # reading another iterable could exhaust it
+        return all(isinstance(item, str | None) for item in value)
+    return isinstance(value, Iterable | Container) and not isinstance(value, str | bytes)
+
+
+def _is_offsets(value: object) -> bool:
+    return isinstance(value, Mapping) and all(isinstance(item, Number) for item in (*value, *value.values()))
+
+
+def _is_timestamp_ms(value: Any) -> bool:
+    return hasattr(value, "__float__") and not 1e9 < value < 1e10  # in seconds, that range is the years 2001 to 2286
+
+
+_DURATION = OptionRule(_is_a(Number), "a number of milliseconds", "30_000", allows_none=False)
+_TIMESTAMP = OptionRule(_is_timestamp_ms, "milliseconds since 1970", "int(moment.timestamp() * 1000)")
+_FLAG = OptionRule(_is_a(int), "True or False", "True")
+
+_RULES = {
+    "answer_timeout_ms": _DURATION,
+    "call_ids": OptionRule(_is_names, "a set of strings", '{"order/42"}'),
+    "concurrency": OptionRule(_is_a(Number), "a number", "64"),
+    "concurrency_per_tool": OptionRule(_is_a(Number), "one number for all tools", "8"),
+    "dispatched_tools": OptionRule(_is_names, "a set of tool names", '{"ship"}'),
+    "engine": OptionRule(_has_any("connect"), "an engine", "sqlalchemy.create_engine(url)", allows_none=False),
+    "events": OptionRule(_is_a(Container), "a set", "{EventType.RESULT}"),
+    "grace_ms": _DURATION,
+    "handler": OptionRule(_takes(2), "a `def handler(connection, committed)`", "handler", allows_none=False),
+    "idempotent": OptionRule(_is_names, "a list of tool names", '["ship"]', allows_none=False),
+    "is_ours": OptionRule(_takes(1), "a function of one argument", "lambda call_id: call_id in local_ids"),
+    "journal": OptionRule(_has_any("starts", "done_keys"), "a journal instance", "FileJournal(path)"),
+    "older_than_ms": _DURATION._replace(example="30 * 86_400_000"),
+    "on_attention": OptionRule(_takes(1), "a function of one argument", "lambda story: print(story)"),
+    "orphaned_effect": _FLAG,
+    "policy": OptionRule(_has_any("backoff_ms"), "a call's policy in the planner's Terms, and none here", "None"),
+    "reasons": OptionRule(_is_a(Container), "a set", "{Reason.STALE_EPOCH}"),
+    "retry_first_ms": _DURATION._replace(example="500"),
+    "retry_max_ms": _DURATION,
+    "runner": OptionRule(_is_a(str), "one name", '"gateway"', allows_none=False),
+    "silence_ms": _DURATION,
+    "since_ms": _TIMESTAMP,
+    "source": OptionRule(_is_a(str), "the sender's name", '"shop"'),
+    "start": OptionRule(_is_offsets, "None for the beginning, or offsets by partition number", "{0: 42}"),
+    "statuses": OptionRule(_is_a(Container), "a set", "{Status.COMPENSATING}"),
+    "tool": OptionRule(_is_a(str), "the name of one tool", '"ship"'),
+    "unsettled": _FLAG,
+    "until_ms": _TIMESTAMP,
+    "verdicts": OptionRule(_is_a(Container), "a set", "{Verdict.COMMIT}"),
+    "view": OptionRule(_is_a(str), "a name", '"orders"'),
+    "wanted": OptionRule(_has_any("fits"), "a filter", "DecisionFilter(verdicts={Verdict.COMMIT})", allows_none=False),
+    "within_ms": _DURATION,
+}
+
+
+def check_options(**values: object) -> None:
+    """Warn once of each value that breaks its option's rule. Only its type is logged, because it may be secret."""
+    for name, value in values.items():
+        rule = _RULES[name]
+        is_valid = rule.allows_none if value is None else rule.accepts(value)
+        if not is_valid:
+            actual = f"(the class {value.__name__})" if isinstance(value, type) else f"of type {type(value).__name__}"
+            warn_of_argument(f"invalid {name} {actual}: pass {rule.expected}, as in {name}={rule.example}")

@@ -1,0 +1,135 @@
+"""A wrong option is reported with its own example, and a wrong attribute with the use of its object."""
+
+import inspect
+from contextlib import suppress
+from datetime import date, timedelta
+from functools import partial
+from unittest.mock import Mock
+
+import pytest
+from sqlalchemy import create_engine
+from sqlalchemy.exc import OperationalError
+from structlog.testing import capture_logs
+
+from epochfence import clients
+from epochfence.clients import confluent, misuse, option_rules
+from epochfence.clients.operator import Operator
+from epochfence.log.committed_decision import CommittedDecision
+from epochfence.testing import MemoryCluster, MemoryFence, run
+
+CALL = {"type": "tool_call", "call_id": "a", "tool": "ship", "timeout_ms": 5_000}
+
+
+@pytest.fixture
+def logs():
+    misuse.warn_of_argument.cache_clear()
+    with capture_logs() as entries:
+        yield entries
+
+
+def run_connected(scenario):
+    async def main():
+        async with MemoryCluster().connect() as connection:
+            await scenario(connection)
+
+    run(main())
+
+
+def create_consumer():
+    return confluent.SealedConsumer(Mock(position=lambda _: [], poll=lambda _: None))
+
+
+ENTRY_POINTS = {
+    "Planner": lambda c: partial(clients.Planner, c),
+    "close": lambda c: clients.Planner(c).close,
+    "settled": lambda c: partial(clients.Planner(c).settled, "a"),
+    "ToolGateway": lambda c: partial(clients.ToolGateway, c, {}, journal=clients.MemoryJournal()),
+    "stop": lambda c: clients.ToolGateway(c, {}, journal=clients.MemoryJournal()).stop,
+    "Compensator": lambda c: partial(clients.Compensator, c, {}, journal=clients.MemoryJournal()),
+    "DecisionFilter": lambda c: clients.DecisionFilter,
+    "Decisions": lambda c: partial(clients.Decisions, c),
+    "read": lambda c: partial(clients.Decisions(c).read, follow=False),
+    "apply": lambda c: partial(clients.Decisions(c).apply, engine=None, handler=None, view="v"),
+    "Operator": lambda c: partial(Operator, c, "me"),
+    "standing": lambda c: Operator(c, "me").standing,
+    "compensate_all_again": lambda c: partial(Operator(c, "me").compensate_all_again, call_ids=[]),
+    "forget": lambda c: partial(clients.FenceGuard().forget, None),
+    "EventSerializer": lambda c: confluent.EventSerializer,
+}
+FLAGS = {"compensated_elsewhere", "follow", "shared"}
+CHECKED_BY_THEIR_CLASS = {"name", "terms", "unknown_tools", "no_effect"}
+
+
+@pytest.mark.parametrize("entry_point", ENTRY_POINTS)
+def test_every_option_is_reported_with_its_own_example(entry_point, logs):
+    async def scenario(connection):
+        function = ENTRY_POINTS[entry_point](connection)
+        assert not logs
+        for name in inspect.signature(function).parameters.keys() - FLAGS - CHECKED_BY_THEIR_CLASS:
+            with suppress(Exception):
+                result = function(**{name: timedelta(seconds=5)})
+                await (anext(result) if inspect.isasyncgen(result) else result)
+            expected = f"invalid {name} of type timedelta"
+            [advice] = [entry["what_to_do"] for entry in logs if expected in entry.get("what_to_do", "")]
+            assert f"as in {name}=" in advice
+
+    run_connected(scenario)
+
+
+@pytest.mark.parametrize(
+    ("name", "correct", "wrong"),
+    [
+        ("call_ids", iter(["a"]), "a"),
+        ("dispatched_tools", {"ship", None}, [print]),
+        ("journal", Mock(), clients.MemoryJournal),
+        ("grace_ms", 0.0, None),
+        ("start", {0: 1}, {"0": 1}),
+        ("on_attention", print, lambda: None),
+        ("since_ms", 0, 1_700_000_000),
+    ],
+)
+def test_only_the_wrong_value_causes_a_warning(name, correct, wrong, logs):
+    option_rules.check_options(**{name: correct})
+    assert not logs
+    option_rules.check_options(**{name: wrong})
+    assert len(logs) == 1
+
+
+@pytest.mark.parametrize(
+    ("mistake", "fix"),
+    [
+        (lambda c: create_consumer().poll().error(), "for committed in"),
+        (lambda c: create_consumer().poll(None), "-1 for no limit"),
+        (lambda c: CommittedDecision(None, 0, 0, 0).verdict, r"committed\.decision\."),
+        (lambda c: clients.Planner(c).start, "async with"),
+        (lambda c: clients.ToolGateway(c, {}, journal=None).start, "async with"),
+        (lambda c: clients.Decisions(c).poll, r"read\(\)"),
+        (lambda c: clients.Terms(retries=3), "max_epochs"),
+        (lambda c: clients.DecisionFilter(tool="ship"), "dispatched_tools"),
+        (lambda c: MemoryFence.open(), r"open\(\[tool\]"),
+        (lambda c: confluent.EventSerializer("s")(CALL | {"occurred_at_ms": date.max}), "occurred_at_ms.* int"),
+    ],
+)
+def test_an_error_shows_the_correct_use(mistake, fix):
+    async def scenario(connection):
+        with pytest.raises((AttributeError, TypeError, confluent.SerializationError), match=fix):
+            mistake(connection)
+
+    run_connected(scenario)
+
+
+def test_a_compensator_keyed_by_the_undo_shows_its_keys(logs):
+    async def scenario(connection):
+        planner = clients.Planner(connection)
+        async with clients.Compensator(connection, {"release": print}, journal=clients.MemoryJournal()):
+            outcome = await planner.give_up(await planner.open("reserve"))
+            await planner.settled(outcome.call_id, 1_000)
+
+    run_connected(scenario)
+    assert any("'release'" in entry.get("what_to_do", "") for entry in logs)
+
+
+def test_a_guard_without_its_table_says_how_to_create_it(logs):
+    with create_engine("sqlite://").begin() as connection, pytest.raises(OperationalError):
+        clients.FenceGuard().check(connection, "a", clients.FenceToken(0, 1))
+    assert "guard.create(engine)" in logs[0]["what_to_do"]
