@@ -5,12 +5,13 @@ from pathlib import Path
 
 from epochfence.cli._streams import notify
 from epochfence.errors import UsageError
-from epochfence.text.input import is_database
+from epochfence.text.input import PACKED_SUFFIXES, is_database
 
 SEND_ADVICE = "use `epochfence send < FILE`"
 _USAGE_BY_SUFFIX = {
     ".toml": "Pass a settings file with --config FILE, or an MCP config as `epochfence mcp status FILE`",
     ".jsonl": f"To add events to the log, {SEND_ADVICE}",
+    **dict.fromkeys(PACKED_SUFFIXES, "If this is an export, unpack it and pass --from DIR to an `audit` command"),
     ".py": "Start your own program with `python FILE`",
 }
 

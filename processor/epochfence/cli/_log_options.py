@@ -6,6 +6,7 @@ The `open_*` functions return a `LogSource`, the read-only interface to any log:
 
 import logging
 import os
+import re
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
@@ -107,6 +108,9 @@ def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: Path |
     if from_dir is not None:
         if bootstrap_servers is not None or prefix is not None:
             raise UsageError("--from reads files: leave out --bootstrap-servers and --prefix")
+        is_time = re.fullmatch(r"\d+[smhdw]|\d\d?:\d\d|\d{4}-\d\d-\d\d(T.*)?", str(from_dir))
+        if is_time and not os.path.lexists(from_dir):
+            raise UsageError(f"--from takes an export's directory, and {from_dir} is not one. For a time, use --since")
         return open_export(from_dir)
     return open_live_log(bootstrap_servers, prefix)
 

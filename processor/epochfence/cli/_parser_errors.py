@@ -11,8 +11,10 @@ import typer
 
 from epochfence.cli import _command_tree
 from epochfence.cli._file_arguments import explain_non_log
+from epochfence.cli._option_forms import describe_form
 from epochfence.cli._shared_options import SHARED_OPTIONS
 from epochfence.cli._streams import notify
+from epochfence.cli._typed_words import read_options
 
 _ClickUsageError: Any = typer.BadParameter.__base__
 """Typer does not export this class, and its newer releases vendor their own copy of Click."""
@@ -24,6 +26,7 @@ _EQUIVALENTS = {
     "--json": ("--format", "--formatter", "--output", "-o", "-J", "-j"),
     "--apply": ("--execute", "--yes", "-y", "--force", "--confirm"),
     "--since": ("--last", "--after", "--start", "--from"),
+    "--last": ("--since",),
     "--until": ("--before", "--end", "--to"),
     "--outcome": ("--status", "--state"),
     "--conversation": ("--thread", "--thread-id", "--session"),
@@ -84,28 +87,40 @@ def report_parser_errors(root_context: Any) -> Iterator[None]:
         if type(error).__name__ == "NoArgsIsHelpError":  # the help page of a group
             raise
         context = error.ctx or _command_tree.find_invoked_context(root_context, words)
+        parameter = None
         if type(error).__name__ == "NoSuchOption":
             message = _explain_unknown_option(error.option_name, context)
         elif error.message.startswith("No such command '"):
             message = explain_unknown_command(error.message.split("'")[1], context)
         elif error.message.startswith("Got unexpected extra"):
-            message = f"{error.message}. {_explain_extra_arguments(error.message.rpartition(' (')[2][:-1], context)}"
-            message += _command_tree.format_usage(context)
+            extra = error.message.partition(" (")[2][:-1]
+            parameter = _find_option_before(extra, words, context)
+            advice = _explain_extra_arguments(extra, context) or _explain_placement(parameter, context)
+            message = f"{error.message}. {advice}{_command_tree.format_usage(context)}"
         else:
             message = " ".join(error.format_message().replace("Value error, ", "").split())
             if error.message.endswith("does not take a value."):
                 message += " Write it alone, or leave it out."
             elif re.search(r"-ms'.* a valid int", message):
                 message = message.rstrip(".") + ". Write milliseconds without a unit, such as 60000 for one minute."
-            message += ("" if message.endswith((".", "?")) else ".") + _explain_parameter(error, words, context)
+            option_name = getattr(error, "option_name", "")
+            parameter = getattr(error, "param", None) or _command_tree.find_option(option_name, context)
+            message += ("" if message.endswith((".", "?")) else ".") + _explain_parameter(parameter, words, context)
         command = context.command_path
-        example = _format_example(context.command)
+        is_option = parameter is not None and parameter.param_type_name == "option"
+        example = f" {describe_form(parameter)}" if is_option else _format_example(context.command)
         notify(f"{message}{'' if message.endswith(('.', '?')) else '.'}{example} See `{command} --help`.")
         raise typer.Exit(error.exit_code) from None
 
 
-def _explain_parameter(error: Any, words: list[str], context: Any) -> str:
-    parameter = getattr(error, "param", None) or _command_tree.find_option(getattr(error, "option_name", ""), context)
+def _find_option_before(extra: str, words: list[str], context: Any) -> Any:
+    for option, _, next_word in read_options(words, context):
+        if next_word and f"{extra} ".startswith(f"{next_word} "):
+            return option
+    return None
+
+
+def _explain_parameter(parameter: Any, words: list[str], context: Any) -> str:
     if parameter is None:
         return ""
     help_text = _command_tree.format_parameter_help(parameter)
@@ -154,8 +169,18 @@ def _explain_extra_arguments(words: str, context: Any) -> str:
         return advice
     if (option := f"--{re.split('[ =]', words)[0]}") in options:
         return f"Did you mean {option!r}?"
-    several = "For several calls, list their ids in a file and pass --ids FILE. " if "--ids" in options else ""
-    return f"{several}Put each value after its option, in quotes if it has spaces.{_format_accepted(context)}"
+    return ""
+
+
+def _explain_placement(option_before: Any, context: Any) -> str:
+    if option_before and not option_before.is_flag and option_before.opts[0] not in SHARED_OPTIONS:
+        return f"Only the first word after {option_before.opts[0]} is its value: text with spaces needs quotes."
+    advice = "Put each value after its option, in quotes if it has spaces."
+    if "--ids" in _list_options(context):
+        advice += " For a reason, use --note TEXT. For several calls, list their ids in a file and pass --ids FILE."
+    elif len(arguments := _list_arguments(context)) == 1 and not option_before:
+        advice = f"Give one {arguments[0]}, in quotes if it has spaces, and put any other value after its option."
+    return advice + _format_accepted(context)
 
 
 def _explain_extra_location(words: str, options: list[str]) -> str:
@@ -165,6 +190,8 @@ def _explain_extra_location(words: str, options: list[str]) -> str:
         return "Pass a log file with --log file:PATH."
     if "--from" in options and os.path.isdir(words):  # noqa: PTH112
         return "Pass an export with --from DIR."
+    if "--html" in options and words.endswith(".html"):
+        return "Write a page with --html FILE."
     if "--listen" in options and re.fullmatch(r"(\S*:)?\d+", words):
         return _LISTEN_ADVICE
     if "--log" in options and (usage := explain_non_log(words)):
@@ -172,10 +199,12 @@ def _explain_extra_location(words: str, options: list[str]) -> str:
     return ""
 
 
+def _list_arguments(context: Any) -> list[str]:
+    return [item.metavar or item.name.upper() for item in context.command.params if item.param_type_name == "argument"]
+
+
 def _format_accepted(context: Any) -> str:
-    arguments = [
-        item.metavar or item.name.upper() for item in context.command.params if item.param_type_name == "argument"
-    ]
+    arguments = [f"{name} (without an option name)" for name in _list_arguments(context)]
     options = [option for option in _list_options(context) if option not in context.help_option_names]
     return f" The command takes {', '.join(arguments + options) or 'no arguments'}."
 
@@ -209,6 +238,8 @@ def _explain_unknown_option(name: str, context: Any) -> str:
         hint = f" {_LISTEN_ADVICE}"
     elif name == "--dry-run" and "--apply" in options:
         hint = " Leave out --apply for a dry run."
+    elif (argument := name.lstrip("-").replace("-", "_").upper()) in _list_arguments(context):
+        hint = f" Write {argument} without an option name."
     elif subcommands:
         hint = _suggest(name, [*options, *SHARED_OPTIONS, *subcommands]) or " A subcommand's own options go after it."
     else:

@@ -15,6 +15,7 @@ from typing import Annotated, NoReturn
 import typer
 
 from epochfence.cli._file_arguments import check_output_file
+from epochfence.cli._streams import notify
 from epochfence.errors import UsageError, build_write_error
 from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.simulation.exploration_report import as_json, format_report, has_passed, render_diagram, to_trace_lines
@@ -109,6 +110,8 @@ def explore(
     )
     _validate_broken_promise(settings)
     if two_calls:
+        if trace or diagram_file:
+            notify("--trace and --diagram have no effect with --two-calls: leave them out")
         _run_two_calls(settings, steps, states, json_output)
     result = Explorer(settings).run(steps, states)
     if result.counterexample is not None:

@@ -26,6 +26,7 @@ from epochfence.cli._options import COMPLETION_VARIABLE, ConfigFile, LogFile
 from epochfence.cli._parser_errors import report_parser_errors
 from epochfence.cli._shared_options import HELP_OPTIONS, move_shared_options
 from epochfence.cli._streams import ReaderLeftError, flush_output, install_streams
+from epochfence.cli._typed_words import ExplainingCommand
 from epochfence.errors import EpochfenceError, SettingsError, UsageError, get_missing
 from epochfence.text.input import CONFIG_VARIABLE, expand_home
 from epochfence.text.printable import printable
@@ -137,8 +138,6 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
             except EpochfenceError as error:
                 if hint := explain_location(get_missing(error), {**kwargs, "log": log}):
                     error.args = (f"{error}{hint}",)
-                elif isinstance(error, UsageError) and _names_comma_list(str(error), kwargs):
-                    error.args = (f"{str(error).rstrip('.')}. For several values, repeat the option, without commas",)
                 raise
 
     # Typer discovers options from the signature and annotations, so extend both.
@@ -149,12 +148,6 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
     wrapper.__signature__ = signature.replace(parameters=[*signature.parameters.values(), *extra_parameters])  # type: ignore[attr-defined]
     wrapper.__annotations__ = {**function.__annotations__, **options}
     return wrapper
-
-
-def _names_comma_list(message: str, arguments: dict[str, Any]) -> bool:
-    """Whether the message quotes `a,b` from a repeatable option. JSON and names like `CN=a,O=b` are not lists."""
-    values = [str(item) for value in arguments.values() if isinstance(value, list) for item in value]
-    return any("," in value and value in message and not re.search(r"[={\[]", value) for value in values)
 
 
 def _blame_options(error: SettingsError, arguments: dict[str, Any]) -> SettingsError:
@@ -176,6 +169,7 @@ def _prepare_commands(sub_app: typer.Typer) -> None:
     for command in sub_app.registered_commands:
         assert command.callback is not None
         command.callback = _add_common_options(command.callback)
+        command.cls = ExplainingCommand
         command.help = unwrap_paragraphs(inspect.getdoc(command.callback) or "")
     for group in sub_app.registered_groups:
         assert group.typer_instance is not None

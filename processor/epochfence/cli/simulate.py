@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.cli._streams import print_json
+from epochfence.cli._streams import notify, print_json
 from epochfence.cli.fold import RulesVersion, resolve_parameters
 from epochfence.errors import UsageError
 from epochfence.simulation.controls import CONTROL_DESCRIPTIONS, parse_control
@@ -19,6 +19,8 @@ from epochfence.simulation.traces import ALL_TRACES, DEFAULT_TRACES, TEMPLATE, N
 from epochfence.text.input import iter_chunks
 from epochfence.text.printable import printable
 
+_DEFAULT_SEED = 1
+_DEFAULT_CALLS = 5_000
 MAX_EXIT_CODE = 100
 """Exit codes wrap at 256, and shells use the codes above 125 themselves."""
 
@@ -59,10 +61,12 @@ def simulate(
     policies: Annotated[
         bool, typer.Option("--policies", help="Compare the four policies on the same random workload.")
     ] = False,
-    seed: Annotated[int, typer.Option(min=0, metavar="N", help="With --policies: seed of the workload.")] = 1,
+    seed: Annotated[
+        int, typer.Option(min=0, metavar="N", help="With --policies: seed of the workload.")
+    ] = _DEFAULT_SEED,
     calls: Annotated[
         int, typer.Option(min=1, max=1_000_000, metavar="N", help="With --policies: number of calls.")
-    ] = 5_000,
+    ] = _DEFAULT_CALLS,
     json_output: Annotated[bool, typer.Option("--json", help="Print the results as one JSON object.")] = False,
 ) -> None:
     """Run traces of events through the protocol, and check its properties. No broker is needed.
@@ -73,6 +77,8 @@ def simulate(
     The exit code is the number of failed traces, at most 100. After a wrong option or file it is 2, and the output has
     no line `failed=`.
     """
+    if not policies and (seed, calls) != (_DEFAULT_SEED, _DEFAULT_CALLS):
+        notify("--seed and --calls have no effect without --policies: add it, or leave them out")
     if policies or template:
         selects_traces = inject is not None or trace_file is not None or run_all
         if selects_traces or control is not None or (policies and template):
@@ -129,6 +135,9 @@ def _select_traces(
     if (inject is not None) + (trace_file is not None) + run_all > 1:
         raise UsageError("choose one of --inject, --trace-file and --all")
     if inject is not None:
+        if inject in CONTROL_DESCRIPTIONS or Path(inject).suffix:
+            option = "--control" if inject in CONTROL_DESCRIPTIONS else "--trace-file"
+            raise UsageError(f"unknown built-in trace {inject!r}: pass it to {option} instead of --inject")
         return (get_trace(inject),)
     if trace_file is not None:
         return (_read_trace(trace_file, allow_undecodable),)
@@ -156,4 +165,5 @@ def _read_trace(path: Path, allow_undecodable: bool) -> NamedTrace:
         with path.open("rb") as file:
             return from_chunks(path.name, iter_chunks(file), allow_undecodable=allow_undecodable)
     except OSError as error:
-        raise UsageError(f"cannot read the trace file {path}: {error.strerror}") from None
+        advice = "Create one with `--template > FILE`, or name a built-in trace with --inject"
+        raise UsageError(f"cannot read the trace file {path}: {error.strerror}. {advice}") from None

@@ -84,10 +84,12 @@ def undo(
     - 1: a call cannot be undone, or is not undone yet.
     - 2: the conversation is not in the log.
     """
+    if conversation is None and (after is not None or agent is not None):
+        raise UsageError(
+            "--after and --agent need --conversation ID. `epochfence audit find CALL_ID` prints a call's conversation"
+        )
     if (call_id is None) == (conversation is None):
         raise UsageError("give either a CALL_ID or --conversation ID")
-    if conversation is None and (after is not None or agent is not None):
-        raise UsageError("--after and --agent need --conversation")
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     configure_logs()
     _require_log(settings, call_id)

@@ -29,7 +29,7 @@ from epochfence.operations.watch_receivers import (
     format_alert_text,
 )
 from epochfence.operations.watch_rejections import RejectionWatcher
-from epochfence.text.alert_hints import suspect_address, suspect_script
+from epochfence.text.alert_hints import suspect_address, suspect_script, suspect_variable
 
 _POLL_INTERVAL_S = 0.5
 
@@ -86,7 +86,8 @@ def watch(
     receivers: list[Receiver] = []
     if command is not None:
         receivers.append(CommandReceiver(command))
-        if warning := suspect_address(command, url_fix="Use --webhook URL") or suspect_script(command):
+        warning = suspect_address(command, url_fix="Use --webhook URL") or suspect_script(command)
+        if warning := warning or suspect_variable(command):
             notify(f"--exec {warning}")
     if webhook is not None:
         receivers.append(WebhookReceiver(webhook))

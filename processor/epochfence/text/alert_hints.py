@@ -1,9 +1,12 @@
 """Warnings about an alert command that would fail only at the first alert. None quotes it: it may hold a secret."""
 
+import os
 import re
 import shutil
 
 _CURL_FIX = "Write: curl -fsS -H 'Content-Type: application/json' -d @- URL"
+_ALERT_FIELDS = ("TEXT", "ID", "TOOL", "CONVERSATION", "CAUSE", "COMMAND", "TYPE", "DEDUP_KEY")
+_SHELL_VARIABLES = ("PWD", "OLDPWD", "PPID", "IFS", "RANDOM", "HOSTNAME", "UID", "SECONDS", "LINENO", "REPLY")
 
 
 def suspect_address(command: str, url_fix: str = _CURL_FIX) -> str | None:
@@ -20,4 +23,21 @@ def suspect_script(command: str) -> str | None:
     script = re.match(r"[\w./-]+\.(sh|py|js|rb)(?= |$)", command)
     if script and shutil.which(script[0]) is None:
         return "names a script that is not found or not executable. Write its path, as in ./alert.sh, and `chmod +x` it"
+    return None
+
+
+def suspect_variable(command: str) -> str | None:
+    """Return a warning if a command of `watch` has a placeholder, or a variable that nothing sets."""
+    provided = [f"CALL_{field}" for field in _ALERT_FIELDS]
+    fix = f"Use one of ${', $'.join(provided)}"
+    expanded = re.sub(r"'[^']*'|\\.", "", command)  # the shell leaves these parts alone
+    if re.match(r"(echo|\S+\.(sh|py)) [^|;&]*(?<!\$)\{ ?\.?\w* ?\}", expanded):
+        return f"does not fill in placeholders in braces. {fix}"
+    if re.search(r"(^|[\s;&(])(\.|source|eval|export) ", expanded):  # these can set any variable
+        return None
+    own_words = re.findall(r"(?<![\w${])\w+", command)  # as in `A=1`, `read A` and `for A in`
+    known = {*provided, *_SHELL_VARIABLES, *os.environ, *own_words}
+    for bare, braced in re.findall(r"(?<![\w$])\$(?:([A-Za-z]\w*)|\{([A-Za-z]\w*)\})", expanded):
+        if (name := bare or braced) not in known:
+            return f"uses ${name}, which is not set. {fix}, or export it"
     return None

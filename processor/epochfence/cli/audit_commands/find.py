@@ -67,8 +67,9 @@ def find(
     """Search for calls and show their outcomes.
 
     The search is case-insensitive, and covers ids, labels, arguments, results and errors, including those of expired
-    calls. Whole-word matches take precedence, so 4711 then does not find 14711. `order 4711` also matches `"order":
-    4711`. A `this_call().uuid` finds its call, with or without dashes. Without TEXT, only the options filter.
+    calls. Whole-word matches take precedence, so 4711 then does not find 14711. `'order 4711'`, in quotes, also
+    matches `"order": 4711`. A `this_call().uuid` finds its call, with or without dashes. Without TEXT, only the options
+    filter.
 
     Exits with 1 if nothing matches.
     """
@@ -84,6 +85,8 @@ def find(
             "give a text, or choose calls by --tool, --outcome, --unresolved, --unanswered, --finished, "
             "--since or --until"
         )
+    if anywhere and text is None:
+        notify("--anywhere has no effect without TEXT: give a text, or leave it out")
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
     result = search.find_calls(log, (text or "").strip(), call_filter, time_window, limit=limit, anywhere=anywhere)
     log_options = format_current_options(bootstrap_servers, prefix)

@@ -105,7 +105,7 @@ def what_if_command(
         change = Change(new_policy, new_orphans, max_epochs, retention_ms, omitted_positions, parsed_move, call)
         result = what_if(log, change)
     if call is not None and not result.decisions:
-        message = f"there is no decision about call {call!r} that can be replayed: check --call"
+        message = f"there is no decision about call {call!r} that can be replayed: check --call with `audit find`"
         raise mark_missing("call", EpochfenceError(message))
     _print_what_if(result, as_json)
 
