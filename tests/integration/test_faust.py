@@ -397,12 +397,19 @@ def test_a_table_with_exactly_once_survives_a_worker_that_joins_and_leaves(sandb
     assert sorted(counts) == sorted([1, 2, 3] * sandbox.partitions), first.said()[-4_000:]
 
 
-NO_CHANGELOG_TOPIC = """
+FAST_POLLS = """
 from epochfence.clients import faust_consumer
 
-app.conf.topic_allow_declare = False
 faust_consumer._METADATA_POLL_S = 0.01
 """
+
+NO_CHANGELOG_TOPIC = f"""{FAST_POLLS}
+from faust.transport.drivers.aiokafka import Transport
+
+Transport._create_topic = lambda *args, **kwargs: asyncio.sleep(0)
+"""
+
+NO_DECLARE = "app.conf.topic_allow_declare = False\n"
 
 
 def test_a_worker_names_a_missing_changelog_topic_and_stops_on_sigterm(sandbox, tmp_path):
@@ -410,6 +417,32 @@ def test_a_worker_names_a_missing_changelog_topic_and_stops_on_sigterm(sandbox, 
     (tmp_path / "waiting.py").write_text(header + NO_CHANGELOG_TOPIC + COUNTING.format(partitions=sandbox.partitions))
     with FaustWorker(sandbox, "waiting", tmp_path) as worker:
         warning = f"Create them or check their ACLs: {sandbox.prefix}view.shipping-counts-changelog"
-        until(lambda: warning in worker.said(), "the worker names the topic", 90)
+        until(lambda: worker.said().count(warning) >= 2, "the worker names the topic and keeps waiting", 90)
         worker.terminate()
         assert worker.wait_exit() == 0
+
+
+def write_one_decision(sandbox):
+    writer = Producer({"bootstrap.servers": sandbox.bootstrap})
+    writer.produce(f"{sandbox.prefix}decisions", value_of(replace(committed_of("only"), seq=1)), partition=0)
+    assert writer.flush(60) == 0
+
+
+def test_an_app_that_creates_no_topics_warns_and_runs_without_the_changelog_of_an_unused_table(sandbox, tmp_path):
+    app = SHIPPING.format(topic="decisions_topic", guarantee="at_least_once", commit_interval=0.2)
+    (tmp_path / "unused.py").write_text(app + FAST_POLLS + NO_DECLARE + "app.Table('counts')")
+    write_one_decision(sandbox)
+    with FaustWorker(sandbox, "unused", tmp_path) as worker:
+        assert worker.wait_lines(1) == ['{"call_id": "only"}']
+    assert f"starting without changelog topics: {sandbox.prefix}view.shipping-counts-changelog." in worker.said()
+
+
+def test_an_app_that_creates_no_topics_waits_for_a_late_changelog_topic(sandbox, tmp_path):
+    header = SHIPPING.format(topic="decisions_topic", guarantee="at_least_once", commit_interval=0.2).split("@app")[0]
+    (tmp_path / "early.py").write_text(header + NO_DECLARE + COUNTING.format(partitions=sandbox.partitions))
+    changelog = f"{sandbox.prefix}view.shipping-counts-changelog"
+    write_one_decision(sandbox)
+    with FaustWorker(sandbox, "early", tmp_path) as worker:
+        until(lambda: worker.said().count(f"{changelog} not found") >= 3, "aiokafka misses the topic repeatedly", 90)
+        create_topic(sandbox.admin, changelog, sandbox.partitions)
+        assert worker.wait_lines(1) == ['{"count": 1}']

@@ -76,12 +76,20 @@ class _ReadCommittedThread(driver.AIOKafkaConsumerThread):
 
         Faust has just created those topics, and a broker may not know them yet. Faust would count 0 partitions until
         the next metadata refresh, minutes later. Each Table update would raise, and its offset be committed anyway.
+        An app that creates no topics may never get them, nor need them, so it waits only until the first warning.
         """
         names = set(topics)
         polls = 0
         while missing := await self.call_thread(self._fetch_missing_changelogs, names):
             polls += 1
             if polls % _METADATA_POLLS_PER_WARNING == 0:
+                if not self.app.conf.topic_allow_declare:
+                    _LOGGER.warning(
+                        "starting without changelog topics: %s. Updates to their Tables will be lost. "
+                        "Create the topics or check their ACLs, then restart the worker",
+                        ", ".join(missing),
+                    )
+                    break
                 _LOGGER.warning("waiting for changelog topics. Create them or check their ACLs: %s", ", ".join(missing))
             await asyncio.sleep(_METADATA_POLL_S)
         await super().subscribe(names)
