@@ -3,14 +3,14 @@
 Later sources in that list take precedence. Set `EPOCHFENCE_CONFIG` to use a different file.
 """
 
+import json
 import os
 import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping
-from difflib import get_close_matches
 from functools import cache, wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from pydantic import Field, ValidationError, ValidationInfo, field_validator
 from pydantic_core import ErrorDetails, PydanticCustomError
@@ -20,18 +20,22 @@ from epochfence.errors import SettingsError, UsageError
 from epochfence.logger import Logger
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.text.input import CONFIG_VARIABLE, expand_home, read_file
-from epochfence.text.setting_hints import explain_unexpanded
+from epochfence.text.setting_hints import explain_unexpanded, find_similar_name
 from epochfence.text.time_units import suspect_round_seconds
 from epochfence.text.toml_text import explain_toml_error
 
 log = Logger()
 
+_Syntax = Literal["file", "variable", "keyword"]
+
 SETTINGS_FILE = Path("epochfence.toml")
 _ENV_PREFIX = "EPOCHFENCE_"
+_VARIABLE_ONLY = ("config", "broker_dir", "kafka_image", "mcp_token", "webhook", "console_token", "test_cluster")
+"""Documented variables that have no key in the settings file."""
 _NON_SETTING_VARIABLES = re.compile(
-    # Paths of the settings file and the local broker, and variables for containers, builds and tests.
-    r"CONFIG|BROKER_DIR|KAFKA_IMAGE|BASE_IMAGE|COMPILE|TEST_.*|REQUIRE_ALL_RINGS|RING_CLUSTER|KILL_(EVERY|ROUNDS)"
-    r"|JAVA21_HOME|MCP_TOKEN|WEBHOOK|CONSOLE_TOKEN"
+    "|".join(_VARIABLE_ONLY).upper()
+    # For builds and tests.
+    + r"|BASE_IMAGE|COMPILE|TEST_.*|REQUIRE_ALL_RINGS|RING_CLUSTER|KILL_(EVERY|ROUNDS)|JAVA21_HOME"
     # Kubernetes sets these for a service with a name like `epochfence…`.
     r"|(.*_)?SERVICE_(HOST|PORT.*)|(.*_)?PORT(_[0-9]+_.*)?"
 )
@@ -43,16 +47,26 @@ _LOG_LOCATION_SETTINGS = ("bootstrap_servers", "log")
 """Mutually exclusive: the event log is either on Kafka or in a file."""
 _LONG_DURATIONS = ("retention_ms", "watchdog_grace_ms", "max_timeout_wait_ms")
 """Checked for a wrong unit. The other times are short, or have a minimum that rejects seconds."""
+_EXAMPLES = {
+    "bootstrap_servers": '"kafka-1:9092,kafka-2:9092"',
+    "log": '"file:agent.epochfence"',
+    "topic_prefix": '"billing."',
+    "store_directory": '"/var/lib/epochfence"',
+    "schema_registry_url": '"http://registry:8081"',
+    "skip_topic_settings": '["segment.ms"]',
+    "token_provider": '"auth:fetch_token"',
+    "kafka": '{ "security.protocol" = "SSL" }',
+}
+"""In TOML. For any other setting, the example is its default."""
 _FORMAT_ADVICE = {
-    "log": "write file:PATH, such as file:agent.epochfence. For Kafka, use --bootstrap-servers or `bootstrap_servers`",
-    "slot": "use 1 to 64 letters, digits, dots, hyphens or underscores",
-    "metrics_address": "write HOST:PORT, such as 127.0.0.1:9464, or an empty value to turn metrics off",
-    "token_provider": "write MODULE:FUNCTION, such as auth:fetch_token",
+    "log": "write file:PATH for the event log. For Kafka, use --bootstrap-servers or `bootstrap_servers`",
+    "slot": "write one string of 1 to 64 letters, digits, dots, hyphens or underscores",
+    "metrics_address": "write HOST:PORT, or an empty value to turn metrics off",
+    "token_provider": "write MODULE:FUNCTION, without a directory, .py or parentheses",
     "kafka": "write client properties as a [kafka] table, or as JSON in a variable. Brokers go in `bootstrap_servers`",
-    "bootstrap_servers": 'write one string, such as "kafka-1:9092,kafka-2:9092"',
-    "topic_prefix": 'write one string, such as "billing."',
-    "store_directory": 'write the directory\'s path in quotes, such as "/var/lib/epochfence", or remove the setting',
-    "schema_registry_url": 'write one URL, such as "http://registry:8081", or remove the setting',
+    "store_directory": "write the directory's path in quotes, or remove the setting",
+    "bootstrap_servers": "write one string",
+    "schema_registry_url": "write one URL, or remove the setting",
     "rules_version": f"write an integer from 1 to {RULES_VERSION}, or remove the setting to use the newest rules",
 }
 _UNKNOWN_SETTING_ADVICE = {
@@ -63,17 +77,22 @@ _UNKNOWN_SETTING_ADVICE = {
     r"profiles?|env(ironments?)?|dev(elopment)?|local|test|staging|prod(uction)?": (
         "write one file for each environment, with its settings outside any table, and choose it with --config FILE"
     ),
-    r"(kafka_)?(brokers?|servers|host|url)": "did you mean `bootstrap_servers`?",
-    r"(log_)?(file|path|dir)|db|database": "did you mean `log`? Write file:PATH",
-    r"(metrics_)?port": "did you mean `metrics_address`? Write HOST:PORT",
+    r"(schema_)?registry_(user.*|password|.*auth.*)": "put it in `schema_registry_url`: https://USER:PASSWORD@HOST",
     r"(config|settings)_(file|path)": "name the settings file with --config or EPOCHFENCE_CONFIG",
     r"(default_|call_|tool_)?timeout(_m?s)?": "set a timeout on each tool: timeout= in Python, timeout_s for MCP",
     r"log_?level|debug|verbose": "remove it. In Python, set the level of logging.getLogger('epochfence')",
-    r"(kafka_)?(sasl|ssl|security)([._].*)?": "put Kafka client properties under [kafka], or in EPOCHFENCE_KAFKA",
+    r"(kafka_+)?((sasl|ssl|tls|security|client|compression)(_.*)?|user(name)?|password|api_(key|secret))": (
+        'put Kafka client properties under [kafka], as in "sasl.username" = "alice", or in EPOCHFENCE_KAFKA as JSON'
+    ),
     r"epochfence|settings|tool|default|general|processor": "put settings at the top of the file, outside any table",
     r"server|tools": "pass an MCP config as `epochfence mcp FILE`, not with --config or EPOCHFENCE_CONFIG",
 }
 """Keyed by a pattern for the unknown name. `{option}` is that name with hyphens."""
+_SETTING_BY_SYNONYM = {
+    r"(kafka_)?(brokers?|servers|host|url)": "bootstrap_servers",
+    r"(log_)?(file|path|dir)|db|database": "log",
+    r"(metrics_)?port": "metrics_address",
+}
 
 
 class Settings(BaseSettings):
@@ -289,11 +308,29 @@ def load_settings(**options: Any) -> Settings:
     for name in _LONG_DURATIONS:
         if name in settings.model_fields_set:
             _warn_if_wrong_unit(name, getattr(settings, name), _format_source(name, overrides))
+    for name, problem in _find_suspect_values(settings):
+        _warn_once(f"{_format_source(name, overrides)} {problem}")
     if "security.protocol" not in settings.kafka and settings.token_provider is None:  # a provider implies SASL_SSL
         families = {name.partition(".")[0] for name in settings.kafka}
         if families & {"sasl", "ssl"}:
             _warn_of_missing_protocol(has_sasl="sasl" in families)
     return settings
+
+
+def _find_suspect_values(settings: Settings) -> Iterator[tuple[str, str]]:
+    """Yield (setting, problem) for each valid value that is unlikely to do what was meant."""
+    if (size := settings.max_body_bytes) < 1_000:
+        yield "max_body_bytes", f"is in bytes, so bodies over {size} bytes are rejected. For {size} kB, write {size}000"
+    if re.match(r"\$|\w{2,}:/", str(settings.store_directory)):
+        yield "store_directory", "is used as a literal path: write a local directory, without a variable or URL scheme"
+    for name, value in settings.kafka.items():
+        if re.fullmatch(r"\$\{.+\}|\$[A-Z]+_[A-Z_]+", str(value)):
+            yield "kafka", f'has an unexpanded variable in {name}: set EPOCHFENCE_KAFKA to {{"{name}": "VALUE"}}'
+
+
+@cache
+def _warn_once(warning: str) -> None:
+    log.warning(warning)
 
 
 @cache  # logged once for each process
@@ -315,29 +352,58 @@ def _warn_if_wrong_unit(name: str, value_ms: int, source: str) -> None:
 def _warn_if_unknown_variable(variable: str) -> None:
     name = variable[len(_ENV_PREFIX) :]
     if name.lower() not in Settings.model_fields and not _NON_SETTING_VARIABLES.fullmatch(name.upper()):
-        advice = _format_unknown_setting(name.lower())
-        advice = re.sub(r"(?<=did you mean )`(\w+)`", lambda match: _ENV_PREFIX + match[1].upper(), advice)
-        log.warning(f"{variable} is ignored: {advice}")
+        log.warning(f"{variable} is ignored: {_format_unknown_setting(name.lower(), 'variable')}")
 
 
 def _explain_error(detail: ErrorDetails, overrides: dict[str, Any]) -> tuple[str, str, str]:
     """Return a problem for `SettingsError`."""
     name = str(detail["loc"][0])
+    source = _format_source(name, overrides)
+    syntax: _Syntax = "keyword" if name in overrides else "variable" if source in os.environ else "file"
+    if syntax == "file" and isinstance(detail["input"], dict) and (advice := _explain_table(name, detail["input"])):
+        return name, f"table [{name}] in {_get_settings_path()}", advice
     if detail["type"] == "extra_forbidden":
-        source = "keyword" if name in overrides else f"key in {_get_settings_path()}"
-        return name, source, _format_unknown_setting(name)
+        if syntax == "keyword":
+            return name, "keyword", _format_unknown_setting(name, "keyword")
+        return name, f"key in {_get_settings_path()}", _format_unknown_setting(name, "file")
     advice = _FORMAT_ADVICE.get(name) or detail["msg"].replace("Input should", "must").partition(", unable to")[0]
     if name == "log" and "://" in str(detail["input"]):
         advice = f"the log is a local file or Kafka, and cannot be a URL or a database server; {advice}"
     elif name.endswith("_ms"):
-        advice += f" (in milliseconds; the default is {Settings.model_fields[name].default})"
+        advice += " (in milliseconds)"
         if name == "retention_ms" and detail["input"] in (-1, "-1"):  # Kafka's value for "forever"
             advice += ". A file log has no limit if you remove the setting. On Kafka, write a long time"
     elif name.endswith("_bytes"):
-        advice += f" (in bytes; the default is {Settings.model_fields[name].default})"
+        advice += " (in bytes)"
     elif detail["type"].startswith("bool"):
         advice = "write true or false"
-    return name, _format_source(name, overrides), advice + explain_unexpanded(name, detail["input"])
+    return name, source, f"{advice}{explain_unexpanded(name, detail['input'])}. {_format_example(name, syntax)}"
+
+
+def _explain_table(table: str, entries: dict[str, Any]) -> str | None:
+    """Say what to write instead of each key of a table, such as `watchdog_grace_ms` for `[watchdog] grace_ms`."""
+    if _get_known_advice(table) or find_similar_name(table, ["kafka"]):
+        return None
+    fixes = []
+    for key in entries:
+        full_name = f"{table}_{key}"
+        exact = [name for name in (full_name, key) if name in Settings.model_fields]
+        guesses = [name for name in map(_guess_setting, (full_name, table, key)) if name in Settings.model_fields]
+        if exact:
+            fixes.append(_format_example(exact[0], "file"))
+        elif advice := _get_known_advice(full_name) or _get_known_advice(key):
+            fixes.append(f"For `{key}`, {advice}")
+        elif guesses:
+            fixes.append(f"For `{key}`, did you mean `{guesses[0]}`? {_format_example(guesses[0], 'file')}")
+    return ". ".join(["settings go at the top of the file, outside any table", *fixes]) if fixes else None
+
+
+def _format_example(setting: str, syntax: _Syntax) -> str:
+    value = _EXAMPLES.get(setting) or json.dumps(Settings.model_fields[setting].default)
+    if syntax == "file":
+        return f"Example: {setting} = {value}"
+    parsed = tomllib.loads(f"value = {value}")["value"]
+    return f"Example: {parsed!r}" if syntax == "keyword" else f"Example: {json.dumps(parsed)}"
 
 
 def _format_source(setting: str, overrides: dict[str, Any]) -> str:
@@ -359,10 +425,31 @@ def describe_origin(setting: str) -> str:
     return "the default" if path.exists() else f"the default; the working directory has no {path}"
 
 
-def _format_unknown_setting(name: str) -> str:
-    hints = [advice for pattern, advice in _UNKNOWN_SETTING_ADVICE.items() if re.fullmatch(pattern, name)]
-    hints = [hint.format(option=name.replace("_", "-")) for hint in hints]
-    similar = get_close_matches(name.lower().removeprefix(_ENV_PREFIX.lower()), Settings.model_fields, cutoff=0.75)
-    similar += [setting for setting in Settings.model_fields if name in setting.split("_")]
-    hints += [f"did you mean `{setting}`?" for setting in similar]
-    return f"there is no setting `{name}`; {hints[0] if hints else 'use one of ' + ', '.join(Settings.model_fields)}"
+def _format_unknown_setting(name: str, syntax: _Syntax) -> str:
+    problem = f"there is no setting `{name}`"
+    if advice := _get_known_advice(name):
+        return f"{problem}; {advice}"
+    setting = _guess_setting(name)
+    if not setting:
+        return f"{problem}; remove it, or use one of {', '.join(Settings.model_fields)} (for Kafka client properties)"
+    variable = _ENV_PREFIX + setting.upper()
+    if setting in _VARIABLE_ONLY:
+        return f"{problem}; did you mean the environment variable {variable}?"
+    suggestion = variable if syntax == "variable" else f"`{setting}`"
+    return f"{problem}; did you mean {suggestion}? {_format_example(setting, syntax)}"
+
+
+def _get_known_advice(name: str) -> str | None:
+    for pattern, advice in _UNKNOWN_SETTING_ADVICE.items():
+        if re.fullmatch(pattern, name.replace(".", "_")):
+            return advice.format(option=name.replace("_", "-"))
+    return None
+
+
+def _guess_setting(name: str) -> str:
+    """Return the setting or variable that was probably meant, or ""."""
+    name = name.lower().removeprefix(_ENV_PREFIX.lower())
+    for pattern, setting in _SETTING_BY_SYNONYM.items():
+        if re.fullmatch(pattern, name):
+            return setting
+    return find_similar_name(name, [*Settings.model_fields, *_VARIABLE_ONLY])

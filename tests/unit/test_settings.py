@@ -22,15 +22,17 @@ def test_a_key_that_there_is_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     with pytest.raises(UsageError) as raised:
         load_settings()
     assert str(raised.value) == (
-        "invalid key in epochfence.toml: there is no setting `bootstrap_server`; did you mean `bootstrap_servers`?"
+        "invalid key in epochfence.toml: there is no setting `bootstrap_server`; did you mean `bootstrap_servers`? "
+        'Example: bootstrap_servers = "kafka-1:9092,kafka-2:9092"'
     )
     Path("epochfence.toml").write_text('colour = "red"\nretention_ms = 0\n')
     with pytest.raises(UsageError) as raised:
         load_settings()
     assert str(raised.value) == (
-        f"invalid key in epochfence.toml: there is no setting `colour`; use one of {', '.join(Settings.model_fields)}; "
+        "invalid key in epochfence.toml: there is no setting `colour`; remove it, or use one of "
+        f"{', '.join(Settings.model_fields)} (for Kafka client properties); "
         "invalid retention_ms in epochfence.toml: must be greater than or equal to 1 "
-        "(in milliseconds; the default is 86400000)"
+        "(in milliseconds). Example: retention_ms = 86400000"
     )
 
 

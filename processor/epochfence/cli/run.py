@@ -16,9 +16,11 @@ from epochfence.engine.process.preflight import run_preflight
 from epochfence.engine.process.supervisor import StopFlag, build_worker_command, report_to_parent, supervise
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.log.kafka.elections import retry_during_election
-from epochfence.logger import configure_logs
+from epochfence.logger import Logger, configure_logs
 from epochfence.settings import load_settings
 from epochfence.system.gc_tuning import reduce_gc_frequency
+
+log = Logger()
 
 
 def register(app: typer.Typer) -> None:
@@ -68,6 +70,8 @@ def run(
     if is_file_address(address):
         from epochfence.engine.file.run import run_in_foreground
 
+        if workers > 1:
+            log.warning("--workers is ignored, because a file log has one worker: remove it, or use Kafka")
         reduce_gc_frequency()
         run_in_foreground(resolve_log_path(address), settings, _announce, should_stop)
         return

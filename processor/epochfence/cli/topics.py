@@ -30,6 +30,8 @@ from epochfence.text.printable import printable
 
 topics = typer.Typer(no_args_is_help=True, help="Create, check or print the topics, and print the ACLs of each role.")
 
+_DEFAULT_STRIMZI_CLUSTER = "my-cluster"
+
 Partitions = Annotated[
     int | None,
     typer.Option(
@@ -151,7 +153,7 @@ def print_topics(
     ] = False,
     strimzi_cluster: Annotated[
         str, typer.Option(metavar="NAME", help="With --for strimzi: name of the Kafka cluster resource.")
-    ] = "my-cluster",
+    ] = _DEFAULT_STRIMZI_CLUSTER,
     command_config: Annotated[
         str | None, typer.Option(metavar="FILE", help="With --for kafka-topics: properties file for the login.")
     ] = None,
@@ -166,6 +168,7 @@ def print_topics(
     definitions = topic_definitions.build_topic_definitions(
         settings, partitions, replication, outcomes=outcomes, decisions=decisions
     )
+    _warn_of_unused_options("--for", tool, strimzi_cluster, command_config)
     if tool is TopicTool.STRIMZI:
         typer.echo(topic_definitions.format_strimzi_topics(definitions, strimzi_cluster), nl=False)
     elif tool is TopicTool.TERRAFORM:
@@ -198,7 +201,7 @@ def acls(
     ] = AclFormat.KAFKA_ACLS,
     strimzi_cluster: Annotated[
         str, typer.Option(metavar="NAME", help="With --format strimzi: name of the Kafka cluster resource.")
-    ] = "my-cluster",
+    ] = _DEFAULT_STRIMZI_CLUSTER,
     command_config: Annotated[
         str | None, typer.Option(metavar="FILE", help="With --format kafka-acls: properties file for the login.")
     ] = None,
@@ -217,6 +220,12 @@ def acls(
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     grants = build_grants(parse_principals(parse_roles(role or ()), principal or ()), settings.topic_prefix)
+    _warn_of_unused_options("--format", output_format, strimzi_cluster, command_config)
+    if apply and command_config:
+        _warn("--apply ignores --command-config: it logs in with [kafka] in the settings file")
+    if as_json and output_format is AclFormat.STRIMZI:
+        _warn("--json overrides --format: give one of them")
+    _warn_of_suspect_principals({grant.principal for grant in grants})
     if apply:
         if output_format is AclFormat.STRIMZI:
             raise UsageError("--apply does not work with --format strimzi: send the output to `kubectl apply -f -`")
@@ -235,6 +244,25 @@ def acls(
     else:
         for line in format_acl_commands(grants, settings.bootstrap_servers or "localhost:9092", command_config):
             typer.echo(line)
+
+
+def _warn_of_unused_options(format_option: str, tool: str, strimzi_cluster: str, command_config: str | None) -> None:
+    if strimzi_cluster != _DEFAULT_STRIMZI_CLUSTER and tool != "strimzi":
+        _warn(f"--strimzi-cluster is ignored without {format_option} strimzi")
+    if command_config and not tool.startswith("kafka-"):
+        _warn(f"--command-config is ignored with {format_option} {tool}: remove it")
+    elif command_config and command_config.endswith(".toml"):
+        _warn("--command-config takes a Java properties file for Kafka's tools. For a settings file, use --config")
+
+
+def _warn_of_suspect_principals(names: set[str]) -> None:
+    for name in sorted(names):
+        if ",User:" in name or name.partition(":")[0] in (*ROLES, "user"):
+            _warn(f"{name!r} is used as one literal principal: write --principal ROLE=User:NAME, once for each user")
+
+
+def _warn(message: str) -> None:
+    typer.echo(f"epochfence: {printable(message)}", err=True)
 
 
 def _connect(settings: Settings) -> tuple[AdminClient, str]:

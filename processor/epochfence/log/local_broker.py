@@ -115,7 +115,8 @@ class BrokerDirectory:
                 "running, then delete the file"
             ) from None
         except OSError as error:
-            raise UsageError(f"{self.state_file} cannot be read: {error.strerror}") from None
+            advice = "--directory or EPOCHFENCE_BROKER_DIR must name a directory that you can read"
+            raise UsageError(f"{self.state_file} cannot be read: {error.strerror}. {advice}") from None
 
     def write_state(self, state: BrokerState) -> None:
         # Omit None values, so that older releases can still read the state of a plaintext broker.

@@ -1,12 +1,25 @@
-"""Explain settings that have no effect: unexpanded variables, and files that epochfence does not read."""
+"""Explain settings that have no effect: wrong names, unexpanded variables, and files that epochfence does not read."""
 
 import os
 import re
+from collections.abc import Collection
 from pathlib import Path
 
 from epochfence.text.input import CONFIG_VARIABLE
 
 _MISNAMED_FILES = (".epochfence.toml", "epochfence.yaml", "epochfence.yml", "epochfence.ini", "epochfence.toml.txt")
+
+
+def find_similar_name(name: str, valid_names: Collection[str]) -> str:
+    """Return the valid name that `name` misspells, shortens or extends, or "". Case and separators do not matter."""
+    from difflib import get_close_matches  # only needed after a mistake
+
+    typed = re.sub(r"[._-]+", " ", name.lower())
+    by_words = {re.sub(r"[._]", " ", valid): valid for valid in valid_names}
+    matches = get_close_matches(typed, by_words, cutoff=0.85)
+    matches += [words for words in by_words if f" {typed} " in f" {words} " or (" " in words and words in typed)]
+    matches += get_close_matches(typed, by_words, cutoff=0.75)
+    return by_words[matches[0]] if matches else ""
 
 
 def explain_unexpanded(setting: str, value: object) -> str:

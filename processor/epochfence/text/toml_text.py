@@ -11,9 +11,14 @@ _FIX_BY_TOML_ERROR = {
     "Cannot (overwrite|declare)|Duplicate": "Define each key and table only once",
     "Expected newline": "Write one key = value on each line, text in quotes, and numbers without a unit or comma",
     "Expected '='": "Write key = value, with an equals sign, not a colon, and no spaces in the key",
+    "Expected '.+' at the end of a table": 'Close the bracket, and quote a name with spaces or symbols: [table."a b"]',
     "Illegal character|Unterminated|Unclosed|Expected [\"'][]']": "Check for a missing quote, comma or bracket",
 }
 _FIX_BY_LINE = {
+    r"<{7}|={7}|>{7}|\|{7}": "This is a merge conflict. Keep one version, and delete the <<<, === and >>> lines",
+    r"([\w.-]+ *= *)?(\{[{%]|\$[{(\w])": "A bare variable or template is not expanded. Write the value itself",
+    r"---|- |[\w.-]+:$": "It looks like YAML. Write [table] and key = value, and a list in brackets",
+    r"--\w|\$ |(cat|echo|epochfence) +[^= ]|EOF$": "This line belongs in a shell. Remove it, or write key = value",
     r"\{": "It looks like JSON. Write one key = value on each line, without the braces",
     r"//|;|/\*": "Start a comment with #",
     r"(export +)?EPOCHFENCE_": 'Variables belong in the shell. Here, write the setting, as in topic_prefix = "shop."',
@@ -22,6 +27,11 @@ _FIX_BY_LINE = {
     r'[\w.-]+ *= *("[^"\\]*"|[\d_.]+|true|false) *(//|/\*|; *\w)': "Start a comment with #, and a key on a new line",
     r'[\w.-]+ *= *("[^"\\]*"|[\d_.]+|true|false) *[;,]$': "Remove the comma or semicolon at the end of the line",
     r'[\w.-]+ *= *"[^"]*"(, *"[^"]*")+$': 'Put a list in brackets, as in ["a", "b"], or write one text, as in "a,b"',
+    r"[\w.-]+ *= *\(": 'Put a list in square brackets, as in ["a", "b"]',
+    r"[\w.-]+ *= *(\.|0)\d+$": "Write a number as in 0.5 or 10, or put text in quotes",
+    r"[\w.-]+ *= *\{.*, *\}$": "Remove the comma before the closing brace",
+    r'[\w.-]+ *= *"[^"\\]*"[^\s,].*"$': "Put text that contains double quotes in single quotes, as in 'say \"hi\"'",
+    r"\[[\w.-]+\] *[^\s#,]": "Write [table] alone on its line",
     "```": "Remove this line of Markdown",
 }
 
@@ -34,7 +44,7 @@ def explain_toml_error(message: str, text: str) -> str:
         return f"invalid TOML: there is a non-breaking space {position[0]}. Replace it with a normal space"
     fixes = [fix for pattern, fix in _FIX_BY_LINE.items() if re.match(pattern, line.strip())]
     fixes += [fix for pattern, fix in _FIX_BY_TOML_ERROR.items() if re.match(pattern, message)]
-    default_fix = "Write [table], key = value or # comment, and keep each { inline table } on one line"
+    default_fix = "Remove the line, or write [table], key = value or # comment. Keep each { inline table } on one line"
     return f"invalid TOML: {message}. {fixes[0] if fixes else default_fix}"
 
 

@@ -92,7 +92,7 @@ def test_the_text_of_an_error_does_not_choose_a_hint() -> None:
 
 
 def test_misplaced_settings() -> None:
-    assert "above" in add_config_hint('No such configuration property: "topic_prefix"')
+    assert "above" in add_config_hint('No such configuration property: "topic_prefix"', {})
     Path("epochfence.toml").write_text("[server]\na = 1\n[tools.b]\nc = 1")
     with pytest.raises(UsageError) as raised:
         load_settings()

@@ -32,7 +32,6 @@ LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 _INVALID_REQUEST_CODES = {
     KafkaError.TOPIC_EXCEPTION,
     KafkaError.INVALID_PARTITIONS,
-    KafkaError.INVALID_REPLICATION_FACTOR,
     KafkaError.INVALID_CONFIG,
     KafkaError.INVALID_REQUEST,
     KafkaError.POLICY_VIOLATION,
@@ -132,6 +131,9 @@ def translate_kafka_error(action: str, error: KafkaError, required_acl: str = ""
         return missing_acl_error(action, required_acl or f"unknown ({error.name()})")
     if hint := get_compression_hint(error):
         return UsageError(f"could not {action}: {error.str()}. {hint}")
+    if error.code() == KafkaError.INVALID_REPLICATION_FACTOR:
+        advice = "Check that all brokers run, or give `topics apply` a --replication that fits, such as 1"
+        return UsageError(f"could not {action}: {error.str().rstrip('.')}. {advice}")
     if error.code() in _INVALID_REQUEST_CODES:
         return UsageError(f"could not {action}: {error.str()}")
     if error.code() in NO_RESPONSE_CODES:

@@ -5,6 +5,7 @@ All Kafka clients in a process share one token, so an outage of the token servic
 
 import os
 import re
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -17,9 +18,11 @@ import confluent_kafka
 
 from epochfence.errors import AccessError, ClusterError, UsageError
 from epochfence.logger import Logger
+from epochfence.system.usage_hints import suggest_name
 
 log = Logger()
 
+_USAGE = "Write a plain function, not async, such as `def fetch_token(): return token, time.time() + 900`"
 _MILLISECONDS_THRESHOLD = 1e11
 """Larger expiry times are in milliseconds, as from Amazon's signer. In seconds, this would be the year 5138."""
 _MAX_TOKEN_AGE_S = 300.0
@@ -38,12 +41,11 @@ class TokenProvider:
         try:
             self._function: Callable[[], Any] = resolve_name(name)
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything
-            raise UsageError(
-                f"token_provider: {name} cannot be imported ({type(error).__name__}: {error}). Install its module, or "
-                "add the module's directory to PYTHONPATH"
-            ) from None
+            cause = f"{type(error).__name__}: {error}"
+            advice = _explain_import_error(name, error)
+            raise UsageError(f"token_provider: {name} cannot be imported ({cause}). {advice}") from None
         if not callable(self._function):
-            raise UsageError(f"token_provider: {name} is not a function")
+            raise UsageError(f"token_provider: {name} is not a function. {_USAGE}")
 
     def __call__(self) -> tuple[str, float]:
         """Return (token, expiry in Unix seconds). Error messages never contain the token.
@@ -54,7 +56,10 @@ class TokenProvider:
         try:
             result = self._function()
         except Exception as error:  # noqa: BLE001 - as above. Its text may hold a secret
-            raise ClusterError(f"token_provider: {self._name} has raised {type(error).__name__}") from None
+            raise ClusterError(
+                f"token_provider: {self._name} has raised {type(error).__name__}. Its message may hold a token: to "
+                "see it, call the function as epochfence does, without arguments"
+            ) from None
         match result:
             case [str(token), int(expires) | float(expires)] if token:
                 expires_s = expires / 1000 if expires > _MILLISECONDS_THRESHOLD else float(expires)
@@ -62,8 +67,19 @@ class TokenProvider:
                     return token, expires_s
         raise AccessError(
             f"token_provider: {self._name} must return a token and its expiry time, which must be in the future, in "
-            "seconds or ms since 1970"
+            f"seconds or ms since 1970. {_USAGE}"
         )
+
+
+def _explain_import_error(reference: str, error: Exception) -> str:
+    module, _, function = reference.partition(":")
+    if module in sys.modules:
+        return suggest_name(function, [name for name, value in vars(sys.modules[module]).items() if callable(value)])
+    if module.endswith(".py"):
+        return f"Write {module.removesuffix('.py')}:{function}, without .py, and add the file's directory to PYTHONPATH"
+    if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+        return "Install its module, or add the module's directory to PYTHONPATH, even if it is the working directory"
+    return f"Fix the module or install what it needs: `python -c 'import {module}'` shows the traceback"
 
 
 class TokenCache:

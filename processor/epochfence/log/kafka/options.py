@@ -40,8 +40,8 @@ REQUEST_TIMEOUT_MS = 10_000
 """A frozen broker keeps its connections open, so clients look for the new leader only after this timeout."""
 RACK = "client.rack"
 
-_USE_SETTING_HINT = "set {} instead"
-_CORRECTNESS_HINT = "exactly-once and the fence depend on it"
+_USE_SETTING_HINT = "remove it, and set {} above [kafka]"
+_CORRECTNESS_HINT = "remove it. epochfence sets it, because exactly-once and the fence depend on it"
 PROTECTED: Mapping[str, str] = {
     "bootstrap.servers": _USE_SETTING_HINT.format("bootstrap_servers"),
     "metadata.broker.list": _USE_SETTING_HINT.format("bootstrap_servers"),
@@ -289,7 +289,7 @@ def open_client(client_class: Callable[[dict[str, Any]], Client], config: dict[s
         is_out_of_resources = reason.code() == KafkaError._CRIT_SYS_RESOURCE or "Failed to create thread" in message
         if is_out_of_resources or config_hash in _working_config_hashes:
             raise ClusterError(f"a Kafka client could not be opened on this machine: {message}") from None
-        raise UsageError(f"invalid setting under [kafka]: {add_config_hint(message)}") from None
+        raise UsageError(f"invalid setting under [kafka]: {add_config_hint(message, config)}") from None
     except (TypeError, ValueError) as error:  # a value of a wrong type, such as a list
         raise UsageError(f"invalid setting under [kafka]: {error}") from None
     _working_config_hashes.add(config_hash)
@@ -386,7 +386,9 @@ def _merge_config(
     if settings.token_provider is not None:
         mechanism = settings.kafka.get("sasl.mechanism", settings.kafka.get("sasl.mechanisms", "OAUTHBEARER"))
         if mechanism != "OAUTHBEARER":
-            raise UsageError(f"token_provider needs sasl.mechanism OAUTHBEARER, but [kafka] names {mechanism}")
+            raise UsageError(
+                f"token_provider needs sasl.mechanism OAUTHBEARER, but [kafka] names {mechanism}: remove one"
+            )
         oauth_config = {"sasl.mechanism": mechanism, "oauth_cb": get_token_cache(settings.token_provider)}
         tuned = {**tuned, "security.protocol": "SASL_SSL", **oauth_config}
     user_config = settings.kafka

@@ -37,7 +37,7 @@ class TopicRequirements:
         for name in settings.skip_topic_settings:
             if name not in valid_names:
                 matches = get_close_matches(name, valid_names, n=1)
-                advice = f"did you mean {matches[0]}?" if matches else f"the topics set {', '.join(valid_names)}"
+                advice = f"did you mean {matches[0]}?" if matches else f"write a list of names from {valid_names}"
                 raise UsageError(f"skip_topic_settings: no topic sets {name}; {advice}")
         return cls(settings.max_body_bytes, frozenset(settings.skip_topic_settings))
 

@@ -1,0 +1,126 @@
+"""Every error about a setting ends with a fix for that setting, and an input without effect is reported."""
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+from confluent_kafka import Producer
+from typer.testing import CliRunner
+
+from epochfence.cli import topics
+from epochfence.errors import UsageError
+from epochfence.log.kafka.oauth_tokens import TokenProvider
+from epochfence.log.kafka.options import open_client
+from epochfence.settings import Settings, load_settings
+
+
+@pytest.fixture(autouse=True)
+def no_other_settings(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in [name for name in os.environ if name.startswith("EPOCHFENCE_")]:
+        monkeypatch.delenv(name)
+
+
+def load(text):
+    Path("epochfence.toml").write_text(text)
+    return load_settings()
+
+
+@pytest.mark.parametrize("name", Settings.model_fields)
+def test_each_mistake_ends_with_a_working_example_of_its_setting(name, caplog):
+    mistakes = [f"{name}x", f"[other]\n{name}"]
+    if name != "skip_topic_settings":  # `topics` checks its value
+        mistakes.append(name)
+    if "_" in name:
+        mistakes += [name.replace("_", "-"), "[{}]\n{}".format(*name.split("_", 1))]
+    for mistake in mistakes:
+        with pytest.raises(UsageError, match=f"Example: {name} = ") as raised:
+            load(f'{mistake} = ["hidden"]')
+        assert "hidden" not in str(raised.value)
+        assert name in load(str(raised.value).rpartition("Example: ")[2]).model_fields_set
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(
+    ("text", "fix"),
+    [
+        ("<<<<<<< HEAD", "merge conflict"),
+        ("slot = ${SLOT}", "not expanded"),
+        ("---", "YAML"),
+        ("EOF", "belongs in a shell"),
+        ('a = ("b", "c")', "square brackets"),
+        ('a = "say "hi""', "single quotes"),
+        ("[topics]\npartitions = 3", "--partitions N"),
+        ('console_token = "a"', "variable EPOCHFENCE_CONSOLE_TOKEN"),
+    ],
+)
+def test_text_that_belongs_elsewhere(text, fix):
+    with pytest.raises(UsageError, match=fix):
+        load(text)
+
+
+@pytest.mark.parametrize(
+    ("key", "correct", "suspect", "warning"),
+    [
+        ("max_body_bytes", 1024, 256, "write 256000"),
+        ("store_directory", "C:/store", "s3://store", "literal path"),
+        ("kafka.client.id", "$ConnectionString", "${NAME}", "unexpanded variable in client.id"),
+    ],
+)
+def test_only_a_suspect_value_gets_a_warning(key, correct, suspect, warning, caplog):
+    load(f"{key} = {correct!r}")
+    assert caplog.messages == []
+    load(f"{key} = {suspect!r}")
+    assert warning in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["ca", "certificate", "key"])
+@pytest.mark.parametrize(
+    ("form", "value", "fix"),
+    [
+        ("location", "-----BEGIN " + "hidden" * 99, "goes in ssl.{}.pem"),
+        ("location", "hidden.pem", "not found"),
+        ("pem", "hidden.pem", "goes in ssl.{}.location"),
+    ],
+    ids=["text for a path", "missing file", "path for a text"],
+)
+def test_tls_files(kind, form, value, fix):
+    with pytest.raises(UsageError, match=fix.format(kind)) as raised:
+        open_client(Producer, {"security.protocol": "SSL", f"ssl.{kind}.{form}": value})
+    assert "hidden" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("reference", "fix"),
+    [
+        ("auth.py:token", "Write auth:token"),
+        ("shlex:qoute", "Did you mean 'quote'"),
+        ("absent.auth:token", "even if it is the working directory"),
+        ("broken_auth:token", "install what it needs"),
+        ("os:sep", "def fetch_token"),
+    ],
+)
+def test_advice_on_a_token_provider_fits_the_cause(reference, fix, tmp_path, monkeypatch):
+    Path("broken_auth.py").write_text("import absent")
+    monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
+    with pytest.raises(UsageError, match=fix):
+        TokenProvider(reference)
+
+
+@pytest.mark.parametrize(
+    ("correct", "mistake", "warning"),
+    [
+        ("print --for strimzi --strimzi-cluster a", "print --strimzi-cluster a", "without --for strimzi"),
+        ("acls --format strimzi --strimzi-cluster a", "acls --strimzi-cluster a", "without --format strimzi"),
+        ("print --command-config a", "print --command-config a --for terraform", "is ignored"),
+        ("acls --command-config a", "acls --command-config a.toml", "use --config"),
+        ("acls --json", "acls --json --format strimzi", "overrides --format"),
+        ("acls --principal agent=User:CN=a,O=b", "acls --principal agent=User:a,User:b", "once for each user"),
+    ],
+)
+def test_an_option_of_topics_without_its_effect_is_reported(correct, mistake, warning):
+    result = CliRunner().invoke(topics.topics, correct)
+    assert (result.exit_code, "epochfence: " in result.output) == (0, False)
+    result = CliRunner().invoke(topics.topics, mistake)
+    assert (result.exit_code, warning in result.output) == (0, True)
