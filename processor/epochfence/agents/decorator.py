@@ -17,6 +17,7 @@ from epochfence.agents.fence_hints import describe_call_in_undo
 from epochfence.agents.history.recorded_result import RECORDED_RESULT, RecordedResult
 from epochfence.agents.identity.key_option import KeyOption, suggest_parameters, to_key_function, validate_key_option
 from epochfence.agents.legacy.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
+from epochfence.agents.option_hints import OPTION_EXAMPLES, format_example
 from epochfence.agents.scope.accessors import this_call
 from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallIdentity, ErrorAnswer, get_current_site
 from epochfence.agents.tool_options import (
@@ -32,7 +33,7 @@ from epochfence.agents.tool_options import (
 from epochfence.agents.undo_signature import check_callback
 from epochfence.calls.tools import SETTLE_MS, InDoubt, validate_in_doubt
 from epochfence.clients.lazy_results import await_fully
-from epochfence.clients.misuse import warn_of_argument
+from epochfence.clients.misuse import accepts_arguments, warn_of_argument
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectOption, parse_error_matchers
 from epochfence.clients.tool_errors.user_code import register_calling_package
@@ -54,12 +55,10 @@ class _Default(int):
     """A default that `help` displays as a number, but that `is` can distinguish from an explicit value."""
 
 
-_CALLBACK_EXAMPLES = {
-    "undo": "FUNCTION, without quotes or parentheses, or undo=None if the tool cannot be undone",
-    "lookup": "lambda undo: find(undo.uuid)",
-    "before": 'lambda args: read(args["PARAMETER"])',
-    "refused": 'lambda result: "error" in result, or use no_effect= for exceptions',
-    "labels": 'lambda args: {"NAME": args["PARAMETER"]}',
+_ALTERNATIVES = {
+    "undo": ", or a function's name without quotes or parentheses, or undo=None if the tool cannot be undone",
+    "refused": ", or use no_effect= for exceptions",
+    "key": ', or key=lambda args: args["PARAMETER"]',
 }
 _DEFAULT_SETTLE = _Default(SETTLE_MS // 1000)
 
@@ -93,7 +92,8 @@ def fenced(
 
 @explain_arguments(
     "@fenced(undo=FUNCTION, …), with each option by name. undo= compensates a call, lookup= verifies its effect, "
-    "key= deduplicates, max_attempts= limits retries, and times are in seconds"
+    "key= deduplicates, max_attempts= limits retries, and times are in seconds",
+    examples=OPTION_EXAMPLES,
 )
 def fenced(
     function: Any = None,
@@ -163,6 +163,8 @@ def fenced(
     max_timeout_ms = None if max_timeout is None else _to_ms("max_timeout", max_timeout)
     register_calling_package()
     error_matchers = parse_error_matchers(no_effect)
+    if not all(accepts_arguments(matcher, 1) for matcher in error_matchers):
+        warn_of_argument("a predicate in no_effect= must take one argument. Write no_effect=lambda error: …")
     if isinstance(cast(object, unlogged), int | None):
         raise TypeError(f'unlogged is {unlogged}: list the parameters, as in unlogged=["card_number"]')
     unlogged_names = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
@@ -276,13 +278,15 @@ def _parse_former_names(was: Any) -> tuple[str, ...]:
 def _to_ms(option: str, duration: float | timedelta) -> int:
     seconds = to_seconds(option, duration)
     if not math.isfinite(seconds) or seconds < 0:
-        raise UsageError(f"{option} is {seconds}: it must be a finite number of seconds, 0 or more")
+        raise UsageError(
+            f"{option} is {seconds}: it must be a finite number of seconds, 0 or more. {format_example(option)}"
+        )
     return int(seconds * 1000)
 
 
 def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name: str | None) -> None:
     if name is not None:
-        require_type(str, name=name)
+        require_type(str, name=name, example=f"name={OPTION_EXAMPLES['name']}")
     if callbacks["before"] is not None and callbacks["resource"] is None:
         raise UsageError(
             "before= needs resource=: another call could change the state before this one starts. Add "
@@ -291,7 +295,7 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
     for option, function in ({"undo": None if undo is UNSET else undo, "lookup": lookup} | callbacks).items():
         if function is None:
             continue
-        example = _CALLBACK_EXAMPLES.get(option, 'lambda args: args["PARAMETER"]')
+        example = OPTION_EXAMPLES[option] + _ALTERNATIVES.get(option, "")
         if not callable(function):
             raise UsageError(f"{option} is {function!r:.60}: it must be a function. Write {option}={example}")
         if option == "refused" and isinstance(function, type) and issubclass(function, BaseException):
@@ -331,6 +335,8 @@ def _wrap_tool(tool: FencedTool) -> Any:
     if not inspect.isroutine(function):
         raise UsageError(f"{function!r:.60} is not a function: write @fenced below the framework's own decorator")
     unknown = [name for name in tool.unlogged if not tool.parameters.accepts(name)]
+    if not all(isinstance(name, str) for name in unknown):
+        raise TypeError(f"unlogged takes the names of parameters. {format_example('unlogged')}")
     if unknown:
         hint = suggest_parameters(tool, "unlogged", sorted(tool.unlogged), min(unknown))
         raise UsageError(f"unlogged names {min(unknown)!r}, but {function.__name__} has no such parameter. {hint}")

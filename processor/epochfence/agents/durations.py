@@ -5,8 +5,10 @@ logged, because `warnings.warn` would stop a program that runs with `-W error`.
 """
 
 from datetime import timedelta
+from numbers import Real
+from typing import cast
 
-from epochfence.clients.misuse import warn_of_unit
+from epochfence.clients.misuse import warn_of_argument, warn_of_unit
 from epochfence.errors import UsageError
 from epochfence.text.time_units import suspect_milliseconds, suspect_seconds
 
@@ -21,7 +23,9 @@ def to_seconds(option: str, value: object) -> float:
     return value
 
 
-def to_milliseconds(value_ms: int | timedelta) -> int:
+def to_milliseconds(option: str, value_ms: int | timedelta) -> int:
+    if not isinstance(cast(object, value_ms), Real | timedelta):
+        warn_of_argument(f"{option} must be a number of milliseconds, or a timedelta. Write {option}=60_000")
     return value_ms // timedelta(milliseconds=1) if isinstance(value_ms, timedelta) else value_ms
 
 
@@ -29,5 +33,7 @@ def warn_if_wrong_unit(owner: str, **values_by_option: object) -> None:
     """Warn once per owner and option. `owner` is the tool or function that the options were given to."""
     for option, value in values_by_option.items():
         find_problem = suspect_seconds if option.endswith("_ms") else suspect_milliseconds
-        if isinstance(value, int | float) and (problem := find_problem(option, value)):
+        if value is True:
+            warn_of_argument(f"{owner}: {option}=True counts as 1. Write a duration: {option}=timedelta(seconds=30)")
+        elif isinstance(value, int | float) and (problem := find_problem(option, value)):
             warn_of_unit(f"{owner}: {option}", f"{owner}: {problem}. If the value is intended, pass it as a timedelta")

@@ -154,7 +154,9 @@ class Fence(LegacyRunMixin):
     # ---- open and close -----------------------------------------------------------------------------------------
 
     @classmethod
-    @explain_arguments("Fence.open([tool, …], connection=…)")
+    @explain_arguments(
+        'Fence.open([tool, …], connection="file:PATH"), or "HOST:PORT" for Kafka. Tool options go in @fenced'
+    )
     @explain_context("use `async with`, or Fence.start()")
     @asynccontextmanager
     async def open(
@@ -191,6 +193,8 @@ class Fence(LegacyRunMixin):
         warn_if_wrong_unit("Fence", close_timeout=close_timeout, wait_timeout_ms=wait_timeout_ms)
         if on_attention is not None:
             fence_hints.warn_if_wrong_on_attention(on_attention)
+        fence_hints.warn_if_journal_is_url(journal)
+        fence_hints.warn_if_not_flag("show_errors", show_errors)
         limit_wait_at_exit(None)  # clear a previous fence's timeout
         tools_by_name, instances = collect_tools(tools)
         agent_prefix = "" if name is None else f"{name}/"
@@ -200,8 +204,8 @@ class Fence(LegacyRunMixin):
             if isinstance(journal, str | os.PathLike):
                 journal = stack.enter_context(await run_in_thread(FileJournal, Path(journal)))
             options: dict[str, Any] = {"name": name or "agent", "agent": agent_prefix, "on_attention": on_attention}
-            options["answer_timeout_ms"] = to_milliseconds(answer_timeout_ms)
-            options["wait_timeout_ms"] = to_milliseconds(wait_timeout_ms)
+            options["answer_timeout_ms"] = to_milliseconds("answer_timeout_ms", answer_timeout_ms)
+            options["wait_timeout_ms"] = to_milliseconds("wait_timeout_ms", wait_timeout_ms)
             runtime_context = CallRuntime.open(log_connection, runtime_tools, journal=journal, **options)
             # Entered before the runtime so that it unwinds after it: tools still running at shutdown must be able to
             # find this fence for their nested calls.
@@ -223,7 +227,7 @@ class Fence(LegacyRunMixin):
                     await close_within(close_timeout_s, stack.pop_all(), runtime, fence._monitor)
 
     @classmethod
-    @explain_arguments("write Fence.start([tool, …], connection=…), with each option by name", suggest_keywords=False)
+    @explain_arguments('Fence.start([tool, …], connection="file:PATH"), with each option by name')
     def start(cls, tools: Iterable[object], **options: Unpack[FenceOptions]) -> "Fence":
         """Open a fence on a background thread, for programs without an event loop. Takes the options of `open`.
 
@@ -251,6 +255,7 @@ class Fence(LegacyRunMixin):
             async with timeout(_RECORD_OUTCOMES_TIMEOUT_S):
                 await self._bridge.step_outcomes.record_deliveries(self._bridge.runtime.log, self._agent_prefix)
 
+    @explain_arguments("fence.close(). To limit its time, pass close_timeout= to Fence.start")
     def close(self) -> None:
         """Close a fence created by `start`. Does nothing in a forked child."""
         close = self._close
@@ -271,6 +276,19 @@ class Fence(LegacyRunMixin):
         "this fence is already open: use `with Fence.start(…)` or `async with Fence.open(…)`"
     )
 
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source: object, handler: Callable[[object], object]) -> object:
+        """Explain Pydantic's error when a framework builds the schema of a function that takes a Fence."""
+        try:
+            return handler(source)
+        except Exception as error:
+            error.add_note(
+                "A Fence cannot be a parameter of a tool: use it from the enclosing scope. If the function returns "
+                "a tool, pass its result to the agent, as in take_back_tool(fence)."
+            )
+            raise
+
+    @explain_arguments("fence.health()")
     def health(self) -> Health:
         """Report whether calls can start and how much work is pending. Thread-safe, and does no I/O."""
         health = self._monitor.health()
@@ -309,7 +327,7 @@ class Fence(LegacyRunMixin):
         return enter_step(self, identity, deduplicate=deduplicate, undo_if_cancelled=on_cancel == "undo")
 
     @explain_arguments('fence.transaction("NAME", timeout=SECONDS)')
-    @explain_context("use `async with` or `with`")
+    @explain_context("use `async with` or `with`, inside the function: it is not a decorator")
     def transaction(
         self, name: str, *, timeout: float | timedelta = 60, covers_reader: bool | None = None
     ) -> TransactionBlock:
@@ -358,7 +376,9 @@ class Fence(LegacyRunMixin):
         fence_hints.warn_if_not_call_id(call_id, report)
         return report
 
-    @explain_arguments('await fence.rollback("CONVERSATION"), optionally with after=CALL_ID')
+    @explain_arguments(
+        'await fence.rollback("CONVERSATION"), optionally with after=CALL_ID', examples=fence_hints.ARGUMENT_EXAMPLES
+    )
     async def rollback(
         self,
         conversation: str,
@@ -382,7 +402,9 @@ class Fence(LegacyRunMixin):
         rollback = self._prepare_rollback(conversation, after, bookmark, after_turn)
         return await self._bridge.run(rollback, "fence.rollback")
 
-    @explain_arguments('fence.rollback_blocking("CONVERSATION"), optionally with after=CALL_ID')
+    @explain_arguments(
+        'fence.rollback_blocking("CONVERSATION"), optionally with after=CALL_ID', examples=fence_hints.ARGUMENT_EXAMPLES
+    )
     def rollback_blocking(
         self,
         conversation: str,
@@ -517,7 +539,7 @@ class Fence(LegacyRunMixin):
             self._bridge.runtime.log, self._agent_prefix, conversation, turn, bookmark=None
         ).claim_conversation()
 
-    @explain_arguments('await fence.missed("CONVERSATION")')
+    @explain_arguments('await fence.missed("CONVERSATION")', examples=fence_hints.ARGUMENT_EXAMPLES)
     async def missed(
         self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = assume_known
     ) -> Missed:
@@ -531,7 +553,7 @@ class Fence(LegacyRunMixin):
         """
         return await self._bridge.run(self._prepare_missed_query(conversation, bookmark, is_known), "the conversation")
 
-    @explain_arguments('fence.missed_blocking("CONVERSATION")')
+    @explain_arguments('fence.missed_blocking("CONVERSATION")', examples=fence_hints.ARGUMENT_EXAMPLES)
     def missed_blocking(
         self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = assume_known
     ) -> Missed:
@@ -541,6 +563,7 @@ class Fence(LegacyRunMixin):
 
     def _prepare_missed_query(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Callable[[], Any]:
         fence_hints.warn_if_not_bookmark(bookmark)
+        fence_hints.warn_if_wrong_is_known(is_known)
         reader = self._create_missed_reader()
         return partial(reader.read_for_application, conversation, bookmark, is_known, self._bridge.step_outcomes)
 

@@ -6,13 +6,19 @@ from contextlib import suppress
 from epochfence.agents.adapter_hints import suggest_adapter
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.calls.rollback.reports import NotUndoneReason, RollbackReport
-from epochfence.clients.misuse import warn_of_argument
+from epochfence.clients.misuse import accepts_arguments, warn_of_argument
 from epochfence.errors import UsageError
 from epochfence.system.annotations import get_signature
 
 _CALL_ID_HINT = "Pass the .call_id of an item of fence.calls_of(conversation), or this_call().call_id from the tool"
 _BOOKMARK_HINT = "Pass the .bookmark of a result of fence.missed. To roll back to a call, use after=call_id"
 _BOOKMARK_PATTERN = "[0-9a-f]{8}-[^/]+/[0-9]+(/p?[0-9]+)*"  # the same in every release
+
+ARGUMENT_EXAMPLES = {
+    "after": "call.call_id",
+    "bookmark": "missed.bookmark",
+    "is_known": "lambda tool_call_id, name: tool_call_id in answered_ids",
+}
 
 
 def describe_usage() -> str:
@@ -65,6 +71,24 @@ def warn_if_wrong_on_attention(function: object) -> None:
                 get_signature(function).bind(None)
             return
     warn_of_argument("on_attention must be a function of one argument, as in on_attention=lambda story: print(story)")
+
+
+def warn_if_wrong_is_known(function: object) -> None:
+    if not accepts_arguments(function, 2):
+        warn_of_argument(f"is_known must take two arguments. Write is_known={ARGUMENT_EXAMPLES['is_known']}")
+
+
+def warn_if_journal_is_url(journal: object) -> None:
+    if isinstance(journal, str) and (journal.startswith("file:") or "://" in journal):
+        warn_of_argument(
+            'journal= is read as a path, not a URL. Write journal="agent.sqlite", or journal=SqlJournal(engine) for '
+            "a database. To choose the log, use connection="
+        )
+
+
+def warn_if_not_flag(option: str, value: object) -> None:
+    if value and str(value).lower() not in ("true", "yes", "on", "1"):  # as read from the environment
+        warn_of_argument(f"{option}= is not a bool, and counts as True. Write {option}=True or {option}=False")
 
 
 def has_timed_out(error: NotDone) -> bool:

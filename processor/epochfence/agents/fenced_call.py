@@ -27,6 +27,7 @@ from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone, build_busy_error, build_no_effect_error
 from epochfence.agents.identity.call_identity import resolve_identity
 from epochfence.agents.identity.key_text import format_key
+from epochfence.agents.option_hints import format_example
 from epochfence.agents.result_conversion import ResultConverter
 from epochfence.agents.scope.call_sites import CallSite, ModelCall, get_current_site
 from epochfence.agents.scope.host_warnings import warn_if_scope_ambiguous
@@ -137,7 +138,7 @@ class FencedCall:
         """Wait for the outcome. Raises NotDone if the call cannot start, and FenceAwayError if the log is down."""
         resources = self._evaluate_option(self.tool.resource)
         if inspect.isawaitable(resources):
-            with self._convert_option_errors("its resource=", self.tool.resource):
+            with self._convert_option_errors("resource"):
                 resources = await resources
         request = self._build_request(tool_body, resources)
         with self._handle_wait_errors():
@@ -146,7 +147,7 @@ class FencedCall:
     def run_blocking(self, tool_body: ToolBody) -> CallResult:
         resources = self._evaluate_option(self.tool.resource)
         if inspect.isawaitable(awaitable := resources):
-            with self._convert_option_errors("its resource=", self.tool.resource):
+            with self._convert_option_errors("resource"):
                 resources = self._bridge.run_blocking(lambda: _to_coroutine(awaitable), self.tool.name)
         request = self._build_request(tool_body, resources)
         self._runner.caller_loop = None  # the caller's loop is about to be blocked
@@ -163,13 +164,11 @@ class FencedCall:
     def _evaluate_option(self, function: Callable[[dict[str, Any]], Any] | None) -> Any:
         if function is None:
             return None
-        with self._convert_option_errors(
-            "its resource=" if function is self.tool.resource else "its labels=", function
-        ):
+        with self._convert_option_errors("resource" if function is self.tool.resource else "labels"):
             return function(self._arguments.values)
 
     @contextmanager
-    def _convert_option_errors(self, option: str, callback: Callable[..., Any] | None) -> Iterator[None]:
+    def _convert_option_errors(self, option: str) -> Iterator[None]:
         """Convert an exception from an option's callback, such as `resource`, to NotDone: the tool never started."""
         try:
             yield
@@ -177,7 +176,7 @@ class FencedCall:
             if isinstance(error, (FenceAwayError, MisplacedError, *self.invocation.interrupt_types)):
                 raise
             self.has_ended = True
-            reason = self.results.record_option_failure(option, callback, error)
+            reason = self.results.record_option_failure(option, error)
             self.results.error_for_model = build_no_effect_error(self.tool.name, outcome=None, message=reason)
             raise self.results.error_for_model from error
 
@@ -191,7 +190,9 @@ class FencedCall:
         resource_names = _to_resource_names(tool, resources)
         labels = self._evaluate_option(tool.labels) or {}
         if not isinstance(labels, Mapping):
-            raise UsageError(f"{tool.name}: labels= must return a dict of strings, not a {type(labels).__name__}")
+            error = UsageError(f"{tool.name}: labels= must return a dict of strings, not a {type(labels).__name__}")
+            error.add_note(format_example("labels"))
+            raise error
         run_attempt = partial(self._runner.run_attempt, tool_body)
         request = Request(self._runtime_tool, arguments.body, run_attempt, self._identity, self._conversation)
         request.needs_thread = needs_thread(tool_body) or (tool.before is not None and needs_thread(tool.before))
@@ -239,7 +240,7 @@ class FencedCall:
 
     def _build_not_started_error(self, error: Exception, cause: BaseException) -> NotDone:
         if isinstance(error, BeforeFailedError) and error.__cause__:
-            reason = self.results.record_option_failure("its before=", self.tool.before, cause)
+            reason = self.results.record_option_failure("before", cause)
         elif isinstance(error, CallRefusedError | TooLargeError):
             subject = "the old state is" if isinstance(error, EntryTooLargeError) else "its arguments are"
             reason = f"{subject} too large"

@@ -30,6 +30,7 @@ from epochfence.agents.history.model_messages import (
 )
 from epochfence.agents.identity.call_identity import get_call_fingerprint, warn_key_conflict
 from epochfence.agents.identity.changed_tools import ToolChangedError
+from epochfence.agents.option_hints import warn_of_failed_callback
 from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
 from epochfence.agents.tool_errors.stored_errors import format_error_for_model, format_refusal
@@ -44,12 +45,10 @@ from epochfence.calls.request import CallResult
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.function_runner import should_record_messages
 from epochfence.clients.outcomes import Committed, Failed
-from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.messages import is_withheld, safe_str
 from epochfence.errors import MisplacedError
 from epochfence.protocol.conventions.reason_codes import sanitize_detail
-from epochfence.system.annotations import get_signature
 from epochfence.text.secret_masking import mask_credentials
 
 _WORKER_THREAD_WARNING = (
@@ -226,18 +225,12 @@ class ResultConverter:
         reason = "" if error is None else self._invocation.arguments.redact(format_error_for_model(error))
         return reason or str(stored.get("error"))
 
-    def record_option_failure(self, option: str, callback: Callable[..., Any] | None, error: BaseException) -> str:
+    def record_option_failure(self, option: str, error: BaseException) -> str:
         """Return what to tell the model when an option's callback raised. Only `no_effect` errors are quoted."""
         self._invocation.withhold_sensitive_message(error)
         if not self._tool.declared_errors.covers(error):
-            if fix := suggest_fix(error):
-                self._tool.warn_once(f"{option} failed", what_to_do=fix)
-            elif type(error) is TypeError and _expects_tool_argument(callback, self._tool):
-                fix = (
-                    'check that it takes one dict of the tool\'s arguments, as in lambda args: read(args["PARAMETER"])'
-                )
-                self._tool.warn_once(f"{option} failed", what_to_do=fix)
-            return f"{option} failed ({type(error).__name__})"
+            warn_of_failed_callback(self._tool, option, error)
+            return f"its {option}= failed ({type(error).__name__})"
         self._declared_error = error
         return self._invocation.arguments.redact(format_error_for_model(error))
 
@@ -259,21 +252,6 @@ class ResultConverter:
                 "that in @fenced. Extending it takes both max_timeout= and regular calls of this_call().heartbeat()."
             )
         return error
-
-
-def _expects_tool_argument(callback: Callable[..., Any] | None, tool: FencedTool) -> bool:
-    """Return whether a callback is written for one argument, like `lambda seat: …`, instead of the dict of all.
-
-    `@fenced` has already checked that it can be called with one value.
-    """
-    assert callback is not None
-    try:
-        parameter, *_ = get_signature(callback).parameters.values()
-    except ValueError:  # some functions in C have no signature
-        return False
-    if parameter.annotation in (str, int, "str", "int"):
-        return True
-    return parameter.name in tool.signature.parameters and parameter.name not in ("args", "arguments")
 
 
 def _is_duplicate(call_result: CallResult) -> bool:

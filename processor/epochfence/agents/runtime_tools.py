@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from epochfence.agents.option_hints import warn_of_failed_callback
 from epochfence.agents.scope.call_sites import IS_IN_UNDO
 from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.values.answers import TOO_LARGE_PAYLOAD, serialize_lookup_result
@@ -20,6 +21,7 @@ from epochfence.calls import Effect, Tool
 from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.function_runner import NoEffect, call_function, use_owner_threads
 from epochfence.clients.lazy_results import require_has_run, to_sync_bool
+from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import UsageError
 
@@ -86,6 +88,8 @@ async def _run_callback(function: Callable[[Undo], Any], tool: FencedTool, effec
             # The backend's error message may echo an argument that is kept out of the log.
             withhold_message(error)
         if undo.args.escalation is None:
+            if suggest_fix(error) is None:  # the runtime logs a known fix itself
+                warn_of_failed_callback(tool, "undo" if function is tool.undo else "lookup", error)
             raise
     if undo.args.escalation is not None:
         raise undo.args.escalation

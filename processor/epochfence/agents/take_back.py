@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Sequence
-from typing import Annotated, Any
+from typing import Any
 
 from epochfence.agents.adapter import ListedCall, current_conversation
 from epochfence.agents.adapter_hints import warn_if_not_fence
@@ -20,19 +20,7 @@ Args:
 """
 
 
-class _NotAToolArgument:
-    """Explains Pydantic's error when a framework takes `take_back_tool` itself for a tool, and builds its schema."""
-
-    @staticmethod
-    def __get_pydantic_core_schema__(source: object, handler: Callable[[object], object]) -> object:
-        try:
-            return handler(source)
-        except Exception as error:
-            error.add_note("take_back_tool is not a tool, but returns one: pass take_back_tool(fence) to the agent")
-            raise
-
-
-def take_back_tool(fence: Annotated[Fence, _NotAToolArgument], *, blocking: bool = False) -> Callable[[int], Any]:
+def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], Any]:
     """Return the tool `take_back(number)`. Pass it to the agent like any other tool, but not to `Fence.open`.
 
     It sees only the current conversation. `blocking=True` returns a sync function, for agents without an event loop.

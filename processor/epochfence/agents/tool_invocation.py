@@ -24,6 +24,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
+from epochfence.agents.option_hints import warn_of_failed_callback
 from epochfence.agents.scope.awaiters import WaiterTracker
 from epochfence.agents.scope.call_sites import CallSite, create_tool_site, enter_site
 from epochfence.agents.tool_errors.masking import Mask, collect_secret_fragments, is_client
@@ -180,9 +181,8 @@ class ToolInvocation:
     def _is_refused(self, value: Any) -> bool:
         try:
             return self.tool.refused is not None and to_sync_bool(self.tool.refused(value))
-        except (TypeError, AttributeError, LookupError):
-            fix = f"it gets every result, here of type {type(value).__name__}. Make it return False for a success"
-            self.tool.warn_once("its refused= failed", what_to_do=fix)
+        except Exception as error:
+            warn_of_failed_callback(self.tool, "refused", error)
             raise
 
     def _warn_if_lossy(self, value: Any, stored: dict[str, Any]) -> None:

@@ -121,7 +121,11 @@ class Tool:
             raise UsageError("the name of a tool must not be empty")
         validate_in_doubt(self.in_doubt)
         if not 1 <= self.timeout_ms <= self.longest_ms <= MAX_TIMEOUT_MS:
-            raise UsageError(f"{self.name}: its timeout must be 1 ms to 30 days, and not longer than its max_timeout")
+            limit = "" if self.max_timeout_ms is None else f", and max_timeout is {self.max_timeout_ms / 1000:g} s"
+            raise UsageError(
+                f"{self.name}: its timeout must be 1 ms to 30 days, and not longer than its max_timeout. "
+                f"Now timeout is {self.timeout_ms / 1000:g} s{limit}"
+            )
         if not 0 <= self.settle_ms <= MAX_TIMEOUT_MS:
             raise UsageError(f"{self.name}: its settle must be 0 to 30 days")
 

@@ -5,8 +5,8 @@ injectors choose how to enter an object with `hasattr`, `isinstance` and `inspec
 """
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator
-from functools import cache, wraps
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cache, cached_property, wraps
 from types import NoneType, SimpleNamespace, UnionType
 from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
@@ -27,10 +27,13 @@ def suggest_name(name: str, valid_names: Iterable[str]) -> str:
     return f"Did you mean {matches[0]!r}?" if matches else f"Valid names: {listed}"
 
 
-def explain_arguments(usage: str, *, suggest_keywords: bool = True) -> Callable[[Function], Function]:
+def explain_arguments(
+    usage: str, *, suggest_keywords: bool = True, examples: Mapping[str, str] | None = None
+) -> Callable[[Function], Function]:
     """If a call fails, name any argument that does not match the signature or its annotation, and show `usage`.
 
     Nothing is checked before a failure, so a duck-typed argument that works is still accepted.
+    `examples` has a correct value for each keyword, which is shown instead of `usage` if that argument is wrong.
     """
 
     def decorate(function: Function) -> Function:
@@ -42,10 +45,14 @@ def explain_arguments(usage: str, *, suggest_keywords: bool = True) -> Callable[
                 arguments = signature.bind(*args, **kwargs)
             except TypeError as mismatch:
                 problem = _describe_unknown_keyword(signature, kwargs) or str(mismatch)
+                if "self" in signature.parameters and not (args and hasattr(args[0], function.__name__)):
+                    problem = "call it on an instance, not on the class"
                 problem += f"{'' if problem.endswith(('?', '.')) else '.'} Write {usage}"
                 raise TypeError(f"{name}(): {problem if suggest_keywords else usage}") from None
-            if wrong_types := "; ".join(_describe_wrong_types(function, arguments)):
-                error.add_note(f"{name}(): {wrong_types}. {'Write ' if suggest_keywords else ''}{usage}")
+            if problems := dict(_describe_wrong_types(function, arguments)):
+                fixes = [f"{keyword}={value}" for keyword, value in (examples or {}).items() if keyword in problems]
+                fix = f"{'Write ' if suggest_keywords else ''}{', '.join(fixes) or usage}"
+                error.add_note(f"{name}(): {'; '.join(problems.values())}. {fix}")
 
         @wraps(function)
         def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -77,8 +84,8 @@ def _describe_unknown_keyword(signature: inspect.Signature, keywords: Iterable[s
     return f"unexpected keyword argument {unknown[0]!r}. {suggest_name(unknown[0], valid_names)}"
 
 
-def _describe_wrong_types(function: Callable[..., Any], bound: inspect.BoundArguments) -> Iterator[str]:
-    """Compare only outer types, and never quote a value, which may be secret."""
+def _describe_wrong_types(function: Callable[..., Any], bound: inspect.BoundArguments) -> Iterator[tuple[str, str]]:
+    """Yield (parameter, problem). Compare only outer types, and never quote a value, which may be secret."""
     namespace = inspect.unwrap(function).__globals__
     for name, value in bound.arguments.items():
         parameter = bound.signature.parameters[name]
@@ -93,7 +100,7 @@ def _describe_wrong_types(function: Callable[..., Any], bound: inspect.BoundArgu
             continue
         expected = " or ".join("None" if cls is NoneType else cls.__name__ for cls in classes)
         actual = f"the class {value.__name__}" if isinstance(value, type) else type(value).__name__
-        yield f"{name} must be {expected}, not {actual}"
+        yield name, f"{name} must be {expected}, not {actual}"
 
 
 def _resolve_classes(annotation: Any, namespace: dict[str, Any]) -> tuple[type, ...]:
@@ -101,6 +108,23 @@ def _resolve_classes(annotation: Any, namespace: dict[str, Any]) -> tuple[type, 
     hint = get_type_hints(SimpleNamespace(__annotations__={"value": annotation}), namespace)["value"]
     members = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
     return tuple(get_origin(member) or member for member in members)
+
+
+def explain_in_note(advice: str) -> Callable[[Function], Function]:
+    """Like `explain_arguments`, but keep Python's message. For calls inside a tool, whose errors a model may read."""
+
+    def decorate(function: Function) -> Function:
+        @wraps(function)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            try:
+                return function(*args, **kwargs)
+            except (TypeError, AttributeError) as error:
+                error.add_note(advice)
+                raise
+
+        return cast(Function, wrapper)
+
+    return decorate
 
 
 def explain_missing_attribute(value: object, attribute: str, advice: str) -> None:
@@ -121,6 +145,12 @@ def explain_attributes(get_usage: Callable[[], str]) -> Callable[[Class], Class]
     def decorate(cls: Any) -> Any:
         def get_missing(self: object, name: str) -> object:
             parent = super(cls, self)  # a subclass may mix in a `__getattr__` of its own
+            is_property = isinstance(getattr(type(self), name, None), property | cached_property)
+            if is_property and not hasattr(parent, "__getattr__"):
+                # Python has discarded the property's error, and running it again could repeat a side effect.
+                label = f"{type(self).__name__}.{name}"
+                message = f"the property {label} raised AttributeError. To see where, call {label}.__get__(instance)"
+                raise AttributeError(message, name=name, obj=self)
             try:
                 return getattr(parent, "__getattr__", parent.__getattribute__)(name)
             except AttributeError as error:

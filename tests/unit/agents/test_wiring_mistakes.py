@@ -47,8 +47,8 @@ def fence():
 @pytest.mark.parametrize(
     ("mistake", "error", "fix"),
     [
-        (lambda fence: fence.transaction("trip")(book), TypeError, "`async with` or `with`]"),
-        (lambda fence: fence.transaction("trip").commit(), AttributeError, "`async with` or `with`]"),
+        (lambda fence: fence.transaction("trip")(book), TypeError, "`async with` or `with`.*not a decorator"),
+        (lambda fence: fence.transaction("trip").commit(), AttributeError, "`async with` or `with`"),
         (lambda fence: fence.transaction(book), UsageError, "not a decorator"),
         (lambda fence: fence.commit(), AttributeError, "commits when its block ends"),
         (lambda fence: fence.middleware, AttributeError, r"FenceMiddleware\(fence\)"),

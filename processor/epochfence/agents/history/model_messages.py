@@ -23,6 +23,7 @@ from epochfence.clients.outcomes import (
     UnderWay,
 )
 from epochfence.errors import ClusterError, PortableError
+from epochfence.system.usage_hints import explain_in_note
 
 _RETRY_IF_STILL_WANTED = ADVICE[Advice.RETRY_IF_STILL_WANTED]
 _DO_NOT_REPEAT = ADVICE[Advice.DO_NOT_REPEAT]
@@ -60,6 +61,10 @@ class NotDone(PortableError):  # noqa: N818 - a call outcome, not a programming 
     _advice = ""
     """The retry advice at the end of the message."""
 
+    @explain_in_note(
+        "NotDone is raised by the fence. To report that a tool did nothing, raise an exception class of your own, "
+        "and declare it with @fenced(no_effect=YourError)."
+    )
     def __init__(self, tool: str, outcome: NotDoneOutcome, text: str) -> None:
         super().__init__(text)
         self.tool = tool

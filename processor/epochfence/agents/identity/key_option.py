@@ -34,7 +34,10 @@ def to_key_function(option: KeyOption | None) -> ArgumentsCallback | None:
         return option
     names: tuple[Any, ...] = option if isinstance(option, tuple) else (option,)
     if not names or not all(isinstance(name, str) and name for name in names):
-        raise UsageError(f"key is {option!r:.60}: it must be a parameter's name, a tuple of names, or a function")
+        raise UsageError(
+            f"key is {option!r:.60}: it must be a parameter's name, a tuple of names, or a function. "
+            'Write key="PARAMETER", or key=("FIRST", "SECOND")'
+        )
     return NamedKey(names, is_tuple=isinstance(option, tuple))
 
 
