@@ -31,7 +31,7 @@ _CALLBACK_CONTRACTS = {
     "labels": "gets one dict of the tool's arguments, and returns a dict of strings",
     "refused": "gets every result, and must return False for a success (use no_effect= for exceptions)",
 }
-_PROGRAMMING_ERRORS = (TypeError, AttributeError, KeyError, IndexError, NoBodyError)
+_PROGRAMMING_ERRORS = (TypeError, AttributeError, KeyError, IndexError)
 
 
 def format_example(option: str) -> str:
@@ -41,7 +41,16 @@ def format_example(option: str) -> str:
 def warn_of_failed_callback(tool: FencedTool, option: str, error: BaseException) -> None:
     """Log the fix for a known mistake. For any other bug, state the contract instead of guessing a cause."""
     fix = suggest_fix(error)
-    if fix is None and type(error) in _PROGRAMMING_ERRORS:
+    may_misread_input = type(error) in _PROGRAMMING_ERRORS and not _reads_arguments_by_name(tool, option)
+    if fix is None and (may_misread_input or isinstance(error, NoBodyError)):
         fix = f"{option}= {_CALLBACK_CONTRACTS[option]}. Example: {option}={OPTION_EXAMPLES[option]}"
     if fix is not None:
         tool.warn_once(f"its {option}= failed", error=type(error).__name__, what_to_do=fix)
+
+
+def _reads_arguments_by_name(tool: FencedTool, option: str) -> bool:
+    """Whether a callback that gets the dict of arguments quotes one of its keys, as in `args["seat"]`."""
+    code = getattr(getattr(tool, option), "__code__", None)
+    if code is None or option not in ("resource", "before", "labels"):
+        return False
+    return any(name in code.co_consts for name in tool.signature.parameters)
