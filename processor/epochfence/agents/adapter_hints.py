@@ -2,15 +2,21 @@
 
 import inspect
 import sys
-from collections.abc import Iterable
-from types import CoroutineType, FunctionType, MethodType
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from types import CoroutineType, FunctionType, MethodType, NoneType
+from typing import Any, NamedTuple
+from uuid import UUID
 
-from epochfence.clients.misuse import warn_of_argument
+from epochfence.clients.misuse import accepts_arguments, warn_of_argument
 from epochfence.errors import UsageError
+from epochfence.system.annotations import get_signature
+from epochfence.system.usage_hints import suggest_name
 
 TOOL_NODE_USAGE = "ToolNode(tools, wrap_tool_call=guard.wrap_tool_call, awrap_tool_call=guard.awrap_tool_call)"
 _MODEL_NODE_USAGE = "guard.model_node(model.bind_tools(tools))"
 MIDDLEWARE_USAGE = (
+    "This adapter is for LangChain. "
     "With guard = FenceMiddleware(fence), write create_agent(model, tools, middleware=[guard]). "
     f"A StateGraph needs two nodes: {_MODEL_NODE_USAGE} and {TOOL_NODE_USAGE}."
 )
@@ -29,7 +35,7 @@ _ADAPTER_BY_MODULE = {
 }
 _SERVER_ADAPTER_BY_MODULE = {
     "fastmcp": "middleware=[FenceMiddleware(fence)] from epochfence.agents.fastmcp",
-    "mcp.server": "FencedTools(fence) from epochfence.agents.mcp",
+    "mcp.server": "extensions=[FencedTools(fence)] from epochfence.agents.mcp (with mcp 1, its add_to(server))",
 }
 
 
@@ -41,36 +47,136 @@ def suggest_adapter() -> str:
     return "ToolLoop from epochfence.agents.loop, for a hand-written loop"
 
 
+def describe_adapter(module: str) -> str:
+    """Say where the adapter for a framework's module belongs."""
+    usage = (_ADAPTER_BY_MODULE | _SERVER_ADAPTER_BY_MODULE)[module]
+    return (
+        f"This adapter works only with {module}, as {usage}. Each framework has its own in epochfence.agents. "
+        "To list or undo calls, use the fence itself."
+    )
+
+
 def require_single_tool(tool: object, function_name: str, example: str) -> None:
     if isinstance(tool, list | tuple | set):
         raise UsageError(f"{function_name} takes one tool, not a {type(tool).__name__}: write {example}")
 
 
+def require_conversation(conversation: object, usage: str) -> None:
+    if not isinstance(conversation, str):
+        raise UsageError(
+            f"conversation is {_describe_type(conversation)}: it must be a str, the id of the chat. Write {usage}"
+        )
+    if not conversation:
+        raise UsageError("conversation is empty: pass a stable id, such as that of the chat or session")
+
+
+def _describe_type(value: Any) -> str:
+    if issubclass(type(value), type):
+        return f"the class {value.__name__}"
+    name = "async function" if _is_async_function(value) else type(value).__name__
+    return "None" if value is None else f"{'an' if name[0] in 'aeioAEIO' else 'a'} {name}"
+
+
+def _is_async_function(value: object) -> bool:
+    return type(value) in (FunctionType, MethodType) and inspect.iscoroutinefunction(value)
+
+
+def _lacks(value: object, *methods: str) -> bool:
+    """Whether a value surely has none of the methods. Other packages' objects may be lazy proxies, so they pass."""
+    package = str(type(value).__module__).partition(".")[0]
+    return package in ("builtins", "epochfence") and not any(hasattr(value, method) for method in methods)
+
+
+def _is_sync_callback(value: object, argument_count: int) -> bool:
+    return callable(value) and accepts_arguments(value, argument_count) and not _is_async_function(value)
+
+
+class _Input(NamedTuple):
+    is_wrong: Callable[[Any], bool]
+    expected: str
+
+
+_INPUTS = {
+    "fence": _Input(
+        lambda fence: issubclass(type(fence), type) or _lacks(fence, "tool_of"),
+        "the fence from `with Fence.start([tool]) as fence` or `async with Fence.open([tool]) as fence`",
+    ),
+    "model": _Input(
+        lambda model: _lacks(model, "invoke", "ainvoke"),
+        f'a chat model, as in graph.add_node("model", {_MODEL_NODE_USAGE})',
+    ),
+    "tools": _Input(
+        lambda names: isinstance(names, list | tuple | set) and not all(isinstance(name, str) for name in names),
+        "their names, as in tools=[tool.name for tool in tools]",
+    ),
+    "session": _Input(
+        lambda session: session is not None and _lacks(session, "get_items"),
+        'the same object as to Runner.run, such as SQLiteSession("trip-7")',
+    ),
+    "scope": _Input(
+        lambda scope: scope is not None and not _is_sync_callback(scope, 1),
+        'a sync function that returns the conversation id, as in scope=lambda context: "trip-7"',
+    ),
+    "render": _Input(
+        lambda render: render is str or render is repr or not _is_sync_callback(render, 2),
+        "a sync function of two arguments, as in render=lambda name, answer: str(answer)",
+    ),
+    "validate": _Input(lambda validate: not isinstance(validate, int | NoneType), "True, False or None"),
+    "response_id": _Input(
+        lambda response_id: not isinstance(response_id, str | int | UUID), "a str, as in response_id=response.id"
+    ),
+}
+
+
+def warn_of_wrong_inputs(receiver: str, **values: object) -> None:
+    """Check arguments that an adapter stores, which would otherwise fail only in the middle of a run, or be ignored."""
+    for name, value in values.items():
+        if _INPUTS[name].is_wrong(value):
+            warn_of_argument(f"{receiver} got {_describe_type(value)} as its {name}: pass {_INPUTS[name].expected}")
+
+
 def warn_if_not_fence(adapter: str, fence: object) -> None:
-    """Look only at the type, so that mocks and lazy proxies are left alone."""
-    kind = type(fence)
-    if "Fence.open()" in kind.__name__:  # named by `explain_context`
-        warn_of_argument(
-            f"{adapter} got a fence that is not open yet. Pass the fence from `async with Fence.open([tool]) as "
-            "fence`, or from `with Fence.start([tool]) as fence` in synchronous code"
-        )
-    elif kind.__name__ == "RunContext":  # Pydantic AI treats a class as a factory
+    class_name = type(fence).__name__
+    if "Fence.open()" in class_name:  # named by `explain_context`
+        warn_of_argument(f"{adapter} got a fence that is not open yet: pass {_INPUTS['fence'].expected}")
+    elif class_name == "RunContext":  # Pydantic AI treats a class as a factory
         warn_of_argument(f"the agent got the class {adapter}: write capabilities=[{adapter}(fence)]")
-    elif issubclass(kind, type | str | list | tuple | dict | FunctionType | MethodType):
-        actual = f"the class {fence.__name__}" if isinstance(fence, type) else f"a {kind.__name__}"
-        warn_of_argument(
-            f"{adapter} got {actual} as its fence. Check the order of the arguments, and pass the "
-            "fence from `with Fence.start([tool]) as fence` or `async with Fence.open([tool]) as fence`"
-        )
+    else:
+        warn_of_wrong_inputs(adapter, fence=fence)
 
 
-def warn_if_not_model(model: object) -> None:
-    is_plain_value = type(model) in (str, list, dict, FunctionType, MethodType)  # leave lazy proxies alone
-    if is_plain_value and not (hasattr(model, "invoke") or hasattr(model, "ainvoke")):
-        warn_of_argument(
-            f"model_node got a {type(model).__name__}, but takes a chat model and returns the node: "
-            f'write graph.add_node("model", {_MODEL_NODE_USAGE})'
-        )
+@contextmanager
+def explain_forwarded_options(
+    options: Iterable[str], wrapper: Callable[..., Any], target: Callable[..., Any], neighbour: Callable[..., Any]
+) -> Iterator[None]:
+    """If the block fails, explain each option that `target` does not take. It may be meant for `neighbour`."""
+    try:
+        yield
+    except TypeError as error:
+        valid_names = [*get_signature(wrapper).parameters, *get_signature(target).parameters]
+        valid_names.remove("options")  # the wrapper's `**options`
+        for option in sorted(set(options).difference(valid_names)):
+            if longer_names := [name for name in valid_names if name.startswith(f"{option}_")]:
+                advice = f"Did you mean {longer_names[0]!r}?"
+            elif option in get_signature(neighbour).parameters:
+                advice = f"{option}= belongs to {neighbour.__qualname__}(…)."
+            else:
+                advice = suggest_name(option, valid_names)
+            error.add_note(f"{wrapper.__name__} takes its own options and those of {target.__name__}. {advice}")
+        raise
+
+
+@contextmanager
+def explain_history(history: object, item_types: tuple[type, ...], example: str) -> Iterator[None]:
+    """If the block fails, report an item of the wrong type. `explain_arguments` checks only the container."""
+    try:
+        yield
+    except (TypeError, AttributeError) as error:
+        if isinstance(history, str | bytes):
+            error.add_note(f"The history must be a list, not an id or JSON text: pass {example}.")
+        elif isinstance(history, list) and (wrong := [item for item in history if not isinstance(item, item_types)]):
+            error.add_note(f"The history contains {_describe_type(wrong[0])}: pass {example}.")
+        raise
 
 
 def warn_if_wrong_messages(messages: Iterable[object], api: str) -> None:
@@ -80,6 +186,8 @@ def warn_if_wrong_messages(messages: Iterable[object], api: str) -> None:
             warn_of_argument("ToolLoop got tools as its messages: write ToolLoop(fence, conversation, messages, tools)")
         elif isinstance(message, str):
             warn_of_argument('ToolLoop got a str as a message: write {"role": "user", "content": TEXT}')
+        elif isinstance(message, list):
+            warn_of_argument("ToolLoop got a list as a message: add several with messages.extend(…), not append")
         elif isinstance(message, dict):
             content = message.get("content", message.get("output"))
             if isinstance(content, CoroutineType):
@@ -105,8 +213,3 @@ def warn_if_not_functions(tools: object) -> None:
                 f"ToolLoop got a {type(tool).__name__} as the tool {name!r:.60}: "
                 'pass the functions themselves, as {"book": book}'
             )
-
-
-def warn_if_wrong_render(render: object) -> None:
-    if inspect.isfunction(render) and render.__code__.co_argcount < 2 and not inspect.getfullargspec(render).varargs:
-        warn_of_argument("render must take two arguments: write render=lambda name, answer: str(answer)")

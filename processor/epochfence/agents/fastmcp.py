@@ -29,13 +29,13 @@ Example:
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from epochfence.agents.adapter_hints import warn_if_not_fence
+from epochfence.agents.adapter_hints import describe_adapter, warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.identity.fastmcp_nesting import ACTIVE_CALL, ActiveCall, find_parent_call
 from epochfence.agents.scope.call_sites import SITE_FINDERS
 from epochfence.errors import extra
-from epochfence.system.usage_hints import explain_arguments
+from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 with extra("fastmcp"):
     from fastmcp import Context, __version__
@@ -60,6 +60,7 @@ else:
 SITE_FINDERS.append(find_task_call_site)  # identifies calls in background workers, where no middleware runs
 
 
+@explain_attributes(lambda: describe_adapter("fastmcp"))
 class FenceMiddleware(Middleware):
     """Fences the tools passed to `Fence.open`. Other tools run unfenced."""
 

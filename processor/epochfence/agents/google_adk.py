@@ -31,7 +31,7 @@ from typing import Any
 
 from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import current_model_call
-from epochfence.agents.adapter_hints import warn_if_not_fence
+from epochfence.agents.adapter_hints import describe_adapter, warn_if_not_fence
 from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error
 from epochfence.agents.history.adk_events import (
     build_history,
@@ -50,7 +50,7 @@ from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_copies import route_adk_tool
 from epochfence.agents.tool_options import find_fenced_tool
 from epochfence.errors import extra
-from epochfence.system.usage_hints import explain_arguments
+from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 with extra("google-adk"):
     from google.adk import Context, Runner
@@ -62,6 +62,7 @@ with extra("google-adk"):
     from google.adk.tools.base_toolset import BaseToolset
 
 
+@explain_attributes(lambda: describe_adapter("google.adk"))
 class FencePlugin(BasePlugin):
     """Fences the tools passed to `Fence.open`. Other tools run unfenced.
 
@@ -73,7 +74,7 @@ class FencePlugin(BasePlugin):
     agent run raise SupersededError once a newer one starts.
     """
 
-    @explain_arguments("plugins=[FencePlugin(fence)]")
+    @explain_arguments("plugins=[FencePlugin(fence)], with turn, after and exclusive in RunConfig(custom_metadata=…)")
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         super().__init__("epochfence")
         warn_if_not_fence("FencePlugin", fence)
@@ -162,6 +163,7 @@ async def rewind(fence: Fence, runner: Runner, *, user_id: str, session_id: str,
     return await restoring.rollback_to(fence, history)
 
 
+@explain_arguments("conversation_of(session), with the result of `await session_service.get_session(…)`")
 def conversation_of(session: Session) -> str:
     """Return a session's conversation id. It includes the app and user, since session ids alone are not unique."""
     parts = (session.app_name, session.user_id, session.id)

@@ -46,7 +46,7 @@ from functools import partial
 from typing import Annotated, Any, NotRequired
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter_hints import MIDDLEWARE_USAGE, TOOL_NODE_USAGE, warn_if_not_fence, warn_if_not_model
+from epochfence.agents.adapter_hints import MIDDLEWARE_USAGE, TOOL_NODE_USAGE, warn_if_not_fence, warn_of_wrong_inputs
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.langchain_history import MessageSnapshot, build_history, with_bookmark
 from epochfence.agents.history.langchain_messages import add_invalid_call_results, get_messages
@@ -122,7 +122,10 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
     state_schema = _BookmarkState
 
-    @explain_arguments("middleware=[FenceMiddleware(fence)], and list the tools in Fence.start([tool])")
+    @explain_arguments(
+        "middleware=[FenceMiddleware(fence)], and list the tools in Fence.start([tool]). "
+        'Pass thread_id, turn, after and exclusive in config["configurable"] of each run'
+    )
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         super().__init__()
         warn_if_not_fence("FenceMiddleware", fence)
@@ -190,8 +193,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             return await self.awrap_tool_call(build_tool_request(tool, call, state, config), ainvoke_tool)
         except (ToolInvocationError, ValidationError) as error:
             return build_error_message(call, error)
-        except KeyError as error:
-            _explain_incomplete_call(call, error)
+        except (KeyError, TypeError, AttributeError) as error:
+            _explain_call_and_config(call, config, error)
             raise
 
     @explain_arguments("guard.run_tool(tool, call, state, config), with one item of message.tool_calls")
@@ -201,8 +204,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             return self.wrap_tool_call(build_tool_request(tool, call, state, config), invoke_tool)
         except (ToolInvocationError, ValidationError) as error:
             return build_error_message(call, error)
-        except KeyError as error:
-            _explain_incomplete_call(call, error)
+        except (KeyError, TypeError, AttributeError) as error:
+            _explain_call_and_config(call, config, error)
             raise
 
     # ---- model requests ----------------------------------------------------------------------------------------------
@@ -260,7 +263,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         The graph must route this node's tool calls to a fenced tool node and then back here. Pass the tool names as
         `tools` if `model` is a chain that hides them.
         """
-        warn_if_not_model(model)
+        warn_of_wrong_inputs("model_node", model=model, tools=tools)
         if tools is None:
             tools = _find_bound_tools(model)
 
@@ -366,8 +369,10 @@ def _bubble_up_fatal_errors() -> Iterator[None]:
         raise SupersededError(str(error)) from error
 
 
-def _explain_incomplete_call(call: ToolCall, error: KeyError) -> None:
-    if not {"name", "args", "id"} <= call.keys():
+def _explain_call_and_config(call: object, config: object, error: Exception) -> None:
+    if not isinstance(config, Mapping):
+        error.add_note("config must be a dict: declare the node as call_tools(state, config), and pass both on.")
+    if not isinstance(call, Mapping) or not {"name", "args", "id"} <= call.keys():
         error.add_note('call must have a name, args and id: pass a whole item of state["messages"][-1].tool_calls.')
 
 

@@ -21,10 +21,11 @@ from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity
 from epochfence.agents.adapter_hints import (
     LOOP_USAGE,
+    require_conversation,
     warn_if_not_fence,
     warn_if_not_functions,
     warn_if_wrong_messages,
-    warn_if_wrong_render,
+    warn_of_wrong_inputs,
 )
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import provider_messages
@@ -44,11 +45,12 @@ from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.turn_order import TurnId
 from epochfence.clients.function_runner import run_in_owner_thread
 from epochfence.clients.misuse import require_attribute, warn_of_argument
-from epochfence.errors import UsageError, require_type
+from epochfence.errors import UsageError
 from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments, explain_attributes
 
 __all__ = ["ToolLoop"]
 
+_USAGE = 'ToolLoop(fence, "CONVERSATION", messages, [tool, …])'
 _FORMATS: dict[str, MessageFormat] = {
     "chat.completions": provider_messages.ChatCompletionsFormat(),
     "responses": provider_messages.ResponsesFormat(),
@@ -140,7 +142,7 @@ class ToolLoop:
         assert messages[-1]["content"] == "booked"
     """
 
-    @explain_arguments('ToolLoop(fence, "CONVERSATION", messages, [tool, …])')
+    @explain_arguments(_USAGE)
     def __init__(
         self,
         fence: Fence,
@@ -157,9 +159,7 @@ class ToolLoop:
         validate: bool | None = None,
     ) -> None:
         warn_if_not_fence("ToolLoop", fence)
-        require_type(str, conversation=conversation, example="str(thread_id)")
-        if not conversation:
-            raise UsageError("conversation is empty: pass a stable id, such as that of the chat or session")
+        require_conversation(conversation, _USAGE)
         if not isinstance(messages, list):
             raise UsageError(
                 f"messages must be the list that the loop appends to, not a {type(messages).__name__}. "
@@ -169,7 +169,7 @@ class ToolLoop:
             raise UsageError(f"api is {api!r:.40}: it must be one of {', '.join(_FORMATS)}")
         warn_if_wrong_messages(messages, api)
         warn_if_not_functions(tools)
-        warn_if_wrong_render(render)
+        warn_of_wrong_inputs("ToolLoop", render=render, validate=validate)
         self._api = api
         self._fence = fence
         self._conversation = conversation
@@ -247,6 +247,8 @@ class ToolLoop:
     ) -> tuple[ModelCall, Callable[[], Any]]:
         if not response_id:
             raise UsageError("response_id is empty. If the provider sends none, make a uuid4 for each response")
+        if type(response_id) is not str:
+            warn_of_wrong_inputs("loop.call", response_id=response_id)
         bound = _bind_tool(self._tools, name, arguments, validate=self._validate)
         reply = self._replies.get(response_id)
         call = ModelCall(
@@ -288,7 +290,7 @@ class ToolLoop:
         kinds = [message.kind for message in self._format.wrap_all(self._messages)]
         return self._exclusive_run is not None and MessageKind.MODEL not in kinds
 
-    @explain_arguments("await loop.rewind()")
+    @explain_arguments("await loop.rewind(), and pass turn= and after= to ToolLoop")
     async def rewind(self) -> RollbackReport:
         """Roll back the calls made after the turn `after` or, without it, after the end of `messages`.
 
@@ -298,7 +300,7 @@ class ToolLoop:
             return await self._fence.rollback(self._conversation, after_turn=self._turn_ids.after)
         return await restoring.rollback_to(self._fence, self._build_history(for_rewind=True))
 
-    @explain_arguments("loop.rewind_blocking()")
+    @explain_arguments("loop.rewind_blocking(), and pass turn= and after= to ToolLoop")
     def rewind_blocking(self) -> RollbackReport:
         """Blocking version of `rewind`."""
         if self._turn_ids is not None and self._can_rewind_by_id(self._turn_ids):

@@ -40,7 +40,7 @@ from weakref import WeakKeyDictionary
 from pydantic import BaseModel, TypeAdapter, ValidationError
 
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer
-from epochfence.agents.adapter_hints import warn_if_not_fence
+from epochfence.agents.adapter_hints import describe_adapter, warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.missed_calls import Audience
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone, mask_like_server
@@ -61,11 +61,12 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.advice.rules import Advice
 from epochfence.calls.advice.texts import ADVICE
 from epochfence.clients import call_ids
+from epochfence.clients.misuse import warn_of_argument
 from epochfence.clients.token import MCP_KEY, MCP_PREFIX
 from epochfence.clients.tool_errors.table import get_mro_names
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.system.bounded_dict import BoundedDict
-from epochfence.system.usage_hints import explain_arguments
+from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 with extra("mcp"):
     from mcp import types
@@ -86,6 +87,7 @@ _CLIENT_VISIBLE_ERRORS = {"fastmcp.ToolError", "mcp.ToolError"}
 _MCP_RESULT_ADAPTER: TypeAdapter[Any] = TypeAdapter(ContentBlock | CallToolResult)
 
 
+@explain_attributes(lambda: describe_adapter("mcp.server"))
 class FencedTools(Extension):
     """Fences the tools passed to `Fence.open`. Other tools run unfenced."""
 
@@ -112,7 +114,10 @@ class FencedTools(Extension):
     def add_to(self, server: Any) -> None:
         """Install the fence on a `mcp.server.fastmcp.FastMCP` from mcp 1.x, which does not support extensions."""
         if not IS_VERSION_1:
-            raise UsageError("with version 2 of mcp, write MCPServer(…, extensions=[FencedTools(fence)])")
+            raise UsageError(
+                "with version 2 of mcp, write MCPServer(…, extensions=[FencedTools(fence)]). "
+                "For the fastmcp package, use middleware=[FenceMiddleware(fence)] from epochfence.agents.fastmcp"
+            )
         lowlevel = server._mcp_server
         handler = lowlevel.request_handlers[types.CallToolRequest]
         result_class: Any = types.ServerResult
@@ -290,7 +295,11 @@ def _apply_server_masking(error_texts: list[str]) -> Iterator[None]:
 
 def _get_meta_string(meta: Mapping[str, Any] | None, field: str) -> str | None:
     value = (meta or {}).get(field)
-    return value if isinstance(value, str) and value else None
+    if isinstance(value, str):
+        return value or None
+    if value is not None and field in (MCP_KEY, MCP_CONVERSATION):
+        warn_of_argument(f'"{field}" in a request\'s _meta is not a string, so it is ignored: send "7", not 7')
+    return None
 
 
 def _rebuild_result(result: Any) -> Any:

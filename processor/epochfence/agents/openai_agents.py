@@ -46,7 +46,15 @@ from weakref import WeakKeyDictionary, finalize
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, current_model_call
-from epochfence.agents.adapter_hints import require_single_tool, warn_if_not_fence
+from epochfence.agents.adapter_hints import (
+    explain_forwarded_options,
+    explain_history,
+    require_conversation,
+    require_single_tool,
+    warn_if_not_fence,
+    warn_of_wrong_inputs,
+)
+from epochfence.agents.decorator import fenced
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.openai_agents_additions import AdditionLedger, insert_additions
@@ -62,12 +70,22 @@ from epochfence.calls import exclusive_runs
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.turn_order import TurnId
-from epochfence.errors import UsageError, extra, require_type
+from epochfence.errors import UsageError, extra
 from epochfence.logger import Logger
 from epochfence.system.usage_hints import explain_arguments
 
 with extra("openai-agents"):
-    from agents import Agent, AgentHooks, FunctionTool, RunConfig, Session, exceptions, function_tool, get_current_trace
+    from agents import (
+        Agent,
+        AgentHooks,
+        FunctionTool,
+        RunConfig,
+        Runner,
+        Session,
+        exceptions,
+        function_tool,
+        get_current_trace,
+    )
     from agents.run import CallModelData, ModelInputData
     from agents.tool_context import ToolContext
 
@@ -128,6 +146,7 @@ def fenced_tool(
     The SDK cannot resume a cancelled run, so cancelling one undoes its running calls.
     """
     warn_if_not_fence("fenced_tool(function, fence)", fence)
+    warn_of_wrong_inputs("fenced_tool", scope=scope)
     if isinstance(function, FunctionTool):
         if options:
             raise UsageError(f"{function.name} is already a FunctionTool: pass {', '.join(options)} to function_tool")
@@ -142,9 +161,11 @@ def fenced_tool(
         require_single_tool(function, "fenced_tool", "[fenced_tool(tool, fence) for tool in tools]")
         label = getattr(function, "__name__", function)
         raise UsageError(
-            f"{label!r:.60} is not a tool of this fence: decorate it with @fenced, and list it in Fence.open([…])"
+            f"{label!r:.60} is not a tool of this fence: decorate it with @fenced, and list it in Fence.open([…]). "
+            "For take_back, or a function that calls fenced ones, write fenced_tool(function_tool(function), fence)"
         )
-    sdk_tool = function_tool(function, failure_error_function=None, **options)
+    with explain_forwarded_options(options, fenced_tool, function_tool, neighbour=fenced):
+        sdk_tool = function_tool(function, failure_error_function=None, **options)
     _wrap_tool(sdk_tool, lambda context: fence, tool, scope)
     return sdk_tool
 
@@ -299,15 +320,15 @@ def fenced_run(
       RunConfig identifies the run, so create a new one each time.
     """
     warn_if_not_fence("fenced_run(fence, conversation)", fence)
-    require_type(str, conversation=conversation, example="str(thread_id)")
-    if not conversation:
-        raise UsageError("conversation is empty: pass a stable id, such as that of the chat or session")
+    require_conversation(conversation, 'fenced_run(fence, "CONVERSATION")')
+    warn_of_wrong_inputs("fenced_run", session=session)
     if options.setdefault("group_id", conversation) != conversation:
         raise UsageError("group_id differs from the conversation id: omit group_id, because fenced_run sets it")
     user_filter = options.pop("call_model_input_filter", None)
     turn_ids = TurnIds.declared(turn, after, create_exclusive_run(exclusive=exclusive))
     input_filter = _RestoringFilter(fence, conversation, session, restoring.checked(restore), turn_ids, user_filter)
-    return RunConfig(call_model_input_filter=input_filter, **options)
+    with explain_forwarded_options(options, fenced_run, RunConfig, neighbour=Runner.run):
+        return RunConfig(call_model_input_filter=input_filter, **options)
 
 
 @explain_arguments('await rollback_to(fence, "CONVERSATION", items), with to_input_list() of an earlier result')
@@ -317,8 +338,9 @@ async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> 
     Raises UsageError, without undoing anything, if the end of `items` cannot be located in the log.
     """
     additions = await AdditionLedger(fence, conversation).load()
-    full_history = insert_additions(items, additions)
-    return await restoring.rollback_to(fence, build_rewind_history(conversation, full_history))
+    with explain_history(items, (dict,), "to_input_list() of an earlier result"):
+        full_history = insert_additions(items, additions)
+        return await restoring.rollback_to(fence, build_rewind_history(conversation, full_history))
 
 
 @dataclass(frozen=True)
@@ -384,9 +406,9 @@ def _wrap_tool_if_needed(tool: FunctionTool, *, is_exclusive: bool) -> None:
     A fenced tool needs a call identity. A sub-agent inherits the filter but needs a separate history. In an exclusive
     run, every tool is wrapped, since any of them might start a sub-agent.
     """
-    fenced = find_fenced_tool(tool)
-    if fenced is not None or tool._is_agent_tool:
-        _wrap_tool(tool, _find_fence, fenced)
+    declared = find_fenced_tool(tool)
+    if declared is not None or tool._is_agent_tool:
+        _wrap_tool(tool, _find_fence, declared)
     elif is_exclusive:
         _wrap_tool(tool, lambda context: _find_fence(context) if _find_exclusive_run(context) else None, tool=None)
 

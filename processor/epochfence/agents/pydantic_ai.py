@@ -34,7 +34,7 @@ from functools import partial
 from typing import Any
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter_hints import warn_if_not_fence
+from epochfence.agents.adapter_hints import describe_adapter, explain_history, warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.framework_tools import FENCED_NAME_KEY, build_unknown_tool_error, call_fenced_stub
 from epochfence.agents.history import matching, recorded_result
@@ -66,7 +66,7 @@ from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.clients.misuse import require_attribute
 from epochfence.errors import extra
-from epochfence.system.usage_hints import explain_arguments
+from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 with extra("pydantic-ai"):
     from pydantic_ai import ModelRetry, RunContext
@@ -88,6 +88,7 @@ _INTERRUPT_TYPES = (ApprovalRequired, CallDeferred)
 _CONTROL_FLOW_ERRORS = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
 
 
+@explain_attributes(lambda: describe_adapter("pydantic_ai"))
 class FenceCapability(AbstractCapability[Any]):
     """Fences the tools passed to `Fence.open`. Other tools run unfenced.
 
@@ -101,7 +102,10 @@ class FenceCapability(AbstractCapability[Any]):
 
     _exclusive_run: ExclusiveRun | None = None
 
-    @explain_arguments("capabilities=[FenceCapability(fence)], and pass conversation_id= to the run")
+    @explain_arguments(
+        "capabilities=[FenceCapability(fence)], and pass conversation_id= to the run, "
+        "with turn, after and exclusive in its metadata="
+    )
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         warn_if_not_fence("FenceCapability", fence)
         self._fence = fence
@@ -218,11 +222,16 @@ async def rollback_to(
     """
     if isinstance(messages, str | list) and messages and not conversation_id:
         require_attribute(messages[-1], "conversation_id", "message", "all_messages() of an earlier result as messages")
-    stored_ids = (message.conversation_id for message in reversed(messages) if message.conversation_id)
-    conversation = conversation_id or next(stored_ids, None)
-    bookmark_index, _ = find_last_bookmark(messages)
-    recent_messages = [wrapped for message in messages[max(bookmark_index, 0) :] for wrapped in wrap_message(message)]
-    return await restoring.rollback_to(fence, replace(build_history(conversation, messages), messages=recent_messages))
+    with explain_history(messages, (ModelRequest, ModelResponse), "all_messages() of an earlier result"):
+        stored_ids = (message.conversation_id for message in reversed(messages) if message.conversation_id)
+        conversation = conversation_id or next(stored_ids, None)
+        bookmark_index, _ = find_last_bookmark(messages)
+        recent_messages = [
+            wrapped for message in messages[max(bookmark_index, 0) :] for wrapped in wrap_message(message)
+        ]
+        return await restoring.rollback_to(
+            fence, replace(build_history(conversation, messages), messages=recent_messages)
+        )
 
 
 def _is_final_reply(response: ModelResponse, outgoing: ModelRequestContext) -> bool:
