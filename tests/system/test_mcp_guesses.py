@@ -288,3 +288,49 @@ def test_only_a_read_without_required_arguments_warns(tmp_path: Path, capfd: pyt
         asyncio.run(acted.run_unfenced())
     [warning] = [line for line in capfd.readouterr().err.splitlines() if "--read" in line]
     assert """arguments: key. Write --read 'get {"key": "..."}'""" in warning
+
+
+@pytest.mark.parametrize(
+    ("undo", "arguments", "fix", "calls"),
+    [
+        ("delete_contact", 'id = "$.result.id"', "Begin with", 0),
+        ("delete_contact", 'id = "result.json.id"', "literal text", 0),
+        ("delete_contact", 'id = "{{id}}"', "literal text", 0),
+        ("delete_contact", 'name = "$.result.json.id"', "needs 'id'", 0),
+        ("delete_contakt", 'id = "$.result.json.id"', "Did you mean", 0),
+        ("delete_contact", 'id = "$.result.json.number"', "The answer has ..result.structuredContent.id", 1),
+    ],
+)
+def test_no_write_follows_once_the_undo_is_known_to_be_impossible(tmp_path: Path, undo, arguments, fix, calls) -> None:
+    table = f'[tools.create_contact]\nundo = "{undo}"\nundo_arguments = {{ {arguments} }}\n'
+    store = Store(tmp_path, "contacts", tools=table)
+    acted = probe.McpProbe(store.config, "create_contact", {"text": "Ada"}, lambda _: None)
+    with pytest.raises(EpochfenceError, match=fix):
+        asyncio.run(acted.run_unfenced())
+    report = acted.build_report()
+    left = store.state.keys() - STORE.keys()
+    assert len(left) == report.calls == calls
+    assert all(name in report.left_behind for name in left)
+    assert set(report.passed) <= {"effect-is-visible"}
+
+
+@pytest.mark.parametrize(
+    ("habit", "line", "passed"),
+    [
+        ("once", """create_note '{"path": "new"}'""", 2),
+        ("plain", """put '{"key": "old", "value": "years of work"}'""", 3),
+        ("plain", """put '{"key": "new", "value": "v"}' --read 'create_note {"path": "old"}'""", 1),
+        ("plain", """put '{"key": "new", "value": "v"}' --read 'get {"key": "old"}'""", 4),
+        ("query", """query '{"key": "old", "value": "v"}' --read 'query {"key": "old"}'""", 4),
+    ],
+    ids=["late call refused", "late call changes nothing", "read refused", "read of a neighbor", "one tool for both"],
+)
+def test_only_checks_that_really_happened_pass(tmp_path: Path, habit: str, line: str, passed: int) -> None:
+    store = Store(tmp_path, habit, tools=OLD_WRITE_BACK.replace("put", "query") if habit == "query" else "")
+    text = store.config.read_text()
+    with Fence(tmp_path, "", server=store.command, **log_in_file(tmp_path)) as fence:
+        fence.config.write_text(text)
+        probed = fence.verb("probe", *shlex.split(line), "--apply")
+    assert f"0 failed, {passed} passed" in probed.stdout, probed.stdout + probed.stderr
+    assert probed.returncode == ("INCOMPLETE" in probed.stdout) == (passed == 1)
+    assert "--read" not in probed.stderr

@@ -8,6 +8,7 @@ start.
 import asyncio
 import json
 import os
+import re
 import shlex
 from collections.abc import Iterable
 from itertools import takewhile
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from typer.core import TyperGroup
 
-from epochfence.cli._streams import print_json
+from epochfence.cli._streams import notify, print_json
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.text.printable import printable
 
@@ -29,6 +30,14 @@ if TYPE_CHECKING:
 
 _SERVER_META_KEY = "epochfence.mcp.server"
 """The `ctx.meta` key for a server command line or URL that was passed instead of a config."""
+_SERVE_FORMS = "Write `epochfence mcp FILE`, `epochfence mcp https://HOST/mcp` or `epochfence mcp -- COMMAND ARG...`"
+_PROBE_FORMS = {
+    "FILE": "Name the config, one tool and its arguments as separate words: epochfence mcp probe FILE TOOL ARGUMENTS",
+    "ARGUMENTS": """Pass the tool's arguments inline, as one JSON object in single quotes: '{"seat": "12"}'""",
+    "--read": """Quote one tool and its JSON together for each --read: --read 'get_seat {"seat": "12"}'""",
+    "--ignore": "Name one tool for each --ignore: --ignore list_files --ignore get_size",
+}
+"""The correct form of each input of `probe`. An error about an input ends with it."""
 
 
 class _ServeByDefault(TyperGroup):
@@ -41,6 +50,8 @@ class _ServeByDefault(TyperGroup):
             )
         if args and args[0] not in self.commands and (not args[0].startswith("-") or "--" in args):
             args = ["serve", *args]
+        elif args and args[0].partition("=")[0] in ("--observe", "--listen", "--public-url", "--allow-origin"):
+            raise UsageError("put the config or URL before the options: epochfence mcp FILE OPTIONS")
         if args[:1] == ["serve"]:
             args, ctx.meta[_SERVER_META_KEY] = _split_server_args(args)
         if args[:1] in (["serve"], ["check"]) and not ctx.resilient_parsing:
@@ -93,6 +104,16 @@ def _require_config(file: Path) -> None:
 def _explain_missing_config(file: Path) -> str:
     command = f"epochfence mcp check {shlex.quote(str(file))} --apply -- COMMAND"
     return f"cannot read {file}: no such file. Check the path, or draft a config with `{command}`"
+
+
+def _explain_missing_server(file: Path, subcommands: Iterable[str]) -> str:
+    if file.parts[0] in ("http:", "https:"):
+        return "put the URL before the options: epochfence mcp URL OPTIONS"
+    if not file.suffix and len(file.parts) == 1:
+        return _explain_unknown_word(file.name, subcommands)
+    if file.suffix == ".toml":
+        return _explain_missing_config(file.absolute())
+    return f"cannot read {file.absolute()}: no such file. {_SERVE_FORMS}"
 
 
 def _split_server_args(args: list[str]) -> tuple[list[str], list[str]]:
@@ -180,19 +201,20 @@ def serve(
     if listen is not None:
         from epochfence.mcp_proxy.transport.listen import serve as serve_http
 
+        if not os.path.exists(file):  # noqa: PTH110
+            notify(_explain_missing_server(file, ()))  # not an error: the config is read when a client connects
+        if any("*" in origin.removesuffix(":*") for origin in allow_origin or []):
+            notify("--allow-origin has no wildcard for hosts: repeat it for each origin, as in https://app.example.com")
         # Remove the token from the environment, so that upstream servers do not inherit it.
         token = os.environ.pop("EPOCHFENCE_MCP_TOKEN", None)
         serve_http(file, listen, token, observe=observe, public_url=public_url, origins=allow_origin or [])
         return
     if public_url is not None or allow_origin:
-        raise UsageError("--public-url and --allow-origin need --listen")
+        raise UsageError("--public-url and --allow-origin need --listen, such as --listen 127.0.0.1:8765")
     if not os.path.exists(file):  # noqa: PTH110
-        is_word = not file.suffix and len(file.parts) == 1
         subcommands = getattr(context.parent and context.parent.command, "commands", ())
         # Not a UsageError: a config that cannot be read exits with 1.
-        raise EpochfenceError(
-            _explain_unknown_word(file.name, subcommands) if is_word else _explain_missing_config(file.absolute())
-        )
+        raise EpochfenceError(_explain_missing_server(file, subcommands))
     from epochfence.mcp_proxy.pipe import run_pipe
 
     raise typer.Exit(run_pipe(file, observe=observe))
@@ -205,7 +227,7 @@ def _resolve_config(file: Path | None, server: list[str], *, observe: bool) -> P
     if file is not None:
         return file
     if not server:
-        raise UsageError("name a config, a URL, or the server's command line after --")
+        raise UsageError(f"name a config, a URL, or the server's command line after --. {_SERVE_FORMS}")
     if observe:
         raise UsageError("--observe needs a config: write one with `epochfence mcp check FILE --apply -- COMMAND`")
     from epochfence.mcp_proxy.authoring.generated_config import write_default_config
@@ -323,8 +345,12 @@ def status(
         raise typer.Exit(ClusterError.exit_code)
 
 
-@mcp.command(epilog="""Example: epochfence mcp probe fence.toml book '{"seat": "12"}' --apply""")
+@mcp.command(
+    epilog="""Example: epochfence mcp probe fence.toml book '{"seat": "12"}' --apply""",
+    context_settings={"allow_extra_args": True},
+)
 def probe(
+    context: typer.Context,
     file: ConfigArgument,
     tool: Annotated[str, typer.Argument(metavar="TOOL", help="Call this fenced tool.")],
     arguments: Annotated[
@@ -359,10 +385,13 @@ def probe(
     configure_logs(WARNING)
     if tool.endswith(".toml") and not os.path.exists(file):  # noqa: PTH110
         raise UsageError(f"put the config first: epochfence mcp probe {shlex.join([tool, str(file)])} ARGUMENTS")
-    if tool.lstrip().startswith("{"):
-        raise UsageError("the tool's name is missing before its arguments: epochfence mcp probe FILE TOOL ARGUMENTS")
-    read_specs = (spec.partition(" ") for spec in read or [])
-    reads = [ToolRequest(name, parse_tool_arguments(text or "{}")) for name, _, text in read_specs]
+    if "{" in tool:
+        raise UsageError(f"the config or the tool's name is missing before the arguments. {_PROBE_FORMS['FILE']}")
+    if context.args:
+        given = {"--read": read, "--ignore": ignore, "ARGUMENTS": arguments}
+        forms = ". ".join(_PROBE_FORMS[name] for name, value in given.items() if value)
+        context.fail(f"too many arguments. {forms}. --apply takes no value, and the server's command is in FILE")
+    reads = [ToolRequest(*_parse_read(spec)) for spec in read or []]
     tool_arguments = parse_tool_arguments(arguments or "{}")
     _require_config(file)
     undo_probe = McpProbe(file, tool, tool_arguments, _print_probe_step, reads, ignore or ())
@@ -378,26 +407,40 @@ def probe(
     except WrongUndoError:
         typer.echo(f"\n{undo_probe.build_report()}")
         raise
+    except (EpochfenceError, KeyboardInterrupt):
+        for call in undo_probe.open_calls:
+            notify(f"not undone, so check the backend: {call}")
+        raise
     if is_escalated:
         typer.echo(f"  the effect was LEFT STANDING: a person must look\n\n{undo_probe.build_report()}")
         raise typer.Exit(1)
+    if (report := undo_probe.build_report()).incomplete:
+        typer.echo(f"\n{report}")
+        raise typer.Exit(int(undo_probe.undo_tool is None))
     if not undo_probe.is_proven:
         typer.echo("  the undo has run, but no tool has read the effect, so the probe has proved nothing")
-        typer.echo(f"  name a call that reads it with --read\n\n{undo_probe.build_report()}")
+        typer.echo(f"  name a call that reads it with --read\n\n{report}")
         raise typer.Exit(int(undo_probe.undo_tool is None))  # fail if the undo was only a guess
-    typer.echo(f"  nothing was left: the state reads as before the call\n\n{undo_probe.build_report()}")
+    typer.echo(f"  nothing was left: the state reads as before the call\n\n{report}")
     undo_probe.save_proof()
     if undo_probe.undo_tool is None:
         typer.echo(f"\nThe guess is right. This makes it active: epochfence mcp check {shlex.quote(str(file))} --apply")
 
 
-def parse_tool_arguments(text: str) -> dict[str, Any]:
+def _parse_read(spec: str) -> tuple[str, dict[str, Any]]:
+    name, _, text = spec.partition(" ")
+    if re.search(r"^-|^$|[{(=]", name):
+        raise UsageError(f"--read must start with a tool's name, then a space. {_PROBE_FORMS['--read']}")
+    return name, parse_tool_arguments(text or "{}", "--read")
+
+
+def parse_tool_arguments(text: str, source: str = "ARGUMENTS") -> dict[str, Any]:
     try:
         value = json.loads(text)
     except ValueError as error:
-        raise UsageError(f"""the arguments are not JSON: {error}. Quote them like '{{"seat": "12"}}'""") from None
+        raise UsageError(f"invalid {source}: the arguments are not JSON: {error}. {_PROBE_FORMS[source]}") from None
     if not isinstance(value, dict):
-        raise UsageError('the arguments must be a JSON object, such as \'{"seat": "12"}\'')
+        raise UsageError(f"invalid {source}: the arguments must be a JSON object. {_PROBE_FORMS[source]}")
     return value
 
 

@@ -10,6 +10,7 @@
 - `contacts`: it has contacts. With `known-contacts`, `create_contact` answers with a contact that exists.
   With `numbers`, the ids are numbers, and `create_contact` counts its calls in the store.
 - `expiry`: it has a tool `expire`.
+- `once`: `create_note` refuses a name that was ever used. `query`: one tool both reads and writes.
 """
 
 import json
@@ -46,6 +47,10 @@ def delete(store: Store, key: str) -> str:
 def create_note(store: Store, path: str, content: str = "") -> str:
     if path in store and "overwrites" not in HABITS:
         raise RefusedError("there is such a note already")
+    if "once" in HABITS:
+        if store.get("used") == path:
+            raise RefusedError("that name is retired")
+        store["used"] = path
     store[path] = content
     return f"created {path}"
 
@@ -116,6 +121,10 @@ def list_contacts(store: Store) -> str:
     return json.dumps(store)
 
 
+def query(store: Store, key: str, value: str = "") -> str:
+    return put(store, key, value) if value else get(store, key)
+
+
 def expire(store: Store, key: str, seconds: int) -> str:
     return "it will expire"
 
@@ -124,6 +133,7 @@ ALL: list[Callable[..., Any]] = [get, put, delete, create_note, read_note, delet
 ALL += [insert_rows, delete_rows, lock_table, unlock_table, list_rows]
 ALL += [add_tags, remove_tags] * ("tags" in HABITS) + [expire] * ("expiry" in HABITS)
 ALL += [create_contact, delete_contact, list_contacts] * ("contacts" in HABITS)
+ALL += [query] * ("query" in HABITS)
 GIVES = {"add_tags": {"tags": {"type": "array"}}, "create_contact": {"id": {"type": "string"}}}
 LEFT_OUT = {"delete": "no-delete", "list_rows": "no-rows"}
 TOOLS = {one.__name__: one for one in ALL if LEFT_OUT.get(one.__name__) not in HABITS}

@@ -6,7 +6,7 @@ import weakref
 import pytest
 
 from epochfence.agents import fenced
-from epochfence.testing import run
+from epochfence.testing import ProbeCheck, probe_blocking, run
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import NetworkFault, Traffic
 from epochfence.testing.probing.invoking import ToolInvoker, invoke_and_intercept
@@ -51,3 +51,15 @@ def test_a_dropped_call_frees_its_result_at_once() -> None:
         assert result() is None
 
     run(scenario())
+
+
+def test_an_undo_that_does_nothing_does_not_pass_for_sparing_other_calls() -> None:
+    seats: list[int] = []
+
+    @fenced(undo=lambda undo: None, timeout=0.2, settle=0.05)
+    async def book(seat: int) -> None:
+        seats.append(seat)
+
+    report = probe_blocking(book, {"seat": 1}, observe=lambda: seats, reset=seats.clear)
+    assert ProbeCheck.UNDO_WITH_ANSWER in report.failed
+    assert ProbeCheck.UNDO_SPARES_EQUAL_CALL in report.skipped

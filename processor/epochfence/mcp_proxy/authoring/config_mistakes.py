@@ -85,6 +85,23 @@ def _check_result_path(path: str) -> str | None:
     return None
 
 
+def find_undo_blockers(table: ToolConfig, tool: ListedTool, tools: Mapping[str, ListedTool]) -> Iterator[str]:
+    """Yield the mistakes that would make an undo fail whatever the call returns."""
+    for key, (name, arguments) in table.calls.items():
+        if key not in ("undo", "undo_new"):
+            continue
+        if name not in tools:
+            yield f"`{key}`: the server has no tool {name!r}. {suggest_name(name, tools)}"
+        elif missing := tools[name].find_missing(arguments):
+            yield f"{name} needs {missing[0]!r}. Add it to `{key}_arguments`, with a path {_PATH_EXAMPLES}"
+        paths = list(iter_paths(arguments))
+        yield from filter(None, (_check_result_path(path) for path in paths if not is_optional(path)))
+        if not paths or _has_unbound_item(arguments):  # beside a valid path, text that resembles one may be intended
+            undo_only = ToolConfig.model_construct(undo=name, undo_arguments=arguments)
+            yield from find_static_mistakes(undo_only)
+            yield from find_placeholders(undo_only, tool)
+
+
 def _has_unbound_item(template: Any) -> bool:
     """Whether a template uses `$.item` outside of the `$make` of an `$each`, where it has no value."""
     if isinstance(template, dict):

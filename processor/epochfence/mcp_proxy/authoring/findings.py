@@ -21,6 +21,11 @@ class ProbeRecorder:
     def __init__(self, tool: str, failure_type: type[Exception]) -> None:
         self.results = ProbeResults(tool)
         self.steps: list[str] = []
+        self.exercised: set[ProbeCheck] = set()
+        """The checks in which an undo was really sent after a visible effect. No other check can pass."""
+        self.skip_reasons: dict[ProbeCheck, str] = {}
+        self.open_calls: list[str] = []
+        """The calls that were sent, and are not yet known to be undone."""
         self._failure_type = failure_type
         self._last_recorded_error: Exception | None = None
 
@@ -34,7 +39,8 @@ class ProbeRecorder:
                 self._last_recorded_error = error
                 self.fail(check, str(error))
             raise
-        self.results.add_pass(check)
+        if check in self.exercised:
+            self.results.add_pass(check)
 
     def fail(self, check: ProbeCheck, problem: str) -> None:
         self.results.add_finding(ProbeFinding(check, problem, tuple(self.steps), fix=_FIXES[check]))
@@ -42,17 +48,22 @@ class ProbeRecorder:
     def build_report(self, *, is_effect_observed: bool) -> ProbeReport:
         """Build the final report. Passes count only if a read tool observed the call's effect."""
         results = self.results
+        reason = "no undo ran after a visible effect"
+        if results.incomplete or not is_effect_observed:
+            results.passed.clear()
+            reason = "correct --read first" if results.incomplete else "no reading shows the effect: use --read"
+        if results.findings:
+            reason = "correct the failed checks first"
         if is_effect_observed:
             results.add_pass(ProbeCheck.EFFECT)
-        else:
-            results.passed.clear()
-        reason = "correct the failed checks first" if results.findings else "no reading shows the effect: use --read"
         for check in (ProbeCheck.EFFECT, *_FIXES):
-            results.add_skip(check, reason)
+            results.add_skip(check, self.skip_reasons.get(check, reason))
         for check in ProbeCheck:  # `add_skip` keeps an earlier result or reason
             results.add_skip(check, "only the probe of Python tools has this check")
         if not results.calls:
             results.left_behind = "nothing"
-        elif is_effect_observed and not results.findings:
+        elif self.open_calls:
+            results.left_behind = f"check the backend for the effects of {'; '.join(self.open_calls)}"
+        elif is_effect_observed and not results.incomplete:
             results.left_behind = "nothing that the readings show"
         return ProbeReport(results)

@@ -24,7 +24,7 @@ def record_observation(path: Path, tool: str, duration_s: float, response: Serve
         return
     observations = load_observations(path)
     previous = observations.get(tool, NO_OBSERVATIONS)
-    value_paths = dict.fromkeys((*previous.answers, *_iter_result_paths(response.result)))
+    value_paths = dict.fromkeys((*previous.answers, *iter_result_paths(response.result)))
     slowest_s = max(previous.slowest_s, round(duration_s, 3))
     observations[tool] = ObservedCalls(previous.calls + 1, slowest_s, tuple(value_paths)[:_MAX_PATHS])
     replace_file(path, json.dumps({name: observed._asdict() for name, observed in observations.items()}))
@@ -41,7 +41,7 @@ def load_observations(path: Path) -> dict[str, ObservedCalls]:
     return {}
 
 
-def _iter_result_paths(result: dict[str, Any]) -> Iterator[str]:
+def iter_result_paths(result: dict[str, Any]) -> Iterator[str]:
     """Yield the paths in `structuredContent`, or else in the first text part that is JSON."""
     structured = result.get("structuredContent")
     if isinstance(structured, dict):

@@ -12,11 +12,9 @@ works, its config keys are saved as a *proof*.
 
 import asyncio
 import json
-import shlex
-import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -28,13 +26,20 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring.check import fetch_tools, open_session
 from epochfence.mcp_proxy.authoring.drafts import format_header
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
+from epochfence.mcp_proxy.authoring.probe_inputs import warn, warn_of_missing_arguments
 from epochfence.mcp_proxy.authoring.proofs import save_proof
-from epochfence.mcp_proxy.authoring.server_state import call_tool, describe_difference, read_stable_state, read_state
+from epochfence.mcp_proxy.authoring.server_state import (
+    call_tool,
+    describe_difference,
+    format_request,
+    read_stable_state,
+    read_state,
+)
 from epochfence.mcp_proxy.authoring.undo_guessing import guess_undo
 from epochfence.mcp_proxy.authoring.undo_trial import UndoTrial, WrongUndoError, format_not_restored
 from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
-from epochfence.mcp_proxy.fence.server_errors import get_error_text
+from epochfence.mcp_proxy.fence.server_errors import get_error_text, had_no_effect
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.state_directory import DaemonFiles
@@ -46,7 +51,6 @@ from epochfence.settings import load_settings
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.usage_hints import suggest_name
-from epochfence.text.printable import printable
 
 DEADLINE_S = 1.0
 _UNDO_TIMEOUT_S = 120.0
@@ -65,7 +69,7 @@ class ProbeStep(NamedTuple):
 class DelayingServer:
     """Wraps the real server, and can hold back the next call to `tool` until `release`.
 
-    Calls and responses are reported through `report_step(actor, action)`, except those of `unreported_tools`.
+    Calls and responses are reported through `report_step(actor, action)`, except `unreported_tools` and `reads`.
     """
 
     def __init__(self, server: UpstreamServer, tool: str, report_step: Callable[[str, str], None]) -> None:
@@ -75,6 +79,9 @@ class DelayingServer:
         self._held_line: bytes | None = None
         self.should_hold_next = False
         self.unreported_tools: set[str] = set()
+        self.reads: list[ToolRequest] = []
+        self.late_response: ServerResponse | None = None
+        self._held_id: object = None
         self.forwarded_tools: list[str] = []
         """One tool name for each reported call that reached the server."""
         self._tool_by_request_id: dict[str, str] = {}
@@ -86,7 +93,10 @@ class DelayingServer:
         message = json.loads(line)
         if message.get("method") != "tools/call" or message["params"]["name"] in self.unreported_tools:
             await self._server.send(line)
+        elif (message["params"]["name"], message["params"].get("arguments")) in self.reads:
+            await self._server.send(line)  # a tool such as `run_sql` both reads and writes
         elif message["params"]["name"] == self._tool and self.should_hold_next:
+            self._held_id = message["id"]
             self.should_hold_next = False
             self._held_line = line
             self._report_step("network", f"{self._tool} is held up")
@@ -111,6 +121,8 @@ class DelayingServer:
             message = parse_message(line) or {"method": None}
             if "method" not in message and (name := self._tool_by_request_id.pop(str(message.get("id")), None)):
                 response = ServerResponse(message, line)
+                if message["id"] == self._held_id:
+                    self.late_response = response
                 error = get_error_text(response)
                 verb = "says" if error is None else "fails"
                 self._report_step("server", f"{name} {verb}: {error or get_result_text(response.result)}")
@@ -121,16 +133,6 @@ class DelayingServer:
 
     async def close(self) -> None:
         await self._server.close()
-
-
-def _warn_of_missing_arguments(read: ToolRequest, tool: ListedTool) -> None:
-    """A refused read returns the same error every time, which looks like an unchanged state."""
-    required = tool.required if tool.input_schema.get("required") else []
-    if missing := [name for name in required if name not in read.arguments]:
-        placeholders = dict.fromkeys([*read.arguments, *missing], "...")
-        example = shlex.quote(f"{read.tool} {json.dumps(placeholders)}")
-        warning = f"--read {read.tool} lacks required arguments: {', '.join(missing)}. Write --read {example}"
-        print(printable(f"epochfence: {warning}"), file=sys.stderr)
 
 
 class McpProbe:
@@ -162,6 +164,7 @@ class McpProbe:
         self._path = path
         self._tool = tool
         self._arguments = arguments
+        self._call = ToolRequest(tool, arguments)
         self._on_step = on_step
         self._tool_config = tool_config
         self._extra_reads = extra_reads or []
@@ -189,11 +192,7 @@ class McpProbe:
         """Make the late call directly, and test the undo. Raises the errors of `UndoTrial.run`."""
         async with self._open_session() as (session, server):
             tools = await fetch_tools(session, self._path)
-            for name in (self._tool, *(request.tool for request in self._extra_reads)):
-                if name not in tools:
-                    raise UsageError(f"the server has no tool {name!r}. `epochfence mcp check FILE` lists its tools")
-            for read in self._extra_reads:
-                _warn_of_missing_arguments(read, tools[read.tool])
+            self._check_inputs(tools)
             guess = guess_undo(tools[self._tool], tools) if not self.undo_tool else None
             # A guess chooses its own `before` tool to read the old value, so it cannot be combined with the user's.
             is_guess_usable = guess is not None and guess.arguments is not None and not self._tool_config.before
@@ -210,9 +209,30 @@ class McpProbe:
                 report_step=partial(self._report_step, "probe"),
                 recorder=self._recorder,
             )
-            server.unreported_tools = {request.tool for request in self._trial.build_state_reads(self._arguments)}
+            self._register_reads(server)
             with self._recorder.checking(ProbeCheck.UNDO_WITH_ANSWER):
                 await self._trial.run(self._arguments, partial(self._make_unfenced_late_call, session, server))
+
+    def _check_inputs(self, tools: Mapping[str, ListedTool]) -> None:
+        for request in (self._call, *self._extra_reads):
+            if request.tool not in tools:
+                raise UsageError(f"the server has no tool {request.tool!r}. {suggest_name(request.tool, tools)}")
+            warn_of_missing_arguments(request, tools[request.tool], as_read=request is not self._call)
+        readers = [name for name, tool in tools.items() if tool.is_safe_to_call]
+        for name in self._ignored_tools:
+            if name == self._tool_config.before or any(read.tool == name for read in self._extra_reads):
+                warn(f"--ignore {name} does not apply to the calls of `before` and --read, which are always compared")
+            elif name not in readers:
+                warn(f"--ignore {name} has no effect: name one read tool per --ignore. {suggest_name(name, readers)}")
+
+    def _register_reads(self, server: DelayingServer) -> list[ToolRequest]:
+        """Return the requests that read the state, and keep `server` from delaying or reporting them."""
+        server.reads = self._trial.build_state_reads(self._arguments)
+        if self._call in server.reads:
+            raise UsageError(f"{self._tool} is also called to read the state. Probe a write, and --read another call")
+        config = self._tool_config
+        server.unreported_tools = {read.tool for read in server.reads} - {self._tool, config.undo, config.undo_new}
+        return server.reads
 
     async def _make_unfenced_late_call(
         self, session: Session, server: DelayingServer, arguments: dict[str, Any]
@@ -258,6 +278,8 @@ class McpProbe:
                 self._recorder.fail(ProbeCheck.UNDO_LATE_EFFECT, "the late call was escalated, and not undone")
             elif state_diff is not None:
                 raise WrongUndoError(format_not_restored(state_diff))
+            else:
+                self._recorder.open_calls.clear()
         return is_escalated
 
     async def _make_fenced_late_call(self, fence: ProxyFence) -> str | None:
@@ -268,8 +290,7 @@ class McpProbe:
             client_inbox.put_nowait(parse_message(line) or {})
 
         async with self._open_session(fence, send_to_client) as (session, server):
-            reads = self._trial.build_state_reads(self._arguments)
-            server.unreported_tools = {read.tool for read in reads}
+            reads = self._register_reads(server)
             server.should_hold_next = True
             reads, state = await read_stable_state(session, reads)
             params = {"name": self._tool, "arguments": self._arguments}
@@ -282,9 +303,17 @@ class McpProbe:
                 self._report_step("client", f"is told: {get_result_text(response['result'])}")
                 await asyncio.sleep(_POLL_INTERVAL_S)
             self._recorder.results.calls += 1
+            self._recorder.open_calls.append(format_request(self._call))
+            late_index = len(server.forwarded_tools)
             await server.release()
             while not fence.is_idle:
                 await asyncio.sleep(_POLL_INTERVAL_S)
+            config = self._trial.candidate.config
+            was_undone = {config.undo, config.undo_new}.intersection(server.forwarded_tools[late_index + 1 :])
+            if server.late_response is None or had_no_effect(server.late_response, config):
+                self._recorder.skip_reasons[ProbeCheck.UNDO_LATE_EFFECT] = "the server did not accept the late call"
+            elif was_undone and self._trial.changed_reads.intersection(state):
+                self._recorder.exercised.add(ProbeCheck.UNDO_LATE_EFFECT)
             return describe_difference(state, await read_state(session, reads))
 
     async def _reject_new_session(self, _: str | None) -> Session:
@@ -320,7 +349,11 @@ class McpProbe:
     @property
     def is_proven(self) -> bool:
         """Whether a read showed the effect appear and disappear. Valid after both phases."""
-        return self._trial.is_effect_observed
+        return ProbeCheck.UNDO_WITH_ANSWER in self._recorder.exercised and not self._recorder.results.incomplete
+
+    @property
+    def open_calls(self) -> list[str]:
+        return self._recorder.open_calls
 
     def save_proof(self) -> None:
         """Store the proof, so that `check --apply` activates the guess and `serve` stops warning about the undo."""

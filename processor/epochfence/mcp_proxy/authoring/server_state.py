@@ -51,7 +51,7 @@ def build_state_reads(arguments: dict[str, Any], tools: Mapping[str, ListedTool]
         if not tool.is_safe_to_call:
             continue
         read_arguments = {name: value for name, value in without_content.items() if name in tool.parameters}
-        missing = [name for name in tool.input_schema.get("required") or [] if name not in read_arguments]
+        missing = tool.find_missing(read_arguments)
         if not missing:
             reads.append(ToolRequest(tool.name, read_arguments))
         elif len(missing) == 1 and missing[0] in IDENTIFIER_PARAMETERS:
@@ -79,7 +79,7 @@ async def read_state(session: Session, reads: list[ToolRequest]) -> ServerState:
         embedded = [get_object(part, "resource").get("text") for part in response.result.get("content") or []]
         other_parts = filter(None, [*embedded, response.result.get("structuredContent")])
         text = " ".join([get_response_text(response), *(json.dumps(part, sort_keys=True) for part in other_parts)])
-        state[_format_key(read)] = _TIMESTAMP.sub("(a time)", text)
+        state[format_request(read)] = _TIMESTAMP.sub("(a time)", text)
     return state
 
 
@@ -87,11 +87,11 @@ async def read_stable_state(session: Session, reads: list[ToolRequest]) -> tuple
     """Read twice, and return only the requests with a reproducible response, along with their snapshot."""
     first = await read_state(session, reads)
     second = await read_state(session, reads)
-    stable_reads = [read for read in reads if first[_format_key(read)] == second[_format_key(read)]]
-    return stable_reads, {_format_key(read): first[_format_key(read)] for read in stable_reads}
+    stable_reads = [read for read in reads if first[format_request(read)] == second[format_request(read)]]
+    return stable_reads, {format_request(read): first[format_request(read)] for read in stable_reads}
 
 
-def _format_key(read: ToolRequest) -> str:
+def format_request(read: ToolRequest) -> str:
     return f"{read.tool} {json.dumps(read.arguments, ensure_ascii=False)}"
 
 

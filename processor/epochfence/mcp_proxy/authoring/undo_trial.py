@@ -20,9 +20,11 @@ from typing import Any
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring import server_state
-from epochfence.mcp_proxy.authoring.config_mistakes import find_dropped_options
+from epochfence.mcp_proxy.authoring.config_mistakes import find_dropped_options, find_undo_blockers
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.not_found_detection import NotFoundFormat, detect_not_found_format
+from epochfence.mcp_proxy.authoring.observed import iter_result_paths
+from epochfence.mcp_proxy.authoring.probe_inputs import explain_unusable_read
 from epochfence.mcp_proxy.authoring.server_state import ServerState, call_tool, describe_difference, read_state
 from epochfence.mcp_proxy.authoring.trial_arguments import iter_string_variants, vary_content
 from epochfence.mcp_proxy.authoring.trial_config import UNDO_NEW_KEYS, WRITE_BACK_KEYS, TrialConfig
@@ -85,6 +87,8 @@ class UndoTrial:
         self._is_guessed = guess is not None
         self.is_effect_observed = False
         """Unless a read has shown the effect, the trial proves nothing."""
+        self.changed_reads: set[str] = set()
+        """The reads that showed the effect of the call with the user's arguments."""
         self._was_written_back = False
         self._manual_undo_advice = f"Undo this call of {tool_name} yourself"
 
@@ -104,6 +108,8 @@ class UndoTrial:
             self.candidate.drop_lossy_write_back(guess, self._report_step)
         await self._validate_not_found_handling(arguments)
         values = await self._prepare_undo_values(arguments)
+        if blocker := next(find_undo_blockers(self.candidate.config, self._tools[self._tool_name], self._tools), None):
+            raise WrongUndoError(f"the undo cannot work, so the probe changed nothing. {blocker}")
         if self.candidate.config.undo_new and not was_absent(self.candidate.config, values):
             await self._rehearse_on_new_object(arguments)
         await self._run_steps(arguments, make_call)
@@ -142,6 +148,13 @@ class UndoTrial:
         self._recorder.results.calls += 1
         return await call_tool(self._session, ToolRequest(self._tool_name, arguments))
 
+    async def _track_call(self, make_call: MakeCall, arguments: Arguments) -> ServerResponse:
+        """List the call as open before it is sent, since it may take effect without an answer."""
+        self._recorder.open_calls.append(server_state.format_request(ToolRequest(self._tool_name, arguments)))
+        response = await make_call(arguments)
+        self._recorder.open_calls[-1] += f" (answer: {server_state.get_response_text(response):.200})"
+        return response
+
     async def _rehearse_on_new_object(self, arguments: Arguments) -> None:
         """Test with a random name first, so that a wrong undo cannot damage the user's existing object."""
         paths = map(parse_path, iter_paths(self.candidate.config.before_arguments))
@@ -167,12 +180,15 @@ class UndoTrial:
         _require_new_object(self.candidate.config, values, self._tools[self._tool_name], old_state)
 
         # Step 2: call. Send no undo if the result, or the lack of a change, shows that its target is an older object.
-        response = await make_call(arguments)
+        response = await self._track_call(make_call, arguments)
         new_state = await read_state(self._session, reads)
         if (error := get_error_text(response)) is not None:
+            if new_state == old_state and had_no_effect(response, self.candidate.config, arguments=arguments):
+                self._recorder.open_calls.pop()
             raise self._build_call_error(error, effect=describe_difference(old_state, new_state))
         values["result"] = response.result
-        has_changed = new_state != old_state
+        self.changed_reads = {key for key in old_state if old_state[key] != new_state[key]}
+        has_changed = bool(self.changed_reads)
         if problem := _describe_preexisting_target(self.candidate.config, values, old_state, new_state):
             advice = self._manual_undo_advice if has_changed else "The call changed nothing"
             raise WrongUndoError(f"the undo is WRONG: {problem}. It was not sent. {advice}")
@@ -186,7 +202,8 @@ class UndoTrial:
         # Steps 3 and 4: test further calls, then undo the first one even if they fail.
         try:
             await self._verify_or_correct_write_back(arguments, values)
-            if has_changed:
+            await self._check_extra_reads(old_state, new_state)
+            if has_changed and _can_undo(self.candidate.config, values):
                 with self._recorder.checking(ProbeCheck.UNDO_SPARES_EQUAL_CALL):
                     await self._test_further_calls(arguments, values, reads, new_state)
         finally:
@@ -194,6 +211,14 @@ class UndoTrial:
             is_already_undone = has_changed and await read_state(self._session, reads) == old_state
             if not is_already_undone:
                 await self._undo_first_call(values, reads, old_state)
+            self._recorder.open_calls.clear()
+
+    async def _check_extra_reads(self, old_state: ServerState, new_state: ServerState) -> None:
+        problems = [
+            await explain_unusable_read(self._session, read, self._tools[read.tool], old_state, new_state)
+            for read in self._extra_reads
+        ]
+        self._recorder.results.incomplete = ". ".join(filter(None, problems))
 
     def _build_call_error(self, error: str, effect: str | None) -> EpochfenceError:
         failure = f"{self._tool_name} fails with these arguments: {error}"
@@ -228,32 +253,50 @@ class UndoTrial:
 
     async def _call_and_undo(self, arguments: Arguments, reads: list[ToolRequest], expected_state: ServerState) -> bool:
         """Return whether the call succeeded and was undone. Raises WrongUndoError if the state is not restored."""
+        if len(self._recorder.open_calls) > 1:  # an earlier further call was not undone
+            return False
         values = await self._fetch_pre_call_values(arguments)
-        response = await self._call_tool(arguments)
+        try:
+            _, template = undo_plan.select_undo(self.candidate.config, values)
+        except NeedsPersonError as error:
+            self._report_no_undo(f"a second call could not be undone: {error}")
+            return False
+        if path := _find_unfilled_path(template, values):
+            self._report_no_undo(f"a second call could not be undone: {path} has no value")
+            return False
+        response = await self._track_call(self._call_tool, arguments)
         if get_error_text(response) is None:
             values["result"] = response.result
             await self._verify_or_correct_write_back(values["arguments"], values)
         if had_no_effect(response, self.candidate.config, arguments=arguments):
-            self._report_step("the server refuses, so no undo runs")
+            self._report_no_undo("the server refuses, so no undo runs")
         else:
             try:
-                await self._undo(values)
+                await self._undo(values, ProbeCheck.UNDO_SPARES_EQUAL_CALL)
             except NeedsPersonError as error:
-                self._report_step(f"a person would be asked: {error}")
+                self._report_no_undo(f"a person would be asked: {error}")
+                if await read_state(self._session, reads) == expected_state:
+                    self._recorder.open_calls.pop()
                 return False
         if (diff := describe_difference(expected_state, await read_state(self._session, reads))) is not None:
             raise WrongUndoError(
                 f"the undo is WRONG for an object that existed before the call: {diff}. See also --ignore"
             )
+        self._recorder.open_calls.pop()
         return get_error_text(response) is None
+
+    def _report_no_undo(self, reason: str) -> None:
+        self._report_step(reason)
+        self._recorder.skip_reasons[ProbeCheck.UNDO_SPARES_EQUAL_CALL] = reason
 
     async def _undo_first_call(self, values: CallValues, reads: list[ToolRequest], expected_state: ServerState) -> None:
         """Raises WrongUndoError unless `expected_state` is restored."""
         self._report_step("cleans up")
         try:
-            await self._undo(values)
+            await self._undo(values, ProbeCheck.UNDO_WITH_ANSWER)
         except NeedsPersonError as error:
-            raise WrongUndoError(f"{error}. {self._manual_undo_advice}") from None
+            paths = ", ".join(iter_result_paths(values["result"])) or "only $.result.text"
+            raise WrongUndoError(f"{error}. The answer has {paths:.500}. {self._manual_undo_advice}") from None
         if self._is_guessed and self.candidate.config.undo_new and was_absent(self.candidate.config, values):
             # In production an undo is repeated in case the call lands late, so see what a second delete returns.
             second_undo = _build_undo_or_placeholder(self.candidate.config, values)
@@ -262,12 +305,14 @@ class UndoTrial:
         if (state_diff := describe_difference(expected_state, await read_state(self._session, reads))) is not None:
             raise WrongUndoError(format_not_restored(state_diff))
 
-    async def _undo(self, values: CallValues) -> None:
+    async def _undo(self, values: CallValues, check: ProbeCheck) -> None:
         """Send the undo, if one is needed. Raises NeedsPersonError or WrongUndoError."""
         request = undo_plan.build_undo_request(self.candidate.config, values)
         if request is not None:
             if (failure := get_undo_error(self.candidate.config, await call_tool(self._session, request))) is not None:
                 raise WrongUndoError(f"{request.tool} failed: {failure}. {self._manual_undo_advice}")
+            if self.changed_reads:
+                self._recorder.exercised.add(check)
             self._was_written_back = self._was_written_back or not was_absent(self.candidate.config, values)
 
     async def _verify_or_correct_write_back(self, arguments: Arguments, values: CallValues) -> None:
@@ -315,13 +360,19 @@ def _require_undoable(
     except NeedsPersonError as error:
         suggestion = "one that exists" if config.undo else "one that does not exist"
         raise UsageError(f"{error}, {advice}. Probe another object: {suggestion}") from None
-    for path in iter_paths(template):
-        is_known_before_call = parse_path(path)[0] not in ("result", "item")  # `$.item` is a loop variable
-        if is_known_before_call and not is_optional(path) and fill_template(path, values) is MISSING:
-            raise UsageError(f"{path} has no value, {advice}")
+    if path := _find_unfilled_path(template, values):
+        raise UsageError(f"{path} has no value, {advice}")
     for key, name in find_dropped_options(tool, config, tools):
         if name in arguments:
             raise UsageError(f"`{key}_arguments` does not pass {name!r} on, {advice}")
+
+
+def _find_unfilled_path(template: dict[str, Any], values: CallValues) -> str | None:
+    for path in iter_paths(template):
+        is_known_before_call = parse_path(path)[0] not in ("result", "item")  # `$.item` is a loop variable
+        if is_known_before_call and not is_optional(path) and fill_template(path, values) is MISSING:
+            return path
+    return None
 
 
 def _would_store_not_found(config: ToolConfig, not_found: NotFoundFormat, arguments: dict[str, Any]) -> bool:

@@ -110,6 +110,10 @@ class ListedTool:
         required = self.input_schema.get("required")
         return [name for name in required if name in self.parameters] if required else list(self.parameters)
 
+    def find_missing(self, arguments: Mapping[str, Any]) -> list[str]:
+        """Return the parameters that the schema explicitly requires and `arguments` lacks."""
+        return [name for name in self.input_schema.get("required") or [] if name not in arguments]
+
     def find_shared_options(self, other: "ListedTool") -> list[str]:
         """Return the optional parameters of `other` that this tool also accepts, often a location or quantity.
 

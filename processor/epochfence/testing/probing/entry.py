@@ -214,8 +214,10 @@ async def _run_scenarios(session: ProbeSession) -> str:
         if is_blocked or check in session.results.skipped:
             continue
         stop_reason = ""
+        # A broken undo can fail this check but not pass it: half of the scenario is left out.
+        is_partial = check is ProbeCheck.UNDO_SPARES_EQUAL_CALL and session.has_failed(ProbeCheck.UNDO_WITH_ANSWER)
         try:
-            with session.run_check(check):
+            with session.run_check(check, record_pass=not is_partial):
                 await run_scenario(session)
         except CannotRepeatError as error:
             stop_reason = f"{error}. Give a reset= that lets the backend accept it"
