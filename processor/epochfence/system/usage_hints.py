@@ -6,7 +6,7 @@ injectors choose how to enter an object with `hasattr`, `isinstance` and `inspec
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import cache, cached_property, wraps
+from functools import cache, wraps
 from types import NoneType, SimpleNamespace, UnionType
 from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
@@ -145,12 +145,6 @@ def explain_attributes(get_usage: Callable[[], str]) -> Callable[[Class], Class]
     def decorate(cls: Any) -> Any:
         def get_missing(self: object, name: str) -> object:
             parent = super(cls, self)  # a subclass may mix in a `__getattr__` of its own
-            is_property = isinstance(getattr(type(self), name, None), property | cached_property)
-            if is_property and not hasattr(parent, "__getattr__"):
-                # Python has discarded the property's error, and running it again could repeat a side effect.
-                label = f"{type(self).__name__}.{name}"
-                message = f"the property {label} raised AttributeError. To see where, call {label}.__get__(instance)"
-                raise AttributeError(message, name=name, obj=self)
             try:
                 return getattr(parent, "__getattr__", parent.__getattribute__)(name)
             except AttributeError as error:

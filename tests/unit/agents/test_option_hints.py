@@ -95,14 +95,11 @@ def test_a_fence_in_a_schema_is_explained_unless_it_is_allowed():
         TypeAdapter(Fence)
 
 
-def test_a_failing_property_runs_once():
-    runs = []
-
+def test_a_failing_property_of_a_subclass_keeps_its_own_error():
     class Custom(Fence):
         @property
         def broken(self):
-            runs.append(1)
-            raise AttributeError
+            raise AttributeError("no tenant is set")
 
-    assert not hasattr(object.__new__(Custom), "broken")
-    assert runs == [1]
+    with pytest.raises(AttributeError, match="no tenant is set"):
+        _ = object.__new__(Custom).broken
