@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from epochfence import settings
+from epochfence import settings_advice
 from epochfence.errors import UsageError
 from epochfence.settings import Settings, load_settings
 from epochfence.testing.brokers import skip_or_fail
@@ -67,7 +67,7 @@ def test_every_variable_of_this_repository_and_of_a_container_cluster_is_known(
             monkeypatch.setenv(name, "10000")
     for name in ("METRICS_ADDRESS", "COMMIT_INTERVAL_MS"):
         monkeypatch.delenv(f"EPOCHFENCE_{name}", raising=False)
-    settings._warn_if_unknown_variable.cache_clear()
+    settings_advice._warn_once.cache_clear()
     load_settings()
     assert caplog.messages == []
 
@@ -184,7 +184,7 @@ def test_secrets_are_not_shown_with_the_settings() -> None:
 
 @pytest.mark.parametrize(("name", "fix"), [("sasl.password", "SASL_SSL"), ("ssl.key.password", "SSL")])
 def test_security_properties_without_a_protocol(name: str, fix: str, caplog: pytest.LogCaptureFixture) -> None:
-    settings._warn_of_missing_protocol.cache_clear()
+    settings_advice._warn_once.cache_clear()
     load_settings(kafka={name: "hidden", "security.protocol": "PLAINTEXT"})
     load_settings(kafka={name: "hidden"}, token_provider="auth:token")
     assert caplog.messages == []

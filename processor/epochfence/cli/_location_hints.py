@@ -33,8 +33,9 @@ def explain_location(missing: Missing | None, arguments: dict[str, Any]) -> str:
     """Return sentences to append to an error message, or "". `arguments` are those of the subcommand."""
     if missing is None or "bootstrap_servers" not in arguments or arguments.get("from_dir"):
         return ""
-    from epochfence.settings import describe_origin, load_settings  # slow to import
+    from epochfence.settings import load_settings  # slow to import
     from epochfence.text.setting_hints import explain_unexpanded, explain_unread_files
+    from epochfence.text.setting_sources import describe_origin
 
     options = {name: arguments.get(option[2:].replace("-", "_")) for name, option in _OPTION_BY_SETTING.items()}
     try:

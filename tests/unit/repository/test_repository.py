@@ -38,7 +38,8 @@ ARROWS = {
     "text": {"errors"},
     "system": {"errors"},
     "logger": {"text"},
-    "settings": {"errors", "logger", "protocol", "text"},
+    "settings": {"errors", "logger", "protocol", "settings_advice", "text"},
+    "settings_advice": {"errors", "logger", "protocol", "text"},
     "protocol": {"text"},  # only its conventions
     "wire": {"protocol", "errors", "system", "text"},
     "stories": {"protocol", "errors", "text", "wire"},
@@ -65,6 +66,7 @@ ARROWS = {
 THIRD_PARTY = {
     "logger": {"structlog"},
     "settings": {"pydantic", "pydantic_core", "pydantic_settings"},
+    "settings_advice": {"pydantic", "pydantic_core"},
     # confluent_kafka: murmur2, and the client of a registry. librt, mypy_extensions: of machine code.
     "protocol": {"mypy_extensions"},
     "wire": {"fastavro", "confluent_kafka", "librt", "mypy_extensions"},

@@ -1,0 +1,226 @@
+"""Explain invalid settings, and warn of valid ones that are unlikely to do what was meant.
+
+`overrides` are the keywords that the program passed. `fields` is `Settings.model_fields`, which is passed in because
+`settings.py` imports this module.
+"""
+
+import json
+import os
+import re
+import tomllib
+from collections.abc import Iterator, Mapping
+from functools import cache
+from typing import Any, Literal
+
+from pydantic import ValidationError
+from pydantic.fields import FieldInfo
+from pydantic_core import ErrorDetails
+
+from epochfence.errors import SettingsError
+from epochfence.logger import Logger
+from epochfence.protocol.vocabulary import RULES_VERSION
+from epochfence.text.setting_hints import explain_unexpanded, find_similar_name
+from epochfence.text.setting_sources import ENV_PREFIX, format_source, get_settings_path
+from epochfence.text.time_units import suspect_round_seconds
+
+log = Logger()
+
+_Fields = Mapping[str, FieldInfo]
+_Syntax = Literal["file", "variable", "keyword"]
+
+_VARIABLE_ONLY = ("config", "broker_dir", "kafka_image", "mcp_token", "webhook", "console_token", "test_cluster")
+"""Documented variables that have no key in the settings file."""
+_NON_SETTING_VARIABLES = (
+    "|".join(_VARIABLE_ONLY).upper()
+    # For builds and tests.
+    + r"|BASE_IMAGE|COMPILE|TEST_.*|REQUIRE_ALL_RINGS|RING_CLUSTER|KILL_(EVERY|ROUNDS)|JAVA21_HOME"
+    # Kubernetes sets these for a service with a name like `epochfence…`.
+    r"|(.*_)?SERVICE_(HOST|PORT.*)|(.*_)?PORT(_[0-9]+_.*)?"
+)
+"""Known `EPOCHFENCE_*` variables that are not settings, and so cause no warning."""
+_LONG_DURATIONS = ("retention_ms", "watchdog_grace_ms", "max_timeout_wait_ms")
+"""Checked for a wrong unit. The other times are short, or have a minimum that rejects seconds."""
+_EXAMPLES = {
+    "bootstrap_servers": '"kafka-1:9092,kafka-2:9092"',
+    "log": '"file:agent.epochfence"',
+    "topic_prefix": '"billing."',
+    "store_directory": '"/var/lib/epochfence"',
+    "schema_registry_url": '"http://registry:8081"',
+    "skip_topic_settings": '["segment.ms"]',
+    "token_provider": '"auth:fetch_token"',
+    "kafka": '{ "security.protocol" = "SSL" }',
+}
+"""In TOML. For any other setting, the example is its default."""
+_FORMAT_ADVICE = {
+    "log": "write file:PATH for the event log. For Kafka, use --bootstrap-servers or `bootstrap_servers`",
+    "slot": "write one string of 1 to 64 letters, digits, dots, hyphens or underscores",
+    "metrics_address": "write HOST:PORT, or an empty value to turn metrics off",
+    "token_provider": "write MODULE:FUNCTION, without a directory, .py or parentheses",
+    "kafka": "write client properties as a [kafka] table, or as JSON in a variable. Brokers go in `bootstrap_servers`",
+    "store_directory": "write the directory's path in quotes, or remove the setting",
+    "bootstrap_servers": "write one string",
+    "schema_registry_url": "write one URL, or remove the setting",
+    "rules_version": f"write an integer from 1 to {RULES_VERSION}, or remove the setting to use the newest rules",
+}
+_UNKNOWN_SETTING_ADVICE = {
+    r"(num_)?partitions": "use `epochfence topics apply --partitions N`",
+    r"replication(_factor)?": "use `epochfence topics apply --replication N`",
+    r"(num_)?workers": "use `epochfence run --workers N`",
+    r"listen|webhook|exec|older[_-]than|since|until|json|follow|apply": "remove it, and pass --{option} to the command",
+    r"profiles?|env(ironments?)?|dev(elopment)?|local|test|staging|prod(uction)?": (
+        "write one file for each environment, with its settings outside any table, and choose it with --config FILE"
+    ),
+    r"(schema_)?registry_(user.*|password|.*auth.*)": "put it in `schema_registry_url`: https://USER:PASSWORD@HOST",
+    r"(config|settings)_(file|path)": "name the settings file with --config or EPOCHFENCE_CONFIG",
+    r"(default_|call_|tool_)?timeout(_m?s)?": "set a timeout on each tool: timeout= in Python, timeout_s for MCP",
+    r"log_?level|debug|verbose": "remove it. In Python, set the level of logging.getLogger('epochfence')",
+    r"(kafka_+)?((sasl|ssl|tls|security|client|compression)(_.*)?|user(name)?|password|api_(key|secret))": (
+        'put Kafka client properties under [kafka], as in "sasl.username" = "alice", or in EPOCHFENCE_KAFKA as JSON'
+    ),
+    r"epochfence|settings|tool|default|general|processor": "put settings at the top of the file, outside any table",
+    r"server|tools": "pass an MCP config as `epochfence mcp FILE`, not with --config or EPOCHFENCE_CONFIG",
+}
+"""Keyed by a pattern for the unknown name. `{option}` is that name with hyphens."""
+_SETTING_BY_SYNONYM = {
+    r"(kafka_)?(brokers?|servers|host|url)": "bootstrap_servers",
+    r"(log_)?(file|path|dir)|db|database": "log",
+    r"(metrics_)?port": "metrics_address",
+}
+
+
+def warn_of_unknown_variables(fields: _Fields) -> None:
+    for variable in os.environ:
+        if variable.upper().startswith(ENV_PREFIX):
+            name = variable[len(ENV_PREFIX) :].lower()
+            if name not in fields and not re.fullmatch(_NON_SETTING_VARIABLES, name.upper()):
+                _warn_once(f"{variable} is ignored: {_format_unknown_setting(name, 'variable', fields)}")
+
+
+def warn_of_suspect_values(values: Mapping[str, Any], overrides: dict[str, Any]) -> None:
+    """`values` has the settings that the user set, after validation."""
+    for name in _LONG_DURATIONS:
+        if name in values and (warning := suspect_round_seconds(name, values[name])):
+            _warn_once(warning, source=format_source(name, overrides))
+    for name, problem in _find_suspect_values(values):
+        _warn_once(f"{format_source(name, overrides)} {problem}")
+    if not values.get("token_provider"):  # a provider implies SASL_SSL
+        _warn_of_missing_protocol(values.get("kafka", {}))
+
+
+def _find_suspect_values(values: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield (setting, problem)."""
+    if (size := values.get("max_body_bytes")) and size < 1_000:
+        yield "max_body_bytes", f"is in bytes, so bodies over {size} bytes are rejected. For {size} kB, write {size}000"
+    if re.match(r"\$|\w{2,}:/", str(values.get("store_directory"))):
+        yield "store_directory", "is used as a literal path: write a local directory, without a variable or URL scheme"
+    for name, value in values.get("kafka", {}).items():
+        if re.fullmatch(r"\$\{.+\}|\$[A-Z]+_[A-Z_]+", str(value)):
+            yield "kafka", f'has an unexpanded variable in {name}: set EPOCHFENCE_KAFKA to {{"{name}": "VALUE"}}'
+
+
+def _warn_of_missing_protocol(properties: Mapping[str, Any]) -> None:
+    if "security.protocol" in properties:  # even PLAINTEXT, which may turn a shared file's login off on purpose
+        return
+    for family, protocol in (("sasl", "SASL_SSL (or SASL_PLAINTEXT without TLS)"), ("ssl", "SSL")):
+        if any(name.partition(".")[0] == family for name in properties):
+            _warn_once(
+                f"{family}.* under [kafka] is ignored, so clients connect without a login or TLS: "
+                f"set security.protocol to {protocol}"
+            )
+            return
+
+
+@cache
+def _warn_once(warning: str, **details: str) -> None:
+    log.warning(warning, **details)
+
+
+def explain_errors(error: ValidationError, overrides: dict[str, Any], fields: _Fields) -> SettingsError:
+    """Restate pydantic's error with the source and the fix of each problem, and without values, which may be secret."""
+    details = sorted(error.errors(), key=lambda detail: detail["type"] != "extra_forbidden")  # unknown names first
+    if any(detail["loc"] == ("server",) for detail in details):  # an MCP config: give the advice once
+        details = [detail for detail in details if detail["loc"] != ("tools",)]
+    return SettingsError([_explain_error(detail, overrides, fields) for detail in details])
+
+
+def _explain_error(detail: ErrorDetails, overrides: dict[str, Any], fields: _Fields) -> tuple[str, str, str]:
+    """Return (setting, where it was set, advice)."""
+    name = str(detail["loc"][0])
+    source = format_source(name, overrides)
+    syntax: _Syntax = "keyword" if name in overrides else "variable" if source in os.environ else "file"
+    is_table = syntax == "file" and isinstance(detail["input"], dict)
+    if is_table and (advice := _explain_table(name, detail["input"], fields)):
+        return name, f"table [{name}] in {get_settings_path()}", advice
+    if detail["type"] == "extra_forbidden":
+        if syntax == "keyword":
+            return name, "keyword", _format_unknown_setting(name, "keyword", fields)
+        return name, f"key in {get_settings_path()}", _format_unknown_setting(name, "file", fields)
+    advice = _FORMAT_ADVICE.get(name) or detail["msg"].replace("Input should", "must").partition(", unable to")[0]
+    if name == "log" and "://" in str(detail["input"]):
+        advice = f"the log is a local file or Kafka, and cannot be a URL or a database server; {advice}"
+    elif name.endswith("_ms"):
+        advice += " (in milliseconds)"
+        if name == "retention_ms" and detail["input"] in (-1, "-1"):  # Kafka's value for "forever"
+            advice += ". A file log has no limit if you remove the setting. On Kafka, write a long time"
+    elif name.endswith("_bytes"):
+        advice += " (in bytes)"
+    elif detail["type"].startswith("bool"):
+        advice = "write true or false"
+    advice += explain_unexpanded(name, detail["input"])
+    return name, source, f"{advice}. {_format_example(name, syntax, fields)}"
+
+
+def _explain_table(table: str, entries: dict[str, Any], fields: _Fields) -> str | None:
+    """Say what to write instead of each key of a table, such as `watchdog_grace_ms` for `[watchdog] grace_ms`."""
+    if _get_known_advice(table) or find_similar_name(table, ["kafka"]):
+        return None
+    fixes = []
+    for key in entries:
+        full_name = f"{table}_{key}"
+        exact = [name for name in (full_name, key) if name in fields]
+        guesses = [name for word in (full_name, table, key) if (name := _guess_setting(word, fields)) in fields]
+        if exact:
+            fixes.append(_format_example(exact[0], "file", fields))
+        elif advice := _get_known_advice(full_name) or _get_known_advice(key):
+            fixes.append(f"For `{key}`, {advice}")
+        elif guesses:
+            fixes.append(f"For `{key}`, did you mean `{guesses[0]}`? {_format_example(guesses[0], 'file', fields)}")
+    return ". ".join(["settings go at the top of the file, outside any table", *fixes]) if fixes else None
+
+
+def _format_example(setting: str, syntax: _Syntax, fields: _Fields) -> str:
+    value = _EXAMPLES.get(setting) or json.dumps(fields[setting].default)
+    if syntax == "file":
+        return f"Example: {setting} = {value}"
+    parsed = tomllib.loads(f"value = {value}")["value"]
+    return f"Example: {parsed!r}" if syntax == "keyword" else f"Example: {json.dumps(parsed)}"
+
+
+def _format_unknown_setting(name: str, syntax: _Syntax, fields: _Fields) -> str:
+    problem = f"there is no setting `{name}`"
+    if advice := _get_known_advice(name):
+        return f"{problem}; {advice}"
+    setting = _guess_setting(name, fields)
+    if not setting:
+        return f"{problem}; remove it, or use one of {', '.join(fields)} (for Kafka client properties)"
+    variable = ENV_PREFIX + setting.upper()
+    if setting in _VARIABLE_ONLY:
+        return f"{problem}; did you mean the environment variable {variable}?"
+    suggestion = variable if syntax == "variable" else f"`{setting}`"
+    return f"{problem}; did you mean {suggestion}? {_format_example(setting, syntax, fields)}"
+
+
+def _get_known_advice(name: str) -> str | None:
+    for pattern, advice in _UNKNOWN_SETTING_ADVICE.items():
+        if re.fullmatch(pattern, name.replace(".", "_")):
+            return advice.format(option=name.replace("_", "-"))
+    return None
+
+
+def _guess_setting(name: str, fields: _Fields) -> str:
+    """Return the setting or variable that was probably meant, or ""."""
+    name = name.lower().removeprefix(ENV_PREFIX.lower())
+    for pattern, setting in _SETTING_BY_SYNONYM.items():
+        if re.fullmatch(pattern, name):
+            return setting
+    return find_similar_name(name, [*fields, *_VARIABLE_ONLY])

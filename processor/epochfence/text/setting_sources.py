@@ -1,0 +1,55 @@
+"""Find where a setting comes from: the settings file, an environment variable or a keyword."""
+
+import os
+import tomllib
+from pathlib import Path
+from typing import Any
+
+from epochfence.errors import UsageError
+from epochfence.text.input import CONFIG_VARIABLE, expand_home, read_file
+from epochfence.text.toml_text import explain_toml_error
+
+SETTINGS_FILE = Path("epochfence.toml")
+ENV_PREFIX = "EPOCHFENCE_"
+
+
+def read_settings_file() -> dict[str, Any]:
+    """Parse the settings file. It may be missing, unless `EPOCHFENCE_CONFIG` names it."""
+    path = get_settings_path()
+    if not os.environ.get(CONFIG_VARIABLE) and not os.path.lexists(path):
+        return {}
+    advice = f"--config or {CONFIG_VARIABLE} must name a settings file, such as ./{SETTINGS_FILE}"
+    text = read_file(path, advice if os.environ.get(CONFIG_VARIABLE) else "")
+    try:
+        return tomllib.loads(text)
+    except RecursionError:
+        raise UsageError(f"cannot read {path}: it is nested too deep") from None
+    except tomllib.TOMLDecodeError as error:
+        raise UsageError(f"cannot read {path}: {explain_toml_error(str(error), text)}") from None
+
+
+def get_settings_path() -> Path:
+    return expand_home(Path(os.environ.get(CONFIG_VARIABLE) or SETTINGS_FILE))
+
+
+def find_env_variable(setting: str) -> str | None:
+    return next((name for name in os.environ if name.lower() == f"{ENV_PREFIX}{setting}".lower()), None)
+
+
+def format_source(setting: str, overrides: dict[str, Any]) -> str:
+    """Name a setting as the user wrote it: a keyword, a variable, or a key in a file."""
+    if setting in overrides:
+        return f"keyword {setting}"
+    variable = find_env_variable(setting)
+    return variable if variable is not None and os.environ[variable] else f"{setting} in {get_settings_path()}"
+
+
+def describe_origin(setting: str) -> str:
+    """Say where a setting that was not passed as an option came from."""
+    path, source = get_settings_path(), format_source(setting, {})
+    is_in_file = setting in read_settings_file()
+    if source in os.environ:
+        return f"from {source}" + (f", which overrides {path}: unset it to use the file" if is_in_file else "")
+    if is_in_file:
+        return f"from {source}"
+    return "the default" if path.exists() else f"the default; the working directory has no {path}"
