@@ -116,6 +116,8 @@ def _find_suspect_values(values: Mapping[str, Any]) -> Iterator[tuple[str, str]]
     for name, value in values.get("kafka", {}).items():
         if re.fullmatch(r"\$\{.+\}|\$[A-Z]+_[A-Z_]+", str(value)):
             yield "kafka", f'has an unexpanded variable in {name}: set EPOCHFENCE_KAFKA to {{"{name}": "VALUE"}}'
+        if name.endswith(".ms") and re.fullmatch(r"[\d.]+ ?(?!ms|milli)[a-z]+", str(value).lower()):
+            yield "kafka", f"has a unit in {name}, which is ignored: write a number of milliseconds, as 5000 for 5 s"
 
 
 def _warn_of_missing_protocol(properties: Mapping[str, Any]) -> None:

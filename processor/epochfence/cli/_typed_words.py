@@ -14,6 +14,8 @@ from epochfence.errors import EpochfenceError, UsageError, get_missing
 
 _FILTERS = ("--tool", "--status", "--outcome", "--call", "--conversation", "--cause", "--ids", "--partition")
 """A user may expect these to add up. Other options are repeated on purpose, to override an alias."""
+_COMPANIONS = {("undo", "--wait"): "--apply"}
+"""For a command's option, the option without which it is ignored."""
 _COMMA_LIST = r"[\w.:/-]+(, ?[\w.:/-]+)+"
 """Matches neither JSON nor names like `CN=a,O=b`."""
 
@@ -56,6 +58,10 @@ class ExplainingCommand(TyperCommand):
             raise
 
     def _find_warnings(self, context: Any) -> Iterator[str]:
+        typed = {option.opts[0] for option, _, _ in self._typed_options}
+        for (command, name), companion in _COMPANIONS.items():
+            if command == self.name and name in typed and companion not in typed:
+                yield f"{name} does nothing without {companion}: add {companion}, or remove {name}"
         for name in _FILTERS:
             values = {value for option, value, _ in self._typed_options if name in option.opts and not option.multiple}
             if len(values) > 1:

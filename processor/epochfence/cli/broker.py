@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from epochfence.broker import LocalBroker, RunningBroker, default_directory
+from epochfence.cli._streams import notify
 from epochfence.errors import ClusterError
 from epochfence.log.kafka.acls_by_role import ROLES
 from epochfence.operations.acls import apply_grants, build_grants, parse_principals
@@ -62,11 +63,14 @@ def start(
 @broker.command(epilog="Example: epochfence broker stop")
 def stop(directory: Directory = None, as_json: Json = False) -> None:
     """Stop the local broker. Its data is kept."""
-    stopped = LocalBroker(directory).stop()
+    local_broker = LocalBroker(directory)
+    stopped = local_broker.stop()
     if as_json:
         typer.echo(json.dumps({"running": False, "stopped": stopped}))
     else:
         typer.echo("stopped" if stopped else "it did not run")
+        if not stopped:
+            notify(f"no broker runs in {local_broker.directory}. For one started elsewhere, pass its --directory")
 
 
 @broker.command(epilog="Example: epochfence broker status --json")

@@ -25,6 +25,7 @@ from epochfence.calls.rollback.operator_rollback import (
     UndoStatusLine,
 )
 from epochfence.calls.rollback.reports import NotUndoneReason, format_complete_since
+from epochfence.calls.rollback.rollbacks import UnknownConversationError
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.cli._line_printer import Cell, LinePrinter
 from epochfence.cli._log_options import format_current_options
@@ -120,7 +121,7 @@ async def _run_rollback(
         if selection.conversation is None:
             await rollback.select_call(selection.call_id or "")
         else:
-            await rollback.select_conversation(selection.conversation, selection.after, selection.agent)
+            await _select_conversation(rollback, selection.conversation, selection.after, selection.agent)
         statuses = await rollback.preview()
         if selection.call_id and [status.reason for status in statuses] == [NotUndoneReason.EXPIRED.value]:
             notify(
@@ -142,6 +143,20 @@ async def _run_rollback(
     _print_totals(statuses, options, apply=apply, already_requested=already_requested)
     states = [status.state for status in statuses]
     return all(state == UNDONE for state in states) if apply else CANNOT_UNDO not in states
+
+
+async def _select_conversation(
+    rollback: OperatorRollback, conversation: str, after: str | None, agent: str | None
+) -> None:
+    try:
+        await rollback.select_conversation(conversation, after, agent)
+    except UnknownConversationError:
+        if agent is None:
+            raise
+        raise UnknownConversationError(
+            f"no calls found in the conversation {conversation!r:.300} for --agent {agent!r:.100}. Nothing was undone. "
+            "Leave out --agent and --apply to see what the conversation has"
+        ) from None
 
 
 def _print_totals(statuses: list[UndoStatusLine], options: str, *, apply: bool, already_requested: bool) -> None:

@@ -29,6 +29,7 @@ from epochfence.operations.watch_receivers import (
     format_alert_text,
 )
 from epochfence.operations.watch_rejections import RejectionWatcher
+from epochfence.protocol.vocabulary import Status
 from epochfence.text.alert_hints import suspect_address, suspect_script, suspect_variable
 
 _POLL_INTERVAL_S = 0.5
@@ -83,6 +84,7 @@ def watch(
     """
     if all_clear and once and state is None:
         raise UsageError("--all-clear with --once needs --state, which stores the alerts of earlier runs")
+    _warn_if_status(state)
     receivers: list[Receiver] = []
     if command is not None:
         receivers.append(CommandReceiver(command))
@@ -123,3 +125,8 @@ def watch(
         if stdout_only:
             raise_if_pipe_closed()
         time.sleep(_POLL_INTERVAL_S)
+
+
+def _warn_if_status(state: Path | None) -> None:
+    if state is not None and str(state).upper() in Status.__members__ and not state.exists():
+        notify(f"--state {state} names a file, not a status: write --state watch.json. It does not filter calls")

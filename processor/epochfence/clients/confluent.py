@@ -161,6 +161,8 @@ class EventSerializer(Serializer):
             raise SerializationError(
                 'type is missing: pass a SerializationContext, or add a key such as "type": "result"'
             )
+        if isinstance(fields.get("occurred_at_ms"), int):  # parsing reports any other type
+            check_options(occurred_at_ms=fields["occurred_at_ms"])
         if "tool" in fields:
             fields.setdefault("orphans", "COMPENSATE")
         for name in ("arguments", "payload"):
@@ -227,6 +229,7 @@ class RecordDeserializer(Deserializer):
 
     @explain_arguments("deserialize = RecordDeserializer(), then deserialize(message.value())")
     def __init__(self, settings: Settings | None = None) -> None:
+        check_options(settings=settings)
         lookup = _LazySchemaLookup(settings)
         schemas = {DECISIONS: "decision", **EVENT_SCHEMAS}
         self._decoders = {topic: ValueDecoder(schema, lookup) for topic, schema in schemas.items()}
@@ -243,6 +246,9 @@ class RecordDeserializer(Deserializer):
             decoded: Decision | Event = self._decoders[topic].decode(value)
         except DecodeError as error:
             raise SerializationError(f"not a record of {topic}: {error}") from None
+        except TypeError as error:
+            error.add_note("Pass the bytes from message.value(), without decoding them to a str")
+            raise
         return decoded
 
 

@@ -196,6 +196,9 @@ def _validate_text(label: str, text: str, max_bytes: int) -> None:
         size = len(text.encode())
     except UnicodeEncodeError:
         raise TokenMalformedError(f"the {label} is not UTF-8") from None
+    except AttributeError as error:
+        error.add_note(f"the {label} must be a str: pass run.call_id and run.idempotency_key, or convert it with str()")
+        raise
     if not 1 <= size <= max_bytes:
         raise TokenMalformedError(f"the {label} has {size:,} bytes; it must have 1 to {max_bytes:,}")
 

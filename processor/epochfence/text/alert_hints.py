@@ -26,8 +26,11 @@ def suspect_script(command: str) -> str | None:
     return None
 
 
-def suspect_variable(command: str) -> str | None:
-    """Return a warning if a command of `watch` has a placeholder, or a variable that nothing sets."""
+def suspect_variable(command: str, *, runs_here: bool = True) -> str | None:
+    """Return a warning if the command has a placeholder, or a variable that nothing sets.
+
+    Unless it `runs_here`, its environment is unknown, so only names that resemble an alert's variables are checked.
+    """
     provided = [f"CALL_{field}" for field in _ALERT_FIELDS]
     fix = f"Use one of ${', $'.join(provided)}"
     expanded = re.sub(r"'[^']*'|\\.", "", command)  # the shell leaves these parts alone
@@ -38,6 +41,8 @@ def suspect_variable(command: str) -> str | None:
     own_words = re.findall(r"(?<![\w${])\w+", command)  # as in `A=1`, `read A` and `for A in`
     known = {*provided, *_SHELL_VARIABLES, *os.environ, *own_words}
     for bare, braced in re.findall(r"(?<![\w$])\$(?:([A-Za-z]\w*)|\{([A-Za-z]\w*)\})", expanded):
-        if (name := bare or braced) not in known:
+        name = bare or braced
+        resembles_field = name.upper().startswith("CALL_") or name.upper() in _ALERT_FIELDS
+        if name not in known and (runs_here or resembles_field):
             return f"uses ${name}, which is not set. {fix}, or export it"
     return None

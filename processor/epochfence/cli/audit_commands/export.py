@@ -52,7 +52,9 @@ def export(
     if partition is None and (from_offset is not None or to_offset is not None):
         raise UsageError("--from-offset and --to-offset need --partition")
     if to_offset is not None and to_offset <= (from_offset or 0):
-        raise UsageError(f"the range is empty: it begins at offset {from_offset or 0}, and ends before {to_offset}")
+        raise UsageError(
+            f"the range is empty: --to-offset is exclusive, and must be greater than --from-offset ({from_offset or 0})"
+        )
     time_window = _log_options.parse_time_range(since, until)
     requested_range = RequestedRange(
         partition=partition,

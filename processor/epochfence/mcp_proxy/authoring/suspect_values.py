@@ -16,7 +16,7 @@ from epochfence.mcp_proxy.config_keys import KEYS_BY_TABLE, format_example
 from epochfence.mcp_proxy.json_paths import EACH, IN, MAKE, MATCH, is_path, parse_path
 from epochfence.mcp_proxy.transport.tool_hints import CONTENT_PARAMETERS, ListedTool, Schema
 from epochfence.system.usage_hints import suggest_name
-from epochfence.text.alert_hints import suspect_address
+from epochfence.text.alert_hints import suspect_address, suspect_variable
 from epochfence.text.time_units import suspect_milliseconds
 
 _MALFORMED_VARIABLE = re.compile(
@@ -59,7 +59,8 @@ def find_suspect_values(config: Config, config_directory: Path = Path()) -> Iter
     yield from (f"[server]: {warning}" for warning in _find_ineffective_settings(config.server))
     for fix in dict.fromkeys(_find_shell_syntax(config.server.command or [])):
         yield f"[server]: `command` runs without a shell, so {fix}"
-    if warning := _check_alert_command(config.server.on_attention or "", config_directory):
+    alert = config.server.on_attention or ""
+    if warning := _check_alert_command(alert, config_directory) or suspect_variable(alert, runs_here=False):
         yield f"[server]: `on_attention` {warning}"
     for name, tool in config.tools.items():
         yield from (f"[tools.{name}]: {warning}" for warning in _find_overbroad_settings(tool))
@@ -121,6 +122,8 @@ def _find_overbroad_settings(table: ToolConfig) -> Iterator[str]:
 def _find_ignored_keys(table: ToolConfig) -> Iterator[str]:
     if table.needs_answer and not table.has_undo:
         yield f"`needs_answer` guards an undo, and there is none. {format_example('tools.NAME', 'undo')}"
+    if (word := table.needs_answer) in ("true", "false"):
+        yield f'`needs_answer` is a pattern, not a switch. Write ".*" for any answer, or "({word})" to match this word'
     if isinstance(table.resource, dict) and any(map(is_path, table.resource)):
         yield f"`resource` reads paths only to the right of =. {format_example('tools.NAME', 'resource')}"
     for node in json_paths.iter_nodes(table.templates):

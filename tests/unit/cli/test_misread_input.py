@@ -1,0 +1,109 @@
+"""Input that is ignored or misread gets its fix, and its correct neighbour gets no warning."""
+
+from pathlib import Path
+from unittest.mock import Mock
+from uuid import uuid4
+
+import pytest
+from structlog.testing import capture_logs
+from typer.testing import CliRunner
+
+from epochfence import settings_advice
+from epochfence.agents import Fence, fenced
+from epochfence.cli.main import app
+from epochfence.clients import Decisions, confluent, misuse
+from epochfence.clients.token import FenceToken, to_headers, to_mcp_meta
+from epochfence.mcp_proxy.authoring.suspect_values import find_suspect_values
+from epochfence.mcp_proxy.config import parse_config
+from epochfence.settings import load_settings
+from epochfence.testing import MemoryFence
+
+
+@pytest.mark.parametrize(
+    ("command", "wrong", "right", "fix"),
+    [
+        ("watch --once --state", "ESCALATED", "escalated.json", "not a status"),
+        ("undo --conversation trip", "--wait 5", "--wait 0 --apply", "--wait does nothing without --apply"),
+        ("undo --conversation trip --agent", "shoop", "shop", "Leave out --agent"),
+        ("audit export out --partition 0 --from-offset 5 --to-offset", "2", "9", "must be greater"),
+    ],
+)
+def test_command_lines(tmp_path, monkeypatch, command, wrong, right, fix):
+    @fenced(undo=lambda undo: None)
+    def book() -> None: ...
+
+    def run(words):
+        result = CliRunner().invoke(app, f"{command} {words}")
+        return f"{result.stderr} {result.exception}"
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("EPOCHFENCE_LOG", f"file:{tmp_path}/log")
+    monkeypatch.setattr("epochfence.cli.undo.configure_logs", lambda: None)
+    monkeypatch.setattr("epochfence.cli.watch.StopFlag", lambda: lambda: False)  # keep pytest's signal handlers
+    with Fence.start([book], name="shop") as fence, fence.step("trip", step=1, tool_call_id="a"):
+        book()
+    assert fix in run(wrong)
+    assert fix not in run(right)
+
+
+def test_stopping_no_broker_names_the_directory(tmp_path):
+    result = CliRunner().invoke(app, ["broker", "stop", "--directory", str(tmp_path)])
+    assert (result.exit_code, result.stdout) == (0, "it did not run\n")
+    assert str(tmp_path) in result.stderr
+
+
+@pytest.mark.parametrize(("value", "warns"), [("5s", True), ("1 min", True), ("5ms", False), (5, False)])
+def test_a_unit_in_a_kafka_property(value, warns):
+    settings_advice._warn_once.cache_clear()
+    with capture_logs() as logs:
+        load_settings(kafka={"linger.ms": value})
+    assert ("milliseconds" in str(logs)) == warns
+
+
+@pytest.mark.parametrize(
+    ("lines", "fix"),
+    [
+        ('on_attention = "echo {call_id}"', "$CALL_ID"),
+        ('on_attention = "echo $CALL_NAME"', "$CALL_TOOL"),
+        ('on_attention = "echo $CALL_ID $SET_BY_THE_CLIENT"', None),
+        ('[tools.a]\nundo = "b"\nneeds_answer = "true"', "not a switch"),
+        ('[tools.a]\nundo = "b"\nneeds_answer = "(true)"', None),
+    ],
+)
+def test_mcp_configs(lines, fix):
+    config = parse_config(f'[server]\nname = "kv"\ncommand = ["kv"]\n{lines}', Path("kv.toml"))
+    assert [str(fix) in warning for warning in find_suspect_values(config)] == ([True] if fix else [])
+
+
+@pytest.mark.parametrize(("moment", "warns"), [(1_790_000_000, True), (1_790_000_000_000, False)])
+def test_an_event_time_in_seconds(moment, warns):
+    misuse.warn_of_argument.cache_clear()
+    call = {"type": "tool_call", "call_id": "a", "tool": "ship", "timeout_ms": 5_000, "occurred_at_ms": moment}
+    with capture_logs() as logs:
+        confluent.EventSerializer("shop")(call)
+    assert ("milliseconds since 1970" in str(logs)) == warns
+
+
+@pytest.mark.parametrize(
+    ("mistake", "error", "fix"),
+    [
+        (lambda: to_headers("a", FenceToken(1, 1), uuid4()), AttributeError, "must be a str"),
+        (lambda: to_mcp_meta(uuid4(), FenceToken(1, 1), "a"), AttributeError, "must be a str"),
+        (lambda: confluent.RecordDeserializer()("already decoded"), TypeError, "without decoding"),
+        (lambda: Decisions(Mock()).read(from_beginning=True), TypeError, "follow=False"),
+        (lambda: MemoryFence.start([], timeout_ms=1), TypeError, "timeout=SECONDS"),
+        (lambda: MemoryFence.start([], settle_s=1), TypeError, "settle=SECONDS"),
+    ],
+)
+def test_wrong_arguments(mistake, error, fix):
+    with pytest.raises(error, match=fix):
+        mistake()
+
+
+def test_a_topic_instead_of_settings():
+    misuse.warn_of_argument.cache_clear()
+    with capture_logs() as logs:
+        confluent.RecordDeserializer(load_settings())
+        assert not logs
+        confluent.RecordDeserializer("decisions")
+    assert "load_settings()" in str(logs)
