@@ -5,7 +5,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from types import CoroutineType, FunctionType, MethodType, NoneType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from uuid import UUID
 
 from epochfence.clients.misuse import accepts_arguments, warn_of_argument
@@ -45,6 +45,39 @@ def suggest_adapter() -> str:
         if usages := [usage for module, usage in adapters.items() if module in sys.modules]:
             return ", or ".join(usages)
     return "ToolLoop from epochfence.agents.loop, for a hand-written loop"
+
+
+def explain_setup_error(error: BaseException) -> None:
+    """Show where adapters belong, on an error that ends the block of a fence that was never used.
+
+    A framework rejects a misplaced adapter before any of its hooks runs, so this is the only chance to explain it.
+    """
+    adapters = _ADAPTER_BY_MODULE | _SERVER_ADAPTER_BY_MODULE
+    usages = [f"\n- {module}: {usage}" for module, usage in adapters.items() if module in sys.modules]
+    if usages and _needs_setup_advice(error):
+        error.add_note(
+            "No tool call had reached the fence. If this error is about the fence or its adapter, check the keyword, "
+            f"the list brackets and the import:{''.join(usages)}"
+        )
+
+
+def _needs_setup_advice(error: BaseException) -> bool:
+    if hasattr(error, "__notes__"):
+        return False
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(_needs_setup_advice, error.exceptions))
+    if isinstance(error, getattr(sys.modules.get("pydantic_core"), "ValidationError", ())):
+        return any(_has_epochfence_object(detail["input"]) for detail in cast(Any, error).errors())
+    if type(error).__module__ == "mcp.shared.exceptions":  # all that a client sees of its server's TypeError
+        return "fastmcp.server" in sys.modules
+    # `explain_arguments` replaces Python's TypeError `from None`, and adds no note.
+    is_reworded = isinstance(error.__context__, TypeError) and error.__suppress_context__ and error.__cause__ is None
+    return type(error) in (TypeError, AttributeError) and not is_reworded
+
+
+def _has_epochfence_object(value: object) -> bool:
+    items = value if type(value) is list else [value]
+    return any(str(type(item).__module__).startswith("epochfence.") for item in items)
 
 
 def describe_adapter(module: str) -> str:

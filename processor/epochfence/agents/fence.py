@@ -36,6 +36,7 @@ from types import EllipsisType, TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
 from epochfence.agents import fence_hints
+from epochfence.agents.adapter_hints import explain_setup_error
 from epochfence.agents.durations import to_milliseconds, to_seconds, warn_if_wrong_unit
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fenced_call import FencedCall
@@ -150,6 +151,7 @@ class Fence(LegacyRunMixin):
         self._close: Callable[[], None] | None = None
         self._needs_unclosed_check = False
         """Set by `start` unless used in a `with`. The first call then warns if the host may skip closing the fence."""
+        self._is_used = False  # whether a tool call or a model request has reached the fence
 
     # ---- open and close -----------------------------------------------------------------------------------------
 
@@ -222,6 +224,10 @@ class Fence(LegacyRunMixin):
                 yield fence
                 # Only after a clean exit: an application that failed may have lost the results that it was given.
                 stack.push_async_callback(fence._record_step_outcomes)
+            except Exception as error:
+                if not fence._is_used:
+                    explain_setup_error(error)
+                raise
             finally:
                 if close_timeout_s is not None:
                     await close_within(close_timeout_s, stack.pop_all(), runtime, fence._monitor)
@@ -271,6 +277,8 @@ class Fence(LegacyRunMixin):
         if error is not None:
             self._bridge.call_soon(self._bridge.step_outcomes.discard_returned)
         self.close()
+        if error is not None and not self._is_used:
+            explain_setup_error(error)
 
     __aenter__ = UnsupportedMethod(
         "this fence is already open: use `with Fence.start(…)` or `async with Fence.open(…)`"
@@ -474,8 +482,8 @@ class Fence(LegacyRunMixin):
         Raises FenceAwayError (the log is unavailable) and SupersededError (a newer run has taken over the conversation)
         even if a sub-agent swallowed them, because they must end the run.
         """
-        site = create_model_call_site(self, call)
-        if site.exclusive_run is not None:
+        site, is_exclusive = self._create_site(call)
+        if is_exclusive:
             await self._bridge.run(partial(self._enter_exclusive_run, site), call.name)
         result = None
         error = None
@@ -484,6 +492,7 @@ class Fence(LegacyRunMixin):
                 result = await handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
+            fence_hints.explain_if_not_handler(handler, error)
         innermost_call = site.model_calls[-1]  # in a sub-agent, its parents' tool calls precede this one
         undelivered = find_undelivered_calls(innermost_call, result, error)
         rollback_errors = [await fenced_call.roll_back() for fenced_call in undelivered]
@@ -497,8 +506,8 @@ class Fence(LegacyRunMixin):
 
     def around_blocking(self, call: ModelCall, handler: Callable[[], Any]) -> Any:
         """Blocking version of `around`."""
-        site = create_model_call_site(self, call)
-        if site.exclusive_run is not None:
+        site, is_exclusive = self._create_site(call)
+        if is_exclusive:
             self._bridge.run_blocking(partial(self._enter_exclusive_run, site), call.name)
         result = None
         error = None
@@ -507,6 +516,7 @@ class Fence(LegacyRunMixin):
                 result = handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
+            fence_hints.explain_if_not_handler(handler, error)
         innermost_call = site.model_calls[-1]
         undelivered = find_undelivered_calls(innermost_call, result, error)
         rollback_errors = [fenced_call.roll_back_blocking() for fenced_call in undelivered]
@@ -517,6 +527,16 @@ class Fence(LegacyRunMixin):
                 raise
             describe_effects = partial(describe_nested_effects, self._create_missed_reader(), site, not_done)
             raise self._bridge.run_blocking(describe_effects, call.name) from not_done.__cause__
+
+    def _create_site(self, call: ModelCall) -> tuple[CallSite, bool]:
+        """Return the site of a model's tool call, and whether it belongs to an exclusive run."""
+        self._is_used = True
+        try:
+            site = create_model_call_site(self, call)
+            return site, site.exclusive_run is not None
+        except AttributeError as error:
+            error.add_note(fence_hints.MODEL_CALL_HINT)
+            raise
 
     async def _enter_exclusive_run(self, site: CallSite) -> None:
         """Enforce the adapters' `exclusive=True` option: only a conversation's newest agent run may start tools.
@@ -568,6 +588,7 @@ class Fence(LegacyRunMixin):
         return partial(reader.read_for_application, conversation, bookmark, is_known, self._bridge.step_outcomes)
 
     def _create_missed_reader(self) -> missed_reader.MissedCallsReader:
+        self._is_used = True
         tools = self._index_tools_by_log_name()
         site = get_current_site()
         return missed_reader.MissedCallsReader(self._bridge.runtime, tools, site, self._agent_prefix)
@@ -597,6 +618,7 @@ class Fence(LegacyRunMixin):
         return belongs_to_agent(name_in_log, self._agent_prefix) and name_in_log not in self._index_tools_by_log_name()
 
     def _create_call(self, tool: FencedTool, arguments: dict[str, Any]) -> FencedCall:
+        self._is_used = True
         self._bridge.require_same_process()
         if self._needs_unclosed_check:
             self._needs_unclosed_check = False

@@ -14,6 +14,10 @@ _CALL_ID_HINT = "Pass the .call_id of an item of fence.calls_of(conversation), o
 _BOOKMARK_HINT = "Pass the .bookmark of a result of fence.missed. To roll back to a call, use after=call_id"
 _BOOKMARK_PATTERN = "[0-9a-f]{8}-[^/]+/[0-9]+(/p?[0-9]+)*"  # the same in every release
 
+MODEL_CALL_HINT = (
+    "The first argument must be a ModelCall from epochfence.agents.adapter, as in "
+    "ModelCall(lambda: CallIdentity(conversation, step, tool_call_id), name, tool_call_id, arguments)."
+)
 ARGUMENT_EXAMPLES = {
     "after": "call.call_id",
     "bookmark": "missed.bookmark",
@@ -34,6 +38,11 @@ def describe_call_in_undo(tool_name: str) -> str:
         f"{tool_name} is fenced, and an undo must not call it, because each run of an undo must reach the "
         "backend. Move its work into a function without @fenced, and call that from both"
     )
+
+
+def explain_if_not_handler(handler: object, error: Exception) -> None:
+    if not callable(handler):
+        error.add_note("handler must be a function, not its result: pass lambda: tool(**arguments).")
 
 
 def require_call_id(call_id: object) -> None:

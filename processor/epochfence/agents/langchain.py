@@ -53,7 +53,7 @@ from epochfence.agents.history.langchain_messages import add_invalid_call_result
 from epochfence.agents.history.langchain_repair import HistoryRepair, NoRepair
 from epochfence.agents.history.langchain_replay import ReplayTracker, is_replayed_call
 from epochfence.agents.history.langchain_tool_replay import areplay_tool_call, replay_tool_call
-from epochfence.agents.history.langchain_turns import has_turn_ids
+from epochfence.agents.history.langchain_turns import has_turn_ids, warn_if_turn_ids_in_metadata
 from epochfence.agents.history.langgraph_runs import get_thread_id
 from epochfence.agents.history.langgraph_streams import hide_from_updates
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
@@ -293,6 +293,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         self, state: Any, config: RunnableConfig, tools: Collection[str] | None
     ) -> HistoryRepair | None:
         """Fetch what the state's messages are missing from the log. Return None if the log is not needed."""
+        warn_if_turn_ids_in_metadata(config)
         if not self._needs_log(config):
             return None
         snapshot = MessageSnapshot(state, config, tools)
@@ -304,6 +305,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     def _prepare_repair_blocking(
         self, state: Any, config: RunnableConfig, tools: Collection[str] | None
     ) -> HistoryRepair | None:
+        warn_if_turn_ids_in_metadata(config)
         if not self._needs_log(config):
             return None
         snapshot = MessageSnapshot(state, config, tools)

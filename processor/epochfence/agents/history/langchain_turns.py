@@ -16,6 +16,7 @@ from epochfence.agents.history.langgraph_runs import find_exclusive_run
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind
 from epochfence.agents.history.turn_digests import hash_history
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
+from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import extra
 
 with extra("langchain"):
@@ -34,6 +35,13 @@ _KIND_BY_TYPE = {
 def has_turn_ids(config: RunnableConfig) -> bool:
     """Whether the application identifies its turns itself, with the options `turn` and `after`."""
     return bool(TurnIds.of_run(config.get("configurable"), own_id=None))
+
+
+def warn_if_turn_ids_in_metadata(config: RunnableConfig) -> None:
+    """Require both keys, because an application may use either name for tracing."""
+    metadata = config.get("metadata") or {}
+    if "turn" in metadata and "after" in metadata and "turn" not in (config.get("configurable") or {}):
+        warn_of_argument('the fence ignores turn and after in config["metadata"]: pass them in config["configurable"]')
 
 
 def find_turn(state: Any, config: RunnableConfig) -> Turn | None:
