@@ -303,7 +303,6 @@ class Decisions:
         self._connection = connection
         self._decisions = decision_reader.Decisions(_unwrap(connection), wanted)
 
-    @explain_arguments("read(start={PARTITION: OFFSET}, follow=False). Pass a DecisionFilter to Decisions() to filter")
     def read(self, start: Mapping[int, int] | None = None, *, follow: bool = True) -> Iterator[CommittedDecision]:
         """Yield decisions as they are committed. Close the iterator to stop following the log."""
         decisions = self._decisions.read(start, follow=follow)

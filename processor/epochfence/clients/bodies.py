@@ -39,9 +39,15 @@ class NoBodyError(UsageError, TypeError):
 
     def __init__(self, given: object, why: str = "") -> None:
         self.given = type(given).__name__
+        self._is_exception = issubclass(type(given), BaseException)
         if why:
             self.given += f": {why}"
         super().__init__(f"arguments and answers are bytes, str, None or a value with a JSON form, not {self.given}")
+
+
+def suggest_result_fix(error: NoBodyError) -> dict[str, str]:
+    """Return advice as log fields. It stays out of the error's message, which is stored, and which a model may read."""
+    return {"what_to_do": "raise the exception instead of returning it"} if error._is_exception else {}
 
 
 def as_bytes(body: Body) -> bytes:

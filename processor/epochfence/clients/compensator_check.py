@@ -37,5 +37,6 @@ class MissingCompensatorCheck:
                 "no compensator in this process undoes this tool: a call that is given up waits for a person, unless "
                 "another process undoes it",
                 tool=tool,
-                what_to_do=f"add {{{tool!r}: undo}} to a running Compensator, or set compensated_elsewhere=True",
+                what_to_do=f"add {{{tool!r}: undo}} to a Compensator and start it first (`async with` or `with`), "
+                "or set compensated_elsewhere=True",
             )

@@ -11,7 +11,7 @@ import base64
 import json
 import time
 import uuid
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -37,9 +37,9 @@ from epochfence.log.kafka.reader import FetchedBatch, to_committed_record
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_metadata import connect_and_fetch_metadata
 from epochfence.log.sealed_records import SealFilter
-from epochfence.log.topics import DECISIONS, topic_name
+from epochfence.log.topics import DECISIONS, OUTCOMES, topic_name
 from epochfence.protocol.admission import Parameters, find_fault
-from epochfence.protocol.decisions import Decision
+from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import Reason
@@ -115,6 +115,9 @@ class Partitioner:
         """The partition of all records of this call."""
         return partition_for_key(key_of(call_id), self.partition_count)
 
+    def __repr__(self) -> str:  # librdkafka quotes this if it is given as the `partitioner` property
+        return "<Partitioner: use it as produce(..., partition=partitioner(call_id))>"
+
 
 class EventSerializer(Serializer):
     """Serializes an event, or a dict of its fields. `source` is the default sender name for dicts.
@@ -135,10 +138,7 @@ class EventSerializer(Serializer):
         event = self._from_fields(obj, topic) if isinstance(obj, Mapping) else obj
         event_type = type(event)
         if event_type not in TOPIC_BY_EVENT_CLASS:
-            raise SerializationError(
-                f"expected an event or a dict, not {event_type.__name__}. Use EventSerializer only for the value"
-                ", and pass the dict itself, without json.dumps"
-            )
+            raise SerializationError(f"expected an event or a dict, not {event_type.__name__}. {_suggest_event(event)}")
         expected_topic = TOPIC_BY_EVENT_CLASS[event_type]
         if topic not in (None, expected_topic):
             raise SerializationError(f"a {event_type.__name__} belongs in {expected_topic}, not in {topic}")
@@ -176,6 +176,17 @@ class EventSerializer(Serializer):
             ) from None
 
 
+def _suggest_event(value: object) -> str:
+    if isinstance(value, Dispatch | Decision | CommittedDecision):
+        return "Answer a dispatch with a new dict of the event's fields, with dispatch.epoch and dispatch.incarnation"
+    if isinstance(value, list | tuple):
+        return "Call produce() once for each event"
+    return (
+        "Use EventSerializer only for the value, and pass the dict itself, without json.dumps. "
+        "With a SerializingProducer, write produce(topic, key=call_id, value=event)"
+    )
+
+
 def _suggest_missing_field(problem: str) -> str:
     if problem in ("epoch is missing", "incarnation is missing"):
         return ". Copy epoch and incarnation into the dict from the decision.dispatch that this event answers"
@@ -188,16 +199,21 @@ def _suggest_conversion(fields: Mapping[str, Any]) -> str:
         try:
             json.dumps(value)
         except (TypeError, ValueError):
+            if name in ("epoch", "incarnation"):
+                return f". In {name}, pass an int: decision.dispatch.{name}"
             expected = "an int of milliseconds" if str(name).endswith("_ms") else "a str or another JSON value"
             return f". In {name}, convert it to {expected}"
     return ""
 
 
-def _strip_topic_prefix(topic: str) -> str:
-    for name in INPUT_TOPICS:
+def _strip_topic_prefix(topic: str, valid_names: Collection[str] = INPUT_TOPICS) -> str:
+    for name in valid_names:
         if topic.endswith(name):
             return name
-    raise SerializationError(f"{topic} is not an event topic: the name must end with one of {', '.join(INPUT_TOPICS)}")
+    problem = f"{topic} is not an event topic: the name must end with one of {', '.join(valid_names)}"
+    if topic.endswith(OUTCOMES):
+        problem += ". To read outcomes that are published as JSON, use json.loads(message.value())"
+    raise SerializationError(problem)
 
 
 class _LazySchemaLookup:
@@ -239,9 +255,7 @@ class RecordDeserializer(Deserializer):
         if value is None:
             return None
         require_attribute(value, "startswith", "value", "the bytes from message.value()")
-        topic = (
-            DECISIONS if ctx is None or _get_topic(ctx).endswith(DECISIONS) else _strip_topic_prefix(_get_topic(ctx))
-        )
+        topic = DECISIONS if ctx is None else _strip_topic_prefix(_get_topic(ctx), self._decoders)
         try:
             decoded: Decision | Event = self._decoders[topic].decode(value)
         except DecodeError as error:
@@ -377,7 +391,9 @@ class SealedConsumer:
         self._first_polled_offsets.setdefault(partition, record.offset)
         try:
             return self._add_record(record)
-        except Exception:
+        except Exception as cause:
+            if not all(isinstance(part, bytes | None) for part in (record.key, record.value)):
+                cause.add_note("SealedConsumer decodes records itself: pass a plain Consumer, without deserializers")
             # The filter may have released decisions that were never returned. A new one reads them again.
             self._filters.pop(partition, None)
             self._consumer.seek(TopicPartition(self._topic, partition, record.offset))

@@ -25,7 +25,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt
-from epochfence.clients.bodies import Body, NoBodyError, as_bytes, as_payload
+from epochfence.clients.bodies import Body, NoBodyError, as_bytes, as_payload, suggest_result_fix
 from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
@@ -157,7 +157,7 @@ def warn_unknown_outcome(subject: str, tool: str, call_id: str, error: BaseExcep
     """
     if isinstance(error, NoBodyError):
         message = f"{subject} gave an answer that cannot be sent, so its outcome is unknown"
-        log.warning(message, tool=tool, call_id=call_id, why=str(error))
+        log.warning(message, tool=tool, call_id=call_id, why=str(error), **suggest_result_fix(error))
         return f"no body: {error.given}"
     error_type = type(error).__name__
     details = {"why": str(error)} if isinstance(error, MisplacedError) else {}

@@ -1,7 +1,6 @@
 """Input that is ignored or misread gets its fix, and its correct neighbour gets no warning."""
 
 from pathlib import Path
-from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -11,7 +10,7 @@ from typer.testing import CliRunner
 from epochfence import settings_advice
 from epochfence.agents import Fence, fenced
 from epochfence.cli.main import app
-from epochfence.clients import Decisions, confluent, misuse
+from epochfence.clients import confluent, misuse
 from epochfence.clients.token import FenceToken, to_headers, to_mcp_meta
 from epochfence.mcp_proxy.authoring.suspect_values import find_suspect_values
 from epochfence.mcp_proxy.config import parse_config
@@ -90,7 +89,6 @@ def test_an_event_time_in_seconds(moment, warns):
         (lambda: to_headers("a", FenceToken(1, 1), uuid4()), AttributeError, "must be a str"),
         (lambda: to_mcp_meta(uuid4(), FenceToken(1, 1), "a"), AttributeError, "must be a str"),
         (lambda: confluent.RecordDeserializer()("already decoded"), TypeError, "without decoding"),
-        (lambda: Decisions(Mock()).read(from_beginning=True), TypeError, "follow=False"),
         (lambda: MemoryFence.start([], timeout_ms=1), TypeError, "timeout=SECONDS"),
         (lambda: MemoryFence.start([], settle_s=1), TypeError, "settle=SECONDS"),
     ],

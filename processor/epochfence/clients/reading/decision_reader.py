@@ -83,7 +83,6 @@ class Decisions:
         self._connection = connection
         self._filter = wanted
 
-    @explain_arguments("read(start={PARTITION: OFFSET}, follow=False). Pass a DecisionFilter to Decisions() to filter")
     async def read(
         self, start: Mapping[int, int] | None = None, *, follow: bool = True
     ) -> AsyncIterator[CommittedDecision]:

@@ -1,0 +1,69 @@
+"""A value that belongs somewhere else is explained, and the explanations leave introspection intact."""
+
+import asyncio
+import inspect
+from unittest.mock import Mock
+
+import pytest
+from confluent_kafka import KafkaException, Producer
+from confluent_kafka.serialization import SerializationContext, SerializationError
+
+from epochfence.audit.verification.findings import Proof
+from epochfence.clients import Decisions, NoEffect, NotCompensated, blocking, confluent, function_runner
+from epochfence.protocol.decisions import Dispatch
+
+DISPATCH = Mock(spec=Dispatch)
+
+
+def test_read_is_a_generator_function():
+    assert inspect.isasyncgenfunction(Decisions.read)
+    assert inspect.isgeneratorfunction(blocking.Decisions.read)
+
+
+def test_a_proof_names_its_verdict():
+    with pytest.raises(AttributeError, match=r"proof\.holds"):
+        _ = Proof("").ok
+
+
+@pytest.mark.parametrize(
+    ("value", "fix"),
+    [
+        ({"epoch": DISPATCH}, r"dispatch\.epoch"),
+        ({"incarnation": DISPATCH}, r"dispatch\.incarnation"),
+        (DISPATCH, r"dispatch\.epoch"),
+        ("7", "key=call_id, value=event"),
+        ([{}], "once for each event"),
+    ],
+)
+def test_the_serializer_fits_its_advice_to_the_value(value, fix):
+    with pytest.raises(SerializationError, match=fix):
+        confluent.EventSerializer()(value, SerializationContext("results", "value"))
+
+
+@pytest.mark.parametrize(("topic", "fix"), [("shop.outcomes", r"json\.loads"), ("orders", "decisions")])
+def test_the_deserializer_explains_another_topic(topic, fix):
+    with pytest.raises(SerializationError, match=fix):
+        confluent.RecordDeserializer()(b"{}", SerializationContext(topic, "value"))
+
+
+def test_a_partitioner_is_no_property():
+    with pytest.raises(KafkaException, match="partition="):
+        Producer({"partitioner": object.__new__(confluent.Partitioner)})
+
+
+def test_a_sealed_consumer_needs_bytes():
+    message = Mock(error=lambda: None, partition=lambda: 0, offset=lambda: 0, timestamp=lambda: (0, 0))
+    message.configure_mock(key=lambda: b"7", value=object)
+    consumer = Mock(position=lambda _: [], poll=lambda _: message, get_watermark_offsets=lambda *_: (0, 1))
+    consumer.committed.return_value = [Mock(offset=0)]
+    with pytest.raises(TypeError, match="without deserializers"):
+        confluent.SealedConsumer(consumer).poll(0)
+
+
+@pytest.mark.parametrize(("value", "advised"), [(NoEffect(), True), (NotCompensated(), True), (object(), False)])
+def test_a_returned_exception_is_explained_only_to_the_developer(value, advised, monkeypatch):
+    monkeypatch.setattr(function_runner, "log", log := Mock())
+    error = asyncio.run(function_runner.run_and_capture(lambda _: value, None)).error
+    reason = function_runner.warn_unknown_outcome("a tool", "ship", "7", error)
+    assert ("raise" in log.warning.call_args.kwargs.get("what_to_do", "")) == advised
+    assert "raise" not in f"{reason} {error}"
