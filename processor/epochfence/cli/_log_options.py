@@ -54,6 +54,8 @@ def parse_time_range(since: str | None, until: str | None) -> TimeRange:
 
 def _parse_time_option(option: str, text: str | None) -> int | None:
     with blame_option(option):
+        if text and re.fullmatch(r"\d+ ?(mo|months?|y|years?)", text):
+            raise UsageError(f"{text!r} is not a valid time. The units are s, m, h, d and w: for a month, write 30d")
         return None if text is None else parse_time_ms(text)
 
 

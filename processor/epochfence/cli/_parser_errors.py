@@ -60,6 +60,29 @@ _ADVICE_BY_HABIT = {
         "It runs in the foreground: use a second terminal, `&` or a service manager."
     ),
     r"resolve --all": "Select the escalated calls with --tool or a time, such as --since 30d.",
+    r"resolve --(conversation|thread|session)(-id)?": (
+        "List its calls with `epochfence audit conversation ID`, then pass one CALL_ID, or several with --ids FILE."
+    ),
+    r"(audit|conversation|decisions|find|rejected|report|table|timeline) --(conversation|thread|session)(-id)?": (
+        "To list the calls of a conversation, use `epochfence audit conversation ID`."
+    ),
+    r"undo --(step|turn)": (
+        "Pass one CALL_ID, or use --conversation ID --after CALL_ID for all later calls. "
+        "`epochfence audit conversation ID` lists the ids."
+    ),
+    r"what-if --timeout(-m?s)?": "Timeouts are events: leave one out with --without timeouts:PARTITION:OFFSET.",
+    r"watch --(interval|poll-interval|every)": "Without --once, it follows the log and needs no interval.",
+    r"\S* --(env-file|dotenv)": "No .env file is read: export its variables, or write settings in epochfence.toml.",
+    r"(mcp|serve) (--env|-e)": 'Export the variable, or write env = { NAME = "value" } under [server] in the config.',
+    r"(mcp|serve) (--headers?|-H)": 'Write headers = { NAME = "value" } under [server] in the config.',
+    r"(mcp|serve) --(token|bearer-token|api-key)": (
+        'To send a token, write headers = { Authorization = "Bearer ${TOKEN}" } under [server] in the config. '
+        "To require one from the clients of --listen, set EPOCHFENCE_MCP_TOKEN."
+    ),
+    r"(mcp|serve) --(transport|stdio|http|sse)": (
+        "Leave it out. Clients use stdio, or streamable HTTP with --listen HOST:PORT. "
+        "Give the server as a URL for HTTP, or as a command after `--` for stdio."
+    ),
 }
 """Pattern of "SUBCOMMAND UNKNOWN_WORD" -> what to do, where no single word of ours replaces it."""
 _VARIABLE_BY_OPTION = {
@@ -154,8 +177,6 @@ def explain_unknown_command(name: str, context: Any) -> str:
 def _explain_extra_arguments(words: str, context: Any) -> str:
     if context.info_name in ("send", "fold"):
         return f"Pass events on standard input: `{context.command_path} < FILE`."
-    if context.info_name == "probe":
-        return "Pass the tool's arguments as one JSON object in single quotes."
     options = _list_options(context)
     if words.startswith(("\N{EM DASH}", "\N{EN DASH}")):
         return "Start an option with two plain hyphens."
@@ -180,6 +201,10 @@ def _explain_placement(option_before: Any, context: Any) -> str:
         advice += " For a reason, use --note TEXT. For several calls, list their ids in a file and pass --ids FILE."
     elif len(arguments := _list_arguments(context)) == 1 and not option_before:
         advice = f"Give one {arguments[0]}, in quotes if it has spaces, and put any other value after its option."
+    elif "--call" in _list_options(context):
+        advice += " For one call, use --call CALL_ID."
+    elif context.info_name in ("verify", "rejected", "report"):
+        advice += " No option selects a call: for one call, use `epochfence audit timeline CALL_ID`."
     return advice + _format_accepted(context)
 
 

@@ -18,6 +18,9 @@ def suggest_search(argument: str, log_options: str) -> str:
         return "The call id is empty: `epochfence table` lists the ids"
     if usage := explain_file(argument):
         return usage
+    if (trimmed := argument.strip(" \t\r\n,.;:'\"`")) and trimmed != argument:
+        command = format_command("audit find", trimmed, log_options)
+        return f"The id starts or ends with punctuation or a space. Remove that, or search with `{command}`"
     command = format_command("audit find", argument, log_options)
     if parse_call_uuid(argument):
         return f"This looks like a call's UUID. Look up its call id with `{command}`"

@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.time_ranges import format_timestamp, parse_duration_ms
-from epochfence.cli._options import BootstrapServers, Prefix, blame_option
+from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import show_progress
 from epochfence.clients.journal.file import FileJournal
 from epochfence.errors import UsageError
@@ -69,8 +69,12 @@ def archive(
     - 1: old calls stay in the log. The output says why.
     - 4: the log or the archive is damaged. Nothing unverified was deleted.
     """
-    with blame_option("--older-than"):
+    try:
         older_than_ms = parse_duration_ms(older_than)
+    except UsageError:  # its examples are below this option's minimum
+        raise UsageError(
+            f"--older-than: {older_than!r} is not a valid duration: write an age of at least 1d, such as 90d or 12w"
+        ) from None
     now_ms = wall_clock_ms()
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)

@@ -2,6 +2,7 @@
 
 import json
 import re
+import tomllib
 from collections.abc import Mapping
 from typing import Any
 
@@ -31,21 +32,35 @@ _FIX_BY_LINE = {
     r"[\w.-]+ *= *(\.|0)\d+$": "Write a number as in 0.5 or 10, or put text in quotes",
     r"[\w.-]+ *= *\{.*, *\}$": "Remove the comma before the closing brace",
     r'[\w.-]+ *= *"[^"\\]*"[^\s,].*"$': "Put text that contains double quotes in single quotes, as in 'say \"hi\"'",
+    r"[\w.-]+ *= *\d+(\.\d+){3}": 'Put text in quotes, also an address, as in "127.0.0.1:9092"',
     r"\[[\w.-]+\] *[^\s#,]": "Write [table] alone on its line",
     "```": "Remove this line of Markdown",
 }
 
 
 def explain_toml_error(message: str, text: str) -> str:
-    """Add the likely fix to tomllib's message. Never quotes `text`, which may contain secrets."""
+    """Add the line's key and the likely fix to tomllib's message. Never quotes a value, which may be secret."""
     position = re.search(r"at line (\d+), column (\d+)", message)
-    line = text.split("\n")[int(position[1]) - 1 if position else -1]
+    *earlier_lines, line = text.split("\n")[: int(position[1]) if position else None]
+    key = _find_key(line, earlier_lines)
+    problem = f"invalid TOML for `{key}`" if key else "invalid TOML"
     if position and line.startswith("\xa0", int(position[2]) - 1):
-        return f"invalid TOML: there is a non-breaking space {position[0]}. Replace it with a normal space"
+        return f"{problem}: there is a non-breaking space {position[0]}. Replace it with a normal space"
     fixes = [fix for pattern, fix in _FIX_BY_LINE.items() if re.match(pattern, line.strip())]
     fixes += [fix for pattern, fix in _FIX_BY_TOML_ERROR.items() if re.match(pattern, message)]
     default_fix = "Remove the line, or write [table], key = value or # comment. Keep each { inline table } on one line"
-    return f"invalid TOML: {message}. {fixes[0] if fixes else default_fix}"
+    return f"{problem}: {message}. {fixes[0] if fixes else default_fix}"
+
+
+def _find_key(line: str, earlier_lines: list[str]) -> str | None:
+    """Return the key that the line sets, or None if its first word may be part of a value."""
+    try:
+        tomllib.loads("\n".join([*earlier_lines, ""]))
+    except tomllib.TOMLDecodeError:  # the line is inside a multi-line string or list
+        return None
+    # A pasted base64 secret ends in = or ==, and is not a key.
+    match = re.match(r'([\w.-]{1,64}|"[\w.-]{1,64}")(\s+=|=\s*[^=\s#])', line.strip())
+    return match[1] if match else None
 
 
 def format_toml_lines(table: Mapping[str, Any]) -> list[str]:

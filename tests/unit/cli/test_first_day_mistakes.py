@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from epochfence.cli._unknown_call import suggest_search
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
 from epochfence.log import topics
@@ -28,6 +29,19 @@ SERVER = '[server]\nname = "kv"\ncommand = ["sh", "-c", "$SERVER"]\n'
         ("run --watchdog-grace-ms 500", "EPOCHFENCE_WATCHDOG_GRACE_MS"),
         ("audit what-if --retention-ms 1h", "milliseconds without a unit"),
         ("audit what-if --retention-ms 3600 --from missing", "--retention-ms=3600000"),
+        ("audit find --conversation trip-7", "audit conversation ID"),
+        ("resolve --conversation trip-7", "--ids FILE"),
+        ("audit verify step/trip-7/1/a/0", "audit timeline CALL_ID"),
+        ("audit rejected step/trip-7/1/a/0", "audit timeline CALL_ID"),
+        ("audit what-if step/trip-7/1/a/0 --last-writer", "--call CALL_ID"),
+        ("audit what-if --timeout 5s", "--without timeouts:"),
+        ("undo --step 1", "--after CALL_ID"),
+        ("watch --interval 30", "needs no interval"),
+        ("table --env-file .env", "export its variables"),
+        ("mcp serve --env A=b kv.toml", "env = {"),
+        ("mcp serve --header A:b kv.toml", "headers = {"),
+        ("mcp serve --token a kv.toml", "EPOCHFENCE_MCP_TOKEN"),
+        ("mcp serve --transport http kv.toml", "--listen HOST:PORT"),
     ],
 )
 def test_command_line(line, fix):
@@ -36,13 +50,44 @@ def test_command_line(line, fix):
 
 @pytest.mark.parametrize(
     ("text", "fix"),
-    [("watchdog = False", "lower case"), ("slot: a", "not a colon"), ("log = None", "remove"), ("db = 'a'", "`log`")],
+    [
+        ("watchdog = False", "lower case"),
+        ("slot: a", "not a colon"),
+        ("log = None", "remove"),
+        ("db = 'a'", "`log`"),
+        ("[[kafka]]", "single brackets"),
+        ("log = 'file:'", "the path is empty"),
+    ],
 )
 def test_settings_file(text, fix, tmp_path, monkeypatch):
     (tmp_path / "a.toml").write_text(text)
     monkeypatch.setenv("EPOCHFENCE_CONFIG", str(tmp_path / "a.toml"))
     with pytest.raises(UsageError, match=fix):
         load_settings()
+
+
+@pytest.mark.parametrize(
+    ("text", "key"),
+    [
+        ("slot = SECRET", "slot"),
+        ('[kafka]\n"sasl.password"=SECRET=a\n', '"sasl.password"'),
+        ('slot = "SECRET', "slot"),
+        ("SECRET==\n", None),
+        ("SECRET=\n", None),
+        ('slot = """\nSECRET = \\q\n"""', None),
+    ],
+)
+def test_syntax_error_names_the_key_but_no_value(text, key, tmp_path, monkeypatch):
+    (tmp_path / "a.toml").write_text(text)
+    monkeypatch.setenv("EPOCHFENCE_CONFIG", str(tmp_path / "a.toml"))
+    with pytest.raises(UsageError, match=f"invalid TOML for `{key}`:" if key else "invalid TOML:") as raised:
+        load_settings()
+    assert "SECRET" not in str(raised.value)
+
+
+def test_call_id_copied_with_punctuation():
+    assert "`epochfence audit find step/a/0`" in suggest_search("step/a/0,", "")
+    assert "punctuation" not in suggest_search("step/a/0", "") + suggest_search(",", "")
 
 
 def test_setting_in_an_mcp_config():
@@ -61,3 +106,11 @@ def test_prefix_without_its_dot():
     for name in topics.CALL_TOPICS:
         assert "'shop.'" in topics.suggest_prefix_dot(f"shop{name}")
         assert not any(topics.suggest_prefix_dot(prefix + name) for prefix in ("", "shop.", "shop-"))
+
+
+@pytest.mark.parametrize(
+    ("line", "fix"), [("audit find --since 1mo", "30d"), ("archive old --older-than 2026-12-01", "90d or 12w")]
+)
+def test_time_examples_suit_the_option(line, fix):
+    with pytest.raises(UsageError, match=fix):
+        CliRunner().invoke(app, line.split(), catch_exceptions=False)

@@ -51,7 +51,7 @@ def find(
     ] = False,
     anywhere: Annotated[bool, typer.Option("--anywhere", help="Also find TEXT inside longer words.")] = False,
     limit: Annotated[
-        int, typer.Option(min=1, max=100_000, metavar="N", help="Print the newest N calls.")
+        int, typer.Option(min=1, max=100_000, metavar="N", help="Print the newest N calls, up to 100000.")
     ] = search.DEFAULT_LIMIT,
     as_json: AsJson = False,
     from_dir: FromDir = None,
@@ -68,8 +68,9 @@ def find(
 
     The search is case-insensitive, and covers ids, labels, arguments, results and errors, including those of expired
     calls. Whole-word matches take precedence, so 4711 then does not find 14711. `'order 4711'`, in quotes, also
-    matches `"order": 4711`. A `this_call().uuid` finds its call, with or without dashes. Without TEXT, only the options
-    filter.
+    matches `"order": 4711`. A `this_call().uuid` finds its call, with or without dashes.
+
+    TEXT or a filter, such as --tool or --since, is required.
 
     Exits with 1 if nothing matches.
     """

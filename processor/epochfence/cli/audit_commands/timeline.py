@@ -63,6 +63,8 @@ def timeline(
         scope_text = " in this range" if time_window != ALL_TIME else " in the available part of the log"
         if covers_full_history(log, call_id, time_window):
             scope_text = ""
+        elif time_window != ALL_TIME:
+            scope_text += ". Try without --since and --until, where a duration such as 2d means two days ago"
         options = (
             f"--from {shell_quote(str(from_dir))}" if from_dir else format_current_options(bootstrap_servers, prefix)
         )
