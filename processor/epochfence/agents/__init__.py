@@ -48,10 +48,13 @@ else:
     _get_export, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
 
     def __getattr__(name: str) -> object:
-        if module := _MODULE_BY_ADAPTER.get(name):  # logged, because `from … import` discards an AttributeError
+        module = f"agents.{_MODULE_BY_ADAPTER[name]}" if name in _MODULE_BY_ADAPTER else None
+        if name in ("MemoryCluster", "MemoryFence", "probe", "probe_blocking", "unfenced"):
+            module = "testing"
+        if module:  # logged, because `from … import` discards an AttributeError
             from epochfence.clients.misuse import warn_of_argument
 
-            warn_of_argument(f"import {name} from epochfence.agents.{module}")
+            warn_of_argument(f"import {name} from epochfence.{module}")
         return _get_export(name)
 
 

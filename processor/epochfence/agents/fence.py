@@ -78,6 +78,7 @@ from epochfence.clients.connections.interface import Connection, OwnerLoop
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.journal.file import FileJournal
 from epochfence.clients.journal.interfaces import Journal
+from epochfence.clients.misuse import WrongArgumentError
 from epochfence.errors import EpochfenceError, UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.system.asyncio_compat import timeout
@@ -157,7 +158,8 @@ class Fence(LegacyRunMixin):
 
     @classmethod
     @explain_arguments(
-        'Fence.open([tool, …], connection="file:PATH"), or "HOST:PORT" for Kafka. Tool options go in @fenced'
+        'Fence.open([tool, …], connection="file:PATH"), or "HOST:PORT" for Kafka. Tool options go in @fenced',
+        redirect=fence_hints.redirect_open_keyword,
     )
     @explain_context("use `async with`, or Fence.start()")
     @asynccontextmanager
@@ -281,7 +283,8 @@ class Fence(LegacyRunMixin):
             explain_setup_error(error)
 
     __aenter__ = UnsupportedMethod(
-        "this fence is already open: use `with Fence.start(…)` or `async with Fence.open(…)`"
+        "this fence is already open: use `with Fence.start(…)` or `async with Fence.open(…)`. "
+        "For a MemoryFence, use a plain `with` or `async with MemoryFence.open(…)`"
     )
 
     @classmethod
@@ -306,7 +309,9 @@ class Fence(LegacyRunMixin):
 
     # ---- steps and conversations ----------------------------------------------------------------------------------
 
-    @explain_arguments('fence.step("CONVERSATION", step=1, tool_call_id="ID")')
+    @explain_arguments(
+        'fence.step("CONVERSATION", step=1, tool_call_id="ID")', redirect=fence_hints.redirect_step_keyword
+    )
     @explain_context("use a plain `with`, also in async code")
     def step(
         self,
@@ -681,7 +686,11 @@ async def _open_connection(connection: ConnectionArgument, stack: AsyncExitStack
     if hasattr(connection, "append"):
         return cast(Connection, connection)
     context = connection if isinstance(connection, AbstractAsyncContextManager) else connect(connection)
-    return await stack.enter_async_context(context)
+    try:
+        return await stack.enter_async_context(context)
+    except WrongArgumentError as error:  # `connect` calls this argument "settings"
+        error.add_note(fence_hints.CONNECTION_HINT)
+        raise
 
 
 def _register_with_tools(fence: Fence, registrations: ExitStack) -> None:

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 from epochfence.agents.adapter_hints import suggest_adapter
 from epochfence.agents.history.model_messages import NotDone
+from epochfence.agents.option_hints import OPTION_EXAMPLES
 from epochfence.calls.rollback.reports import NotUndoneReason, RollbackReport
 from epochfence.clients.misuse import accepts_arguments, warn_of_argument
 from epochfence.errors import UsageError
@@ -14,6 +15,7 @@ _CALL_ID_HINT = "Pass the .call_id of an item of fence.calls_of(conversation), o
 _BOOKMARK_HINT = "Pass the .bookmark of a result of fence.missed. To roll back to a call, use after=call_id"
 _BOOKMARK_PATTERN = "[0-9a-f]{8}-[^/]+/[0-9]+(/p?[0-9]+)*"  # the same in every release
 
+CONNECTION_HINT = 'connection= chooses the log of calls: write connection="file:PATH", or "HOST:PORT" for Kafka.'
 MODEL_CALL_HINT = (
     "The first argument must be a ModelCall from epochfence.agents.adapter, as in "
     "ModelCall(lambda: CallIdentity(conversation, step, tool_call_id), name, tool_call_id, arguments)."
@@ -29,8 +31,28 @@ def describe_usage() -> str:
     return (
         "Call the tools themselves within `with fence.step(…):`, or in a fence.transaction(NAME), which commits when "
         "its block ends. List calls with fence.calls_of, and undo them with fence.undo or fence.rollback; each has a "
-        f"_blocking version. An agent takes an adapter: {suggest_adapter()}."
+        "_blocking version. Tools cannot be added to an open fence: list them all when you open it. "
+        f"An agent takes an adapter: {suggest_adapter()}."
     )
+
+
+def redirect_open_keyword(keyword: str) -> str | None:
+    from epochfence.settings import Settings  # slow to import
+
+    if keyword in OPTION_EXAMPLES:
+        return f"It is an option of each tool, and belongs in @fenced({keyword}=…)"
+    if keyword in ("log", "bootstrap_servers"):
+        return CONNECTION_HINT
+    setting = "topic_prefix" if keyword == "prefix" else keyword
+    if setting in Settings.model_fields:
+        return f"Import load_settings from epochfence.settings, and pass connection=load_settings({setting}=…)"
+    return None
+
+
+def redirect_step_keyword(keyword: str) -> str | None:
+    if keyword.removesuffix("_id") in ("conversation", "session", "thread", "chat"):
+        return 'The conversation is the first argument: write fence.step("CONVERSATION", step=1, tool_call_id="ID")'
+    return None
 
 
 def describe_call_in_undo(tool_name: str) -> str:

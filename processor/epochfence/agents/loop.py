@@ -29,6 +29,7 @@ from epochfence.agents.adapter_hints import (
 )
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import provider_messages
+from epochfence.agents.history.loop_edits import EditWatcher
 from epochfence.agents.history.loop_messages import HistoryTracker, LoopMessageWriter
 from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.history.provider_messages import MessageFormat, parse_arguments
@@ -184,6 +185,7 @@ class ToolLoop:
         self._validate = validate
         self._tracker = HistoryTracker(conversation, messages, self._format, self._turn_ids)
         self._replies = ReplyCache(conversation, messages, self._format, self._turn_ids)
+        self._edits = EditWatcher(messages, is_required=turn is None and restore != "nothing")
 
     __enter__ = UnsupportedMethod(LOOP_USAGE)
     __aenter__ = UnsupportedMethod(LOOP_USAGE)
@@ -209,10 +211,12 @@ class ToolLoop:
         return self._tracker.build_history(self._tools, self._writer, ignore_bookmark=for_rewind)
 
     def _apply_additions(self, history: History, additions: Restored) -> None:
+        self._edits.check(has_called_tools=self._tracker.has_returned_calls)
         self._tracker.advance(additions.bookmark)
         self._replies.clear()
         if self._restore_mode != "nothing":
             self._writer.insert(history, additions)
+        self._edits.remember()
 
     @explain_arguments("await loop.call(name, arguments, response_id=response.id, tool_call_id=call.id)")
     async def call(self, name: str, arguments: str | Mapping[str, Any], *, response_id: str, tool_call_id: str) -> Any:
@@ -271,14 +275,16 @@ class ToolLoop:
         Unless the loop was given a `turn` id, store the final reply first: its text is used to recognize the turn.
         Does nothing if the turn was interrupted during a call. Raises SupersededError.
         """
-        history = History(self._conversation, turn=self._tracker.find_completed_turn())
-        await restoring.end_turn(self._fence, history, self._tracker.bookmark)
+        await restoring.end_turn(self._fence, self._build_final_history(), self._tracker.bookmark)
 
     @explain_arguments("loop.end_turn_blocking()")
     def end_turn_blocking(self) -> None:
         """Blocking version of `end_turn`."""
-        history = History(self._conversation, turn=self._tracker.find_completed_turn())
-        restoring.end_turn_blocking(self._fence, history, self._tracker.bookmark)
+        restoring.end_turn_blocking(self._fence, self._build_final_history(), self._tracker.bookmark)
+
+    def _build_final_history(self) -> History:
+        self._edits.warn_if_abandoned()
+        return History(self._conversation, turn=self._tracker.find_completed_turn())
 
     def _can_rewind_by_id(self, turn_ids: TurnIds) -> bool:
         """Whether `after` reliably says where to rewind to.

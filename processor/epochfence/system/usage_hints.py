@@ -28,12 +28,17 @@ def suggest_name(name: str, valid_names: Iterable[str]) -> str:
 
 
 def explain_arguments(
-    usage: str, *, suggest_keywords: bool = True, examples: Mapping[str, str] | None = None
+    usage: str,
+    *,
+    suggest_keywords: bool = True,
+    examples: Mapping[str, str] | None = None,
+    redirect: Callable[[str], str | None] = lambda _: None,
 ) -> Callable[[Function], Function]:
     """If a call fails, name any argument that does not match the signature or its annotation, and show `usage`.
 
     Nothing is checked before a failure, so a duck-typed argument that works is still accepted.
     `examples` has a correct value for each keyword, which is shown instead of `usage` if that argument is wrong.
+    `redirect` takes an unknown keyword, and returns the fix if it belongs elsewhere.
     """
 
     def decorate(function: Function) -> Function:
@@ -44,6 +49,9 @@ def explain_arguments(
             try:
                 arguments = signature.bind(*args, **kwargs)
             except TypeError as mismatch:
+                for keyword in kwargs:
+                    if keyword not in signature.parameters and (fix := redirect(keyword)):
+                        raise TypeError(f"{name}(): unexpected keyword argument {keyword!r}. {fix}") from None
                 problem = _describe_unknown_keyword(signature, kwargs) or str(mismatch)
                 if "self" in signature.parameters and not (args and hasattr(args[0], function.__name__)):
                     problem = "call it on an instance, not on the class"

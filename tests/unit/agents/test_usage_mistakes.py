@@ -76,6 +76,16 @@ NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, probe_b
         ("async with MemoryFence.open(__import__('json')): pass", TypeError, "[json.FUNCTION, "),
         ("with fence.step(print, step=1, tool_call_id='a'): book(1)", UsageError, "str(conversation_id)"),
         ("(await fence.undo('a/b')).ok", AttributeError, "report.not_undone"),
+        ("Fence.start([book], timeout=5)", TypeError, "belongs in @fenced(timeout=…)"),
+        ("Fence.start([book], topic_prefix='a.')", TypeError, "connection=load_settings(topic_prefix=…)"),
+        ("Fence.start([book], prefix='a.')", TypeError, "connection=load_settings(topic_prefix=…)"),
+        ("Fence.start([book], connection=object())", UsageError, 'connection="file:PATH"'),
+        ("fence.step(conversation_id='a', step=1, tool_call_id='b')", TypeError, "first argument"),
+        ("fence.register(book)", AttributeError, "cannot be added"),
+        ("await fence.call(book, seat=1)", TypeError, "call the tool itself"),
+        ("fence.run_blocking(book, 1)", TypeError, "call the tool itself"),
+        ("async with fence: pass", TypeError, "`async with MemoryFence.open("),
+        ("async with fence.transaction('t') as t: t.rollback()", AttributeError, "a transaction has no attribute"),
         ("unfenced(book)", TypeError, "`with unfenced():`"),
         ("probe_blocking(book, {})", TypeError, "observe=FUNCTION"),
     ],
@@ -292,3 +302,42 @@ def test_a_log_is_not_called_a_database_of_another_program(tmp_path):
     path = tmp_path / "agent.db"
     with pytest.raises(UsageError, match="The log and the journal need separate files"):
         Fence.start([book], connection=f"file:{path}", journal=path)
+
+
+def test_a_wrong_attribute_of_not_done_points_to_its_message():
+    with pytest.raises(AttributeError, match=r"str\(error\)"):
+        _ = NotDone("book", None, "text").message
+
+
+def test_a_test_helper_imported_from_agents_names_its_module():
+    warn_of_argument.cache_clear()
+    with capture_logs() as logs, pytest.raises(ImportError):
+        from epochfence.agents import MemoryFence  # noqa: F401
+    assert "from epochfence.testing" in str(logs)
+
+
+@pytest.mark.parametrize(
+    ("habit", "options", "warns"),
+    [
+        ("rebinds", {}, True),
+        ("rebinds", {"restore": "nothing"}, False),
+        ("rebinds", {"turn": "t1"}, False),
+        ("appends", {}, False),
+        ("replaces", {}, False),
+    ],
+)
+def test_a_loop_warns_if_its_list_of_messages_was_abandoned(habit, options, warns):
+    warn_of_argument.cache_clear()
+    messages = [{"role": "user", "content": "Seat 1"}]
+    reply = {"role": "assistant", "content": "Done"}
+    with MemoryFence.start([book]) as fence, capture_logs() as logs:
+        loop = ToolLoop(fence, "trip", messages, [book], **options)
+        loop.restore_blocking()
+        loop.call_blocking("book", {"seat": 1}, response_id="r", tool_call_id="a")
+        loop.restore_blocking()
+        if habit == "appends":
+            messages.append(reply)
+        elif habit == "replaces":
+            messages[-1] = reply
+        loop.end_turn_blocking()
+    assert ("messages.append" in str(logs)) == warns

@@ -109,6 +109,10 @@ class HistoryTracker:
         self._returned_calls: Counter[_IdAndTool] = Counter()
         self._unreturned_ids: list[str] = []  # still running, cancelled, or ended by an exception
 
+    @property
+    def has_returned_calls(self) -> bool:
+        return bool(self._returned_calls)
+
     def advance(self, bookmark: str | None) -> None:
         self.bookmark = bookmark
         self._is_first_request = False

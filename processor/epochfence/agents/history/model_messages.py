@@ -23,7 +23,7 @@ from epochfence.clients.outcomes import (
     UnderWay,
 )
 from epochfence.errors import ClusterError, PortableError
-from epochfence.system.usage_hints import explain_in_note
+from epochfence.system.usage_hints import explain_attributes, explain_in_note
 
 _RETRY_IF_STILL_WANTED = ADVICE[Advice.RETRY_IF_STILL_WANTED]
 _DO_NOT_REPEAT = ADVICE[Advice.DO_NOT_REPEAT]
@@ -48,6 +48,9 @@ class KeyConflictWarning(UserWarning):
     """A call reused an earlier call's key with different arguments. It got that call's outcome and did not run."""
 
 
+@explain_attributes(
+    lambda: "str(error) is the message. A NotDone also has .tool, .outcome, .is_without_effect and .is_under_way."
+)
 class NotDone(PortableError):  # noqa: N818 - a call outcome, not a programming error
     """The call produced no result for this caller. `str()` is the message for the model.
 

@@ -43,6 +43,7 @@ from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.logger import Logger
+from epochfence.system.usage_hints import explain_arguments
 
 log = Logger()
 
@@ -254,6 +255,11 @@ class FrameworkExecution:
 PENDING_EXECUTION: ContextVar[FrameworkExecution | None] = ContextVar("epochfence_on_its_way", default=None)
 """Tells the `@fenced` wrapper that the call is already fenced by this execution."""
 
+_explain_direct_use = explain_arguments(
+    "this method is for adapters. In an application, call the tool itself within `with fence.step(…):`",
+    suggest_keywords=False,
+)
+
 
 class LegacyRunMixin(ABC):
     """The methods of `Fence` that only adapters of version 0.2.0 call."""
@@ -268,6 +274,7 @@ class LegacyRunMixin(ABC):
         """Return a context manager for running an unfenced tool. Each fenced function inside is a separate call."""
         return self._enter_model_call(ModelCall(identity, name=""))
 
+    @_explain_direct_use
     async def run(
         self,
         tool: FencedTool,
@@ -283,6 +290,7 @@ class LegacyRunMixin(ABC):
         with self._enter_model_call(call):
             return await self._run_execution(tool, arguments, execute, asks)
 
+    @_explain_direct_use
     def run_blocking(
         self,
         tool: FencedTool,
@@ -298,11 +306,13 @@ class LegacyRunMixin(ABC):
         with self._enter_model_call(call):
             return self._run_execution_blocking(tool, arguments, execute, asks)
 
+    @_explain_direct_use
     async def call(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
         """Like `run`, for a call in the current step. Raises the tool's declared errors directly."""
         with _unwrap_declared_errors(tool):
             return await self._run_execution(tool, arguments, execute, asks=())
 
+    @_explain_direct_use
     def call_blocking(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
         """Blocking version of `call`."""
         with _unwrap_declared_errors(tool):

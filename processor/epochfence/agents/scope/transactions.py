@@ -169,6 +169,8 @@ class TransactionBlock:
         error.add_note(describe_rollback(self._label, self._transaction, call_result, undo_failure))
         self._checks.report_outside_calls(error)
         if isinstance(error, AttributeError) and error.obj is self:
+            # Python quotes the class name, in which `explain_context` has put advice for another mistake.
+            error.args = (f"a transaction has no attribute {error.name!r}",)
             error.add_note(
                 "A transaction has only .call_id. It commits when its block ends. To roll back, raise in it."
             )
