@@ -172,3 +172,9 @@ class ServerProcess:
         assert output is not None
         # Also wait for EOF: a launcher such as npx may exit while the server it spawned still holds stdout.
         await stop_group(self.pid, lambda: self._process.returncode is not None and output.at_eof())
+        stdin = self._process.stdin
+        assert stdin is not None
+        # Retrieve a failed write's error, or Python 3.11.2 prints its traceback. Unsent data could block the wait.
+        if not stdin.transport.get_write_buffer_size():
+            with suppress(OSError):
+                await stdin.wait_closed()
