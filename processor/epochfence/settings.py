@@ -20,6 +20,7 @@ from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.settings_advice import explain_errors, warn_of_suspect_values, warn_of_unknown_variables
 from epochfence.text.input import expand_home
 from epochfence.text.setting_sources import ENV_PREFIX, find_env_variable, get_settings_path, read_settings_file
+from epochfence.text.setting_sources import SETTINGS_FILE as SETTINGS_FILE
 
 log = Logger()
 
