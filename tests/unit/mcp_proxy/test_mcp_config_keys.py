@@ -59,6 +59,8 @@ def test_a_misnamed_key_is_found_by_its_words(wrong, right):
     [
         *((f"kv {words}", 1) for words in ("2> log", "2>&1", "| tee", "&& b", "$HOME/a", "a/${B}", "db=~/a")),
         *((f"kv {words}", 0) for words in ("~/a", "--db=~/a", "--delimiter |", "--header A:${B}", "pa$SWORD", ">2")),
+        *((f"kv {words}", 1) for words in ("${env:TOKEN}", "${input:key}", "${workspaceFolder}/a", "{{HOME}}/a")),
+        ("kv --template {{name}} --format ${title}", 0),
         ("ssh host kv $HOME 2> log", 0),
         ("docker run image /bin/sh -ec $START", 0),
     ],

@@ -36,6 +36,7 @@ _FIX_BY_SUSPECT_PATTERN = {
 _FIX_BY_SHELL_SYNTAX = {
     r"^(&&?|\|\|?|;|<|[12&]?>>?(&\d|[a-z./~]\S*)?)$": 'the server gets >, | or && as text. Write ["sh", "-c", "..."]',
     r"^\S*\$\{[A-Z_]|^(\S*[=/:])?\$[A-Z_]{2,}\b": "variables are not expanded. Write the value, or use `env`",
+    r"^\S*(\$\{(env:|input:|workspace|userHome)|\{\{[A-Z_]+\}\})": "a client's placeholder stays text. Write the value",
     r"^(\w+=|\w+:///?)~/": "~ is expanded only at the start of an argument. Write an absolute path",
     r"^(--[\w-]+=)?'.*'$": "the server gets the inner quotes too. Remove them",
 }
