@@ -296,6 +296,8 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
         if function is None:
             continue
         example = OPTION_EXAMPLES[option] + _ALTERNATIVES.get(option, "")
+        if option == "undo" and type(function) in (list, tuple) and function and all(map(callable, function)):
+            raise UsageError(f"undo is a {type(function).__name__}: write one function that calls each of them")
         if not callable(function):
             raise UsageError(f"{option} is {function!r:.60}: it must be a function. Write {option}={example}")
         if option == "refused" and isinstance(function, type) and issubclass(function, BaseException):
@@ -309,22 +311,26 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
             raise UsageError(f"{option} is a generator function, so calling it would run nothing: remove its yield")
         if option in ("key", "refused", "labels") and inspect.iscoroutinefunction(unwrapped):
             raise UsageError(f"{option} must be a plain function, not `async def`")
-        try:
-            get_signature(function).bind(None)
-        except ValueError:  # some functions in C have no signature
-            continue
-        except TypeError as error:
-            expected = "the tool's result" if option == "refused" else "a dict of the tool's arguments"
-            fix = f". Write {option}={example}"
-            if option in ("undo", "lookup"):
-                expected = "an epochfence.agents.Undo"
-                fix = f". Write {option}=lambda undo: function(…), with values from undo.args and undo.uuid"
-            raise UsageError(f"{option} is called with one argument, {expected}: {error}{fix}") from None
+        _require_one_parameter(option, function, example)
 
 
-def _wrap_tool(tool: FencedTool) -> Any:
-    if tool_copies.is_tool_object(tool.function):
-        return tool_copies.make_fenced_copy(tool.function, framework_tools.WrapOptions(tool, _wrap_tool))
+def _require_one_parameter(option: str, function: Callable[..., Any], example: str) -> None:
+    try:
+        get_signature(function).bind(None)
+    except ValueError:  # some functions in C have no signature
+        return
+    except TypeError as error:
+        expected = "the tool's result" if option == "refused" else "a dict of the tool's arguments"
+        fix = f". Write {option}={example}"
+        if option in ("undo", "lookup"):
+            expected = "an epochfence.agents.Undo"
+            fix = f". Write {option}=lambda undo: function(…), with values from undo.args and undo.uuid"
+        if "self" in get_signature(function).parameters:
+            fix = f". It gets no self: pass a plain function, or a bound method such as {option}=client.METHOD"
+        raise UsageError(f"{option} is called with one argument, {expected}: {error}{fix}") from None
+
+
+def _validate_tool(tool: FencedTool) -> None:
     function = tool.function
     if tool_copies.is_tool_collection(function):
         raise UsageError(
@@ -332,6 +338,8 @@ def _wrap_tool(tool: FencedTool) -> Any:
         )
     if isinstance(cast(object, function), str):
         raise UsageError(f"{function!r:.60} is not a function: to name the tool, write @fenced(name=…, undo=…)")
+    if isinstance(cast(object, function), type):
+        raise UsageError(f"{function.__name__} is a class: put @fenced on the method that does the work")
     if not inspect.isroutine(function):
         raise UsageError(f"{function!r:.60} is not a function: write @fenced below the framework's own decorator")
     unknown = [name for name in tool.unlogged if not tool.parameters.accepts(name)]
@@ -340,9 +348,21 @@ def _wrap_tool(tool: FencedTool) -> Any:
     if unknown:
         hint = suggest_parameters(tool, "unlogged", sorted(tool.unlogged), min(unknown))
         raise UsageError(f"unlogged names {min(unknown)!r}, but {function.__name__} has no such parameter. {hint}")
-    validate_key_option(tool)
-    check_callback(tool, "undo", tool.undo)
-    check_callback(tool, "lookup", tool.lookup)
+    try:
+        validate_key_option(tool)
+        check_callback(tool, "undo", tool.undo)
+        check_callback(tool, "lookup", tool.lookup)
+    except TypeError as error:
+        if isinstance(cast(object, function), classmethod):  # has no signature
+            error.add_note("Write @classmethod above @fenced.")
+        raise
+
+
+def _wrap_tool(tool: FencedTool) -> Any:
+    if tool_copies.is_tool_object(tool.function):
+        return tool_copies.make_fenced_copy(tool.function, framework_tools.WrapOptions(tool, _wrap_tool))
+    function = tool.function
+    _validate_tool(tool)
     # PENDING_EXECUTION is set by the legacy `Fence.run`, which has already opened the call.
     if inspect.iscoroutinefunction(function):
 

@@ -24,7 +24,10 @@ OPTION_EXAMPLES = {
     "max_attempts": "3",
 }
 _CALLBACK_CONTRACTS = {
-    "undo": "gets an Undo, and must also succeed if it runs twice or the tool did nothing (undo.result may be None)",
+    "undo": (
+        "gets an Undo, and must also succeed if it runs twice or the tool did nothing (undo.result may be None, and is "
+        "otherwise already parsed from JSON)"
+    ),
     "lookup": "gets an Undo, and returns the tool's result, or None if it finds no effect",
     "resource": "gets one dict of the tool's arguments, and returns a name or a list of names",
     "before": "gets one dict of the tool's arguments, and returns the old state as a value with a JSON form",
@@ -44,6 +47,9 @@ def warn_of_failed_callback(tool: FencedTool, option: str, error: BaseException)
     may_misread_input = type(error) in _PROGRAMMING_ERRORS and not _reads_arguments_by_name(tool, option)
     if fix is None and (may_misread_input or isinstance(error, NoBodyError)):
         fix = f"{option}= {_CALLBACK_CONTRACTS[option]}. Example: {option}={OPTION_EXAMPLES[option]}"
+        code = getattr(getattr(tool, option), "__code__", None)
+        if type(error) is KeyError and tool.labels is None and code is not None and "labels" in code.co_names:
+            fix += ". undo.labels is empty if @fenced has no labels=: add it, or read undo.args"
     if fix is not None:
         tool.warn_once(f"its {option}= failed", error=type(error).__name__, what_to_do=fix)
 

@@ -13,6 +13,7 @@ from typing import Any
 from epochfence.agents.option_hints import warn_of_failed_callback
 from epochfence.agents.scope.call_sites import IS_IN_UNDO
 from epochfence.agents.tool_options import FencedTool, Undo
+from epochfence.agents.undo_signature import warn_if_never_called
 from epochfence.agents.values.answers import TOO_LARGE_PAYLOAD, serialize_lookup_result
 from epochfence.agents.values.arguments import fingerprint_target
 from epochfence.agents.values.stored_arguments import UNLOGGED_KEY, StoredArguments
@@ -35,6 +36,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise UsageError("the undo has returned a generator, so nothing has run")
         require_has_run(tool.undo, result)
+        warn_if_never_called(tool, result)
 
     async def lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None

@@ -48,7 +48,8 @@ class Undo(HasUuid):
     """Describes the call to undo. The call's effect must no longer exist when the undo function returns.
 
     - `args`: the tool's arguments, including defaults and excluding `unlogged` ones. If a change to the tool has made a
-      value unrecoverable, reading it aborts the undo and escalates the call.
+      value unrecoverable, reading it aborts the undo and escalates the call. Read them by name, or pass `**undo.args`:
+      they are not in the order of the tool's parameters.
     - `result`: the tool's result as JSON values, or None if it never arrived or could not be stored.
     - `uuid`, `key`: the call's `this_call().uuid` and `this_call().idempotency_key`.
     - `run`: this attempt to undo (compensate) the call, with its deadline and attempt number.

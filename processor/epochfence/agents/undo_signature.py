@@ -64,6 +64,17 @@ def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] |
     tool.warn_once(problem, what_to_do=fix)
 
 
+def warn_if_never_called(tool: FencedTool, result: object) -> None:
+    """Warn of `undo=lambda undo: release`. An undo that calls anything may return a function, as `dict.pop` can."""
+    if not callable(result) or not isinstance(tool.undo, FunctionType) or tool.undo.__code__.co_name != "<lambda>":
+        return
+    if not any("CALL" in instruction.opname for instruction in dis.get_instructions(tool.undo)):
+        tool.warn_once(
+            "its undo= returned a function without calling it, so the call counts as undone but its effect remains",
+            what_to_do="write undo=FUNCTION or undo=lambda undo: FUNCTION(undo.uuid), and remove the effect by hand",
+        )
+
+
 def _judge_argument_name(function: FunctionType, name: str) -> _CallbackVerdict:
     """Judge `def cancel(seat)`, whose parameter is merely named like an argument of the tool."""
     is_harmless = _reads_undo_field(function) or not _may_use_parameter(function, name)

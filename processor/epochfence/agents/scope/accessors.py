@@ -11,7 +11,7 @@ from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.exclusive_runs import SupersededError
 from epochfence.calls.run_state import ExecutionContext
-from epochfence.errors import UsageError, require_callable
+from epochfence.errors import UsageError
 from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.system.usage_hints import explain_arguments
 
@@ -83,7 +83,11 @@ def carry(function: Function) -> Function:
             list(pool.map(carry(ship), ["box 1", "box 2"]))
         assert len(shipped) == 2
     """
-    require_callable(function, "the argument of carry")
+    if not callable(cast(object, function)):
+        raise UsageError(
+            f"the argument of carry must be a function, not {type(function).__name__}. Pass it without calling it: "
+            "pool.submit(carry(book), 12)"
+        )
     current_site = get_current_site()
     if current_site is None:
         raise UsageError(

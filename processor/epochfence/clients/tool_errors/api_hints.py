@@ -6,18 +6,41 @@ The program's log omits exception messages, which may quote a tool's arguments. 
 import linecache
 import re
 import traceback
+from dataclasses import FrozenInstanceError
 
+from epochfence.clients.tool_errors.table import get_mro_names
 from epochfence.errors import UsageError
 from epochfence.system.usage_hints import suggest_name
 
 _VALUE_FREE_FUNCTIONS = ("this_call", "carry", "_find_fence", "reject_finding")  # their messages quote no values
 _NOT_A_DICT = re.compile(r"'(Undo|ToolRun|CompensationRun)' object is not subscriptable")
 _CALLBACK_ARGUMENTS = ("Undo", "ToolRun", "RunningCall", "CompensationRun")
+_LINE_ERRORS = (TypeError, AttributeError, FrozenInstanceError)
+
+# A class, attributes that users expect it to have, and the fix. The closest spelling would mislead for these.
+_ATTRIBUTE_HINTS = (
+    ("RunningCall", ("before", "result", "labels"), "only the undo gets this value, as undo.{name}"),
+    ("RunningCall", ("args", "kwargs", "params"), "use the tool's own parameters"),
+    ("RunningCall", ("cancel", "abort", "fail", "rollback", "undo"), "to give up the call, raise an exception"),
+    ("Undo", ("idempotency_key",), "write undo.key, or undo.uuid if the tool sent this_call().uuid"),
+    ("Undo", ("error", "exception"), "an undo does not get the tool's exception. Find the effect by undo.uuid"),
+)
+_SQLITE_HINT = (
+    "if the connection was opened in another thread: a sync tool or undo runs in a worker thread, so call "
+    "sqlite3.connect() inside it"
+)
 
 # A pattern for Python's message, a pattern for the failing line, and the fix.
 _LINE_HINTS = (
     ("'function' object", r"\bthis_call[.\[]", "this_call is a function: write this_call().uuid"),
-    ("'RunningCall' object is not", "", "the call is an object: read an attribute, such as this_call().uuid"),
+    ("RunningCall(' object)? is not", "", "the call is an object: read an attribute, such as this_call().uuid"),
+    ("RunningCall.*(context manager|await)", "", "write call = this_call(), without `with` or `await`"),
+    (
+        r"^super\(type, obj\)|^cannot assign to field",  # CPython raises the first for a frozen dataclass with slots
+        "",
+        "the call is read-only: return the value from the tool, or store it under the call's .uuid",
+    ),
+    ("'str' object has no", r"\.uuid\.", "the call's .uuid is a str: use it as it is, or convert it with uuid.UUID()"),
     (r"heartbeat\(\) (takes|got)", "", "heartbeat() takes no arguments: set timeout= and max_timeout= on the tool"),
     ("NoneType.*await", r"\.heartbeat\(", "heartbeat() is not async: remove the await"),
     (
@@ -53,17 +76,24 @@ def suggest_fix(error: BaseException) -> str | None:
             return f"the arguments are a dict: write args[{error.name!r}], with the name of a parameter of the tool"
         if type(error.obj).__name__ == "Undo" and error.name in getattr(error.obj, "args", ()):
             return f"Undo has no attribute {error.name!r}: write undo.args[{error.name!r}]"
+        for class_name, attributes, fix in _ATTRIBUTE_HINTS:
+            if type(error.obj).__name__ == class_name and error.name in attributes:
+                return f"{class_name} has no attribute {error.name!r}: {fix.format(name=error.name)}"
         names = [name for name in dir(error.obj) if not name.startswith("_")]
         return f"{type(error.obj).__name__} has no attribute {error.name!r}. {suggest_name(error.name, names)}"
+    if "sqlite3.ProgrammingError" in get_mro_names(error):
+        return _SQLITE_HINT
     message = error.args[0] if type(error) is TypeError and error.args else None
     if isinstance(message, str) and (match := _NOT_A_DICT.fullmatch(message)):
         return f"{match[1]} is not a dict: read {'undo.args[NAME]' if match[1] == 'Undo' else 'run.arguments'}"
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     if not frames or not str(frames[-1].f_globals.get("__name__")).startswith("epochfence.agents."):
-        return _match_failing_line(error) if frames and type(error) in (TypeError, AttributeError) else None
+        return _match_failing_line(error) if frames and type(error) in _LINE_ERRORS else None
     function = frames[-1].f_code.co_name
     if type(error) is KeyError and function in ("__getitem__", "__missing__"):
-        return "the call has no such argument: in args[NAME], use a parameter of the tool that is not unlogged"
+        return (
+            "the call has no such argument: in args[NAME], use a parameter of the tool, except self and unlogged ones"
+        )
     return str(error) if type(error) is UsageError and function in _VALUE_FREE_FUNCTIONS else None
 
 

@@ -163,7 +163,8 @@ def _choose_suggestion(error: BaseException, *, is_declared: bool, has_is_refusa
     if not has_is_refusal or kind is not ErrorKind.UNKNOWN:
         return None
     if response is None:
-        return _Suggestion("is_refusal does not know this error, so its call is in doubt", _HINT_RAISE_USER_CLASS)
+        hint = f"{_HINT_RAISE_USER_CLASS} in a tuple: no_effect=(is_refusal, YourError)"
+        return _Suggestion("is_refusal does not know this error, so its call is in doubt", hint)
     return _Suggestion(f"is_refusal does not cover this {response.label}, so its call is in doubt", _HINT_MATCH_STATUS)
 
 
