@@ -334,3 +334,43 @@ def test_only_checks_that_really_happened_pass(tmp_path: Path, habit: str, line:
     assert f"0 failed, {passed} passed" in probed.stdout, probed.stdout + probed.stderr
     assert probed.returncode == ("INCOMPLETE" in probed.stdout) == (passed == 1)
     assert "--read" not in probed.stderr
+    assert ("probe with another value" in probed.stdout) == ("years of work" in line)
+
+
+def test_a_late_call_that_is_accepted_but_ignored_does_not_pass(tmp_path: Path, monkeypatch) -> None:
+    store = Store(tmp_path, "once", "quiet")
+    acted = probe.McpProbe(store.config, "create_note", {"path": "new"}, lambda _: None)
+    asyncio.run(acted.run_unfenced())
+    monkeypatch.setattr(probe, "DEADLINE_S", 1)  # with 0, the fence never starts the call
+    assert not asyncio.run(acted.run_fenced())
+    assert "undo-late-effect" not in acted.build_report().passed
+
+
+def test_a_read_that_deletes_is_never_sent(tmp_path: Path) -> None:
+    store, reads = Store(tmp_path), [ToolRequest("delete", {"key": "old"})]
+    acted = probe.McpProbe(store.config, "put", {"key": "new", "value": "v"}, lambda _: None, reads)
+    with pytest.raises(UsageError, match="--read delete seems to delete"):
+        asyncio.run(acted.run_unfenced())
+    assert store.state == STORE
+
+
+def test_a_read_that_changes_the_state_is_reported(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    reads = [ToolRequest("lock_table", {})]
+    acted = probe.McpProbe(Store(tmp_path).config, "put", {"key": "new", "value": "v"}, lambda _: None, reads)
+    asyncio.run(acted.run_unfenced())
+    assert "--read lock_table seems to write: list_rows" in capfd.readouterr().err
+    assert "--read lock_table" in acted.build_report().left_behind
+
+
+@pytest.mark.parametrize(
+    ("table", "call", "fix"),
+    [
+        ('undo = "delete_contact"\nundo_arguments = { id = "old" }', ("create_contact", {"text": "Ada"}), "constants"),
+        ("", ("create_note", {"path": "old", "content": 5}), "`content` takes one value, as a string"),
+    ],
+)
+def test_a_refusal_is_blamed_on_the_right_input(tmp_path: Path, table, call, fix, capfd) -> None:
+    store = Store(tmp_path, "contacts", tools=f"[tools.{call[0]}]\n{table}\n")
+    with pytest.raises(EpochfenceError) as raised:
+        store.probe(call[0], **call[1])
+    assert fix in f"{raised.value}{capfd.readouterr().err}"

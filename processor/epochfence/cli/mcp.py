@@ -335,6 +335,8 @@ def status(
 
     configure_logs()
     if file is not None:
+        if not file.suffix and not os.path.exists(file):  # noqa: PTH110
+            raise UsageError(f"cannot read {file}: no such file. Name a config, not a server. Leave it out to see all")
         _require_config(file)
     statuses = asyncio.run(config_status.fetch_statuses(file))
     _print_statuses(statuses, as_json=as_json)
@@ -387,10 +389,7 @@ def probe(
         raise UsageError(f"put the config first: epochfence mcp probe {shlex.join([tool, str(file)])} ARGUMENTS")
     if "{" in tool:
         raise UsageError(f"the config or the tool's name is missing before the arguments. {_PROBE_FORMS['FILE']}")
-    if context.args:
-        given = {"--read": read, "--ignore": ignore, "ARGUMENTS": arguments}
-        forms = ". ".join(_PROBE_FORMS[name] for name, value in given.items() if value)
-        context.fail(f"too many arguments. {forms}. --apply takes no value, and the server's command is in FILE")
+    _reject_extra_words(context, {"--read": read, "--ignore": ignore, "ARGUMENTS": arguments})
     reads = [ToolRequest(*_parse_read(spec)) for spec in read or []]
     tool_arguments = parse_tool_arguments(arguments or "{}")
     _require_config(file)
@@ -402,7 +401,11 @@ def probe(
     typer.echo("Without the fence")
     try:
         asyncio.run(undo_probe.run_unfenced())
-        typer.echo("  the effect was LEFT STANDING, until the probe cleaned up\n\nWith the fence")
+        if undo_probe.changed_nothing:
+            typer.echo("  no reading changed. If the object already has this value, probe with another value")
+        else:
+            typer.echo("  the effect was LEFT STANDING, until the probe cleaned up")
+        typer.echo("\nWith the fence")
         is_escalated = asyncio.run(undo_probe.run_fenced())
     except WrongUndoError:
         typer.echo(f"\n{undo_probe.build_report()}")
@@ -425,6 +428,15 @@ def probe(
     undo_probe.save_proof()
     if undo_probe.undo_tool is None:
         typer.echo(f"\nThe guess is right. This makes it active: epochfence mcp check {shlex.quote(str(file))} --apply")
+
+
+def _reject_extra_words(context: typer.Context, given: dict[str, object]) -> None:
+    if not context.args:
+        return
+    if given["--read"] and context.args[0].startswith("{"):
+        context.fail(f"too many arguments. {_PROBE_FORMS['--read']}")
+    forms = ". ".join(_PROBE_FORMS[name] for name, value in given.items() if value)
+    context.fail(f"too many arguments. {forms}. --apply takes no value, and the server's command is in FILE")
 
 
 def _parse_read(spec: str) -> tuple[str, dict[str, Any]]:

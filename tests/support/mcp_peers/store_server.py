@@ -11,6 +11,7 @@
   With `numbers`, the ids are numbers, and `create_contact` counts its calls in the store.
 - `expiry`: it has a tool `expire`.
 - `once`: `create_note` refuses a name that was ever used. `query`: one tool both reads and writes.
+  With `quiet`, it reports success for such a name, and does nothing.
 """
 
 import json
@@ -49,6 +50,8 @@ def create_note(store: Store, path: str, content: str = "") -> str:
         raise RefusedError("there is such a note already")
     if "once" in HABITS:
         if store.get("used") == path:
+            if "quiet" in HABITS:
+                return f"created {path}"
             raise RefusedError("that name is retired")
         store["used"] = path
     store[path] = content

@@ -7,8 +7,9 @@ from typer.testing import CliRunner
 
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.authoring import check, suspect_values
+from epochfence.mcp_proxy.authoring import check, probe_inputs, suspect_values
 from epochfence.mcp_proxy.config import ToolConfig, parse_config
+from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 
 SERVER = '[server]\nname = "kv"\ncommand = ["kv"]\n'
@@ -119,3 +120,17 @@ def test_a_misplaced_word_gets_its_fix(tmp_path, monkeypatch, words, fix):
     monkeypatch.setattr(check, "assess_tools", assess_no_tools)
     result = CliRunner().invoke(app, ["mcp", *words.split()])
     assert fix in f"{result.output} {result.exception}"
+
+
+@pytest.mark.parametrize(
+    ("name", "hint", "arguments"),
+    [("run_sql", False, {}), ("set_members", False, {}), ("purge_log", True, {}), ("purge", False, {"dryRun": True})],
+)
+def test_a_call_that_may_only_read_is_accepted_as_a_read(name, hint, arguments):
+    probe_inputs.reject_deleting_read(ToolRequest(name, arguments), ListedTool(name, is_read_only=hint))
+
+
+@pytest.mark.parametrize(("words", "fix"), [('"epochfence", "mcp", "--", "kv"', "twice"), ('"kv", "mcp"', None)])
+def test_a_command_that_starts_the_proxy_is_noticed(words, fix):
+    config = parse_config(SERVER.replace('["kv"]', f"[{words}]"), Path("kv.toml"))
+    assert_fix(suspect_values.find_suspect_values(config), fix)

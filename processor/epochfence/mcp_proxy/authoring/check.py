@@ -283,4 +283,7 @@ def require_same_server(path: Path, new_config: str) -> None:
     server = read_config(path).server
     requested = parse_config(new_config, path).server
     if (server.command, server.url) != (requested.command, requested.url):
-        raise UsageError(f"{path} exists and names another server. Edit its [server] table, or use a new file name")
+        raise UsageError(
+            f"{path} exists and names another server. Words after the file are a server's command, not tool names: "
+            "leave them out to check all tools. For another server, edit [server] or use a new file name"
+        )

@@ -63,7 +63,7 @@ def find_static_mistakes(table: ToolConfig) -> Iterator[str]:
                 yield f"{value!r} is sent as literal text. {rule}, {example}"
         yield from (warning for path in iter_paths(template) if (warning := _check_result_path(path)))
         if _has_unbound_item(template):
-            yield f"$.item has a value only in `{MAKE}`, beside `{EACH}`"
+            yield f"$.item has a value only in `{MAKE}`, beside `{EACH}`. For the answer, write $.result.json.NAME"
     for key in PATTERN_KEYS:
         if (pattern := getattr(table, key)) is not None and is_slow(pattern):
             yield f"`{key}` is too slow on ordinary texts, and is stopped. Remove the repetition inside a repetition"

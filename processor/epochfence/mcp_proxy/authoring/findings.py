@@ -11,7 +11,8 @@ _FIXES = {
         "`before` has read."
     ),
     ProbeCheck.UNDO_SPARES_EQUAL_CALL: (
-        'Read the old state with `before`, and delete only a new thing with undo_new. Or use in_doubt = "finish".'
+        "If the second call's effect remains, correct undo and undo_arguments. If the first call's is gone, read the "
+        'old state with `before`, and delete only a new thing with undo_new. Or use in_doubt = "finish".'
     ),
     ProbeCheck.UNDO_LATE_EFFECT: "The undo also runs before the effect: name the server's 'not found' in `absent`.",
 }
@@ -26,6 +27,8 @@ class ProbeRecorder:
         self.skip_reasons: dict[ProbeCheck, str] = {}
         self.open_calls: list[str] = []
         """The calls that were sent, and are not yet known to be undone."""
+        self.writing_reads: list[str] = []
+        """Each `--read` after which the state differed."""
         self._failure_type = failure_type
         self._last_recorded_error: Exception | None = None
 
@@ -60,10 +63,10 @@ class ProbeRecorder:
             results.add_skip(check, self.skip_reasons.get(check, reason))
         for check in ProbeCheck:  # `add_skip` keeps an earlier result or reason
             results.add_skip(check, "only the probe of Python tools has this check")
-        if not results.calls:
+        if not_undone := self.writing_reads + self.open_calls:
+            results.left_behind = f"check the backend for the effects of {'; '.join(not_undone)}"
+        elif not results.calls:
             results.left_behind = "nothing"
-        elif self.open_calls:
-            results.left_behind = f"check the backend for the effects of {'; '.join(self.open_calls)}"
         elif is_effect_observed and not results.incomplete:
             results.left_behind = "nothing that the readings show"
         return ProbeReport(results)

@@ -26,15 +26,17 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring.check import fetch_tools, open_session
 from epochfence.mcp_proxy.authoring.drafts import format_header
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
-from epochfence.mcp_proxy.authoring.probe_inputs import warn, warn_of_missing_arguments
+from epochfence.mcp_proxy.authoring.probe_inputs import reject_deleting_read, warn, warn_of_invalid_arguments
 from epochfence.mcp_proxy.authoring.proofs import save_proof
 from epochfence.mcp_proxy.authoring.server_state import (
+    ServerState,
     call_tool,
     describe_difference,
     format_request,
     read_stable_state,
     read_state,
 )
+from epochfence.mcp_proxy.authoring.suspect_values import find_suspect_roles
 from epochfence.mcp_proxy.authoring.undo_guessing import guess_undo
 from epochfence.mcp_proxy.authoring.undo_trial import UndoTrial, WrongUndoError, format_not_restored
 from epochfence.mcp_proxy.config import read_config
@@ -81,6 +83,8 @@ class DelayingServer:
         self.unreported_tools: set[str] = set()
         self.reads: list[ToolRequest] = []
         self.late_response: ServerResponse | None = None
+        self.before_call: Callable[[str], Awaitable[None]] | None = None
+        """Awaited with the tool's name before a reported call is forwarded, except the held one."""
         self._held_id: object = None
         self.forwarded_tools: list[str] = []
         """One tool name for each reported call that reached the server."""
@@ -101,6 +105,8 @@ class DelayingServer:
             self._held_line = line
             self._report_step("network", f"{self._tool} is held up")
         else:
+            if self.before_call is not None:
+                await self.before_call(message["params"]["name"])
             await self._forward(message, line)
 
     async def _forward(self, message: RpcMessage, line: bytes) -> None:
@@ -170,6 +176,7 @@ class McpProbe:
         self._extra_reads = extra_reads or []
         self._ignored_tools = ignored_tools
         self._recorder = ProbeRecorder(tool, WrongUndoError)
+        self._was_late_effect_seen = False
         self._servers: list[DelayingServer] = []
         self._phase_started_s = time.monotonic()
         self.undo_tool = tool_config.undo or tool_config.undo_new  # `undo_new` is for a call that created the data
@@ -217,7 +224,11 @@ class McpProbe:
         for request in (self._call, *self._extra_reads):
             if request.tool not in tools:
                 raise UsageError(f"the server has no tool {request.tool!r}. {suggest_name(request.tool, tools)}")
-            warn_of_missing_arguments(request, tools[request.tool], as_read=request is not self._call)
+            if request is not self._call:
+                reject_deleting_read(request, tools[request.tool])
+            warn_of_invalid_arguments(request, tools[request.tool], as_read=request is not self._call)
+        for warning in find_suspect_roles(self._tool, self._tool_config, tools):
+            warn(f"{format_header(self._tool)}: {warning}")
         readers = [name for name, tool in tools.items() if tool.is_safe_to_call]
         for name in self._ignored_tools:
             if name == self._tool_config.before or any(read.tool == name for read in self._extra_reads):
@@ -304,17 +315,28 @@ class McpProbe:
                 await asyncio.sleep(_POLL_INTERVAL_S)
             self._recorder.results.calls += 1
             self._recorder.open_calls.append(format_request(self._call))
-            late_index = len(server.forwarded_tools)
+            server.before_call = partial(self._observe_late_effect, session, reads, state)
             await server.release()
             while not fence.is_idle:
                 await asyncio.sleep(_POLL_INTERVAL_S)
             config = self._trial.candidate.config
-            was_undone = {config.undo, config.undo_new}.intersection(server.forwarded_tools[late_index + 1 :])
             if server.late_response is None or had_no_effect(server.late_response, config):
                 self._recorder.skip_reasons[ProbeCheck.UNDO_LATE_EFFECT] = "the server did not accept the late call"
-            elif was_undone and self._trial.changed_reads.intersection(state):
+            elif self._was_late_effect_seen:
                 self._recorder.exercised.add(ProbeCheck.UNDO_LATE_EFFECT)
             return describe_difference(state, await read_state(session, reads))
+
+    async def _observe_late_effect(
+        self, session: Session, reads: list[ToolRequest], state: ServerState, next_tool: str
+    ) -> None:
+        """Look for the effect just before its undo, because a server may accept a repeated call and ignore it."""
+        config = self._trial.candidate.config
+        if next_tool not in (config.undo, config.undo_new):
+            return
+        for read in reads:
+            key = format_request(read)
+            if key in self._trial.changed_reads and not self._was_late_effect_seen:
+                self._was_late_effect_seen = (await read_state(session, [read]))[key] != state[key]
 
     async def _reject_new_session(self, _: str | None) -> Session:
         """The fence requests a new session only if the server has exited, which fails the probe."""
@@ -350,6 +372,11 @@ class McpProbe:
     def is_proven(self) -> bool:
         """Whether a read showed the effect appear and disappear. Valid after both phases."""
         return ProbeCheck.UNDO_WITH_ANSWER in self._recorder.exercised and not self._recorder.results.incomplete
+
+    @property
+    def changed_nothing(self) -> bool:
+        """Whether the reads showed an effect only on a new object, and none with the user's arguments."""
+        return self._trial.is_effect_observed and not self._trial.changed_reads
 
     @property
     def open_calls(self) -> list[str]:

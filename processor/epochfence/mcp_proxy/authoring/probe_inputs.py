@@ -1,16 +1,22 @@
 """Checks the inputs of `mcp probe` against the server, so that none is silently without effect."""
 
 import json
+import re
 import shlex
 import sys
 
+from epochfence.errors import UsageError
 from epochfence.mcp_proxy.authoring.server_state import ServerState, call_tool, format_request
+from epochfence.mcp_proxy.authoring.suspect_values import check_value
 from epochfence.mcp_proxy.fence.not_found_patterns import looks_like_not_found
 from epochfence.mcp_proxy.fence.server_errors import get_error_text, never_ran
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
+from epochfence.text.names import split_words
 from epochfence.text.printable import printable
+
+_DELETE_VERBS = frozenset(["clear", "del", "delete", "destroy", "drop", "purge", "remove", "reset", "truncate", "wipe"])
 
 
 def warn(message: str) -> None:
@@ -22,9 +28,23 @@ def format_example(tool: ListedTool, *, as_read: bool) -> str:
     return "--read " + shlex.quote(f"{tool.name} {arguments}") if as_read else shlex.join([tool.name, arguments])
 
 
-def warn_of_missing_arguments(request: ToolRequest, tool: ListedTool, *, as_read: bool) -> None:
+def reject_deleting_read(read: ToolRequest, tool: ListedTool) -> None:
+    """Raise UsageError if a warning would come too late. The server's hint is not enough: `run_sql` also reads."""
+    is_dry_run = any(value and re.search(r"(?i)dry.?run|preview", name) for name, value in read.arguments.items())
+    if _DELETE_VERBS.intersection(split_words(tool.name)[:1]) and not tool.is_read_only and not is_dry_run:
+        raise UsageError(
+            f"--read {tool.name} seems to delete data, and a --read is repeated and never undone. "
+            "The probe changed nothing. Name a call that only reads"
+        )
+
+
+def warn_of_invalid_arguments(request: ToolRequest, tool: ListedTool, *, as_read: bool) -> None:
+    label = f"--read {tool.name}" if as_read else tool.name
+    for name, value in request.arguments.items():
+        if value is not None and (expected := check_value(value, tool.parameters.get(name, {}))):
+            syntax = "a JSON object" if tool.parameters[name].get("type") == "object" else expected
+            warn(f"{label}: by the server's schema, `{name}` takes {syntax}")
     if missing := tool.find_missing(request.arguments):
-        label = f"--read {tool.name}" if as_read else tool.name
         warn(f"{label} lacks required arguments: {', '.join(missing)}. Write {format_example(tool, as_read=as_read)}")
 
 

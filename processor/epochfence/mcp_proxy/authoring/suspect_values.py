@@ -143,6 +143,8 @@ def _find_ineffective_settings(server: ServerConfig) -> Iterator[str]:
         yield '`account` takes only names of variables, such as ["API_TOKEN", "REGION"]'
     if server.command and server.command[0].startswith(("http://", "https://")):
         yield f"`command` starts a program. For an address, use `url` instead. {format_example('server', 'url')}"
+    if ("epochfence", "mcp") in pairwise(Path(word).stem for word in (server.command or [])[:4]):
+        yield "`command` starts the proxy itself, so calls are fenced twice. Write only the server's own command"
     for table, names in (("env", server.env), ("headers", server.headers)):
         for name in names:
             if "_" in name and name in KEYS_BY_TABLE["server"]:  # `name` or `url` may be meant for the server
@@ -177,7 +179,7 @@ def _find_impossible_conditions(table: ToolConfig, tool: ListedTool) -> Iterator
     for name, value in table.undo_only_if.items():
         if is_path(value):
             yield f"`undo_only_if.{name}` is compared as text. Write the value itself, not a path"
-        elif expected := _check_value(value, tool.parameters.get(name.removesuffix("?"), {})):
+        elif expected := check_value(value, tool.parameters.get(name.removesuffix("?"), {})):
             yield f"`undo_only_if.{name}` is compared for equality, so it never matches. Write {expected}"
 
 
@@ -185,7 +187,7 @@ def _get_json_type(schema: Schema) -> str:
     return "number" if schema.get("type") == "integer" else str(schema.get("type"))
 
 
-def _check_value(value: Any, schema: Schema) -> str | None:
+def check_value(value: Any, schema: Schema) -> str | None:
     """Return what to write instead, if a parameter's schema rules out this literal value."""
     choices = schema.get("enum")
     if isinstance(value, str) and isinstance(choices, list) and value not in choices:
@@ -195,11 +197,12 @@ def _check_value(value: Any, schema: Schema) -> str | None:
 
 
 def _check_template(template: Any, schema: Schema, fenced_tool: ListedTool) -> str | None:
-    """Like `_check_value`, for a value that may be computed. Servers often convert scalars, but not lists."""
+    """Like `check_value`, for a value that may be computed. Servers often convert scalars, but not lists."""
     if isinstance(template, dict) and (EACH in template or IN in template):
-        return _check_value([], schema) if EACH in template else None
+        syntax = check_value([], schema) if EACH in template else None
+        return syntax and f"{syntax}: `{EACH}` gives a list"
     if not is_path(template):
-        return _check_value(template, schema)
+        return check_value(template, schema)
     root, *segments = parse_path(template)
     if root != "arguments" or len(segments) > 1:
         return None

@@ -24,7 +24,7 @@ from epochfence.mcp_proxy.authoring.config_mistakes import find_dropped_options,
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.not_found_detection import NotFoundFormat, detect_not_found_format
 from epochfence.mcp_proxy.authoring.observed import iter_result_paths
-from epochfence.mcp_proxy.authoring.probe_inputs import explain_unusable_read
+from epochfence.mcp_proxy.authoring.probe_inputs import explain_unusable_read, warn
 from epochfence.mcp_proxy.authoring.server_state import ServerState, call_tool, describe_difference, read_state
 from epochfence.mcp_proxy.authoring.trial_arguments import iter_string_variants, vary_content
 from epochfence.mcp_proxy.authoring.trial_config import UNDO_NEW_KEYS, WRITE_BACK_KEYS, TrialConfig
@@ -110,11 +110,25 @@ class UndoTrial:
         values = await self._prepare_undo_values(arguments)
         if blocker := next(find_undo_blockers(self.candidate.config, self._tools[self._tool_name], self._tools), None):
             raise WrongUndoError(f"the undo cannot work, so the probe changed nothing. {blocker}")
+        await self._detect_writing_reads(arguments)
         if self.candidate.config.undo_new and not was_absent(self.candidate.config, values):
             await self._rehearse_on_new_object(arguments)
         await self._run_steps(arguments, make_call)
         if guess is not None:  # untested kinds of call will go to an operator instead of being undone
             self.candidate.restrict_to_tested_cases(guess, arguments, was_written_back=self._was_written_back)
+
+    async def _detect_writing_reads(self, arguments: Arguments) -> None:
+        """Report a `--read` that changes the state. This only warns, since a query may just raise a counter."""
+        unknown = [read for read in self._extra_reads if not self._tools[read.tool].is_safe_to_call]
+        others = [read for read in self.build_state_reads(arguments) if read not in unknown]
+        for read in unknown:
+            self._report_step(f"reads with {read.tool}, which is not marked read-only. Reads are not undone")
+            reads, state = await server_state.read_stable_state(self._session, others)
+            await call_tool(self._session, read)
+            if diff := describe_difference(state, await read_state(self._session, reads)):
+                self._recorder.writing_reads.append(f"--read {read.tool}")
+                fix = "Restore it and name a call that only reads, or use --ignore if this does not matter"
+                warn(f"--read {read.tool} seems to write: {diff}. {fix}")
 
     async def _detect_not_found_format(self, arguments: Arguments) -> NotFoundFormat | None:
         read_request = self.candidate.build_before_request(arguments)
@@ -390,6 +404,11 @@ def _require_new_object(config: ToolConfig, values: CallValues, tool: ListedTool
         return
     undo_arguments = fill_template(config.undo_arguments, values)
     if undo_arguments is not MISSING and server_state.is_listed_in(state, undo_arguments):
+        if not any(iter_paths(config.undo_arguments)):
+            raise UsageError(
+                f"`undo_arguments` has only constants, so {config.undo} would remove an object that seems to exist. "
+                'Identify the new object with a path, such as "$.result.json.id"'
+            )
         raise UsageError(f"this object seems to exist, and {config.undo} would remove it. Name a new one")
 
 
