@@ -33,7 +33,8 @@ def suspect_variable(command: str, *, runs_here: bool = True) -> str | None:
     """
     provided = [f"CALL_{field}" for field in _ALERT_FIELDS]
     fix = f"Use one of ${', $'.join(provided)}"
-    expanded = re.sub(r"'[^']*'|\\.", "", command)  # the shell leaves these parts alone
+    # The shell leaves escapes and single-quoted text alone. Inside double quotes, an apostrophe is plain text.
+    expanded = re.sub(r"""("[^"]*")|'[^']*'""", r"\1", re.sub(r"\\[^']", "", command))
     if re.match(r"(echo|\S+\.(sh|py)) [^|;&]*(?<!\$)\{ ?\.?\w* ?\}", expanded):
         return f"does not fill in placeholders in braces. {fix}"
     if re.search(r"(^|[\s;&(])(\.|source|eval|export) ", expanded):  # these can set any variable
@@ -43,6 +44,8 @@ def suspect_variable(command: str, *, runs_here: bool = True) -> str | None:
     for bare, braced in re.findall(r"(?<![\w$])\$(?:([A-Za-z]\w*)|\{([A-Za-z]\w*)\})", expanded):
         name = bare or braced
         resembles_field = name.upper().startswith("CALL_") or name.upper() in _ALERT_FIELDS
-        if name not in known and (runs_here or resembles_field):
+        if name not in known and resembles_field:
             return f"uses ${name}, which is not set. {fix}, or export it"
+        if name not in known and runs_here:  # the name may be the end of a password that contains a $
+            return f"uses a variable that is not set. {fix}, export it, or put a literal $ in single quotes"
     return None

@@ -81,9 +81,16 @@ def test_a_correct_line_gets_no_hint(line):
     [
         'echo "${CALL_TEXT}" $PATH $$ $1 ${OPTIONAL:-a} \\$LATER',
         "read line; A=1; echo $line $A",
+        """echo "it's $CALL_ID" | awk '{print $NF}'""",
         ". ./secrets; notify $TOKEN",
         "jq {text} | awk '{print $NF}'",
     ],
 )
 def test_a_correct_alert_command_gets_no_warning(command):
     assert suspect_variable(command) is None
+
+
+def test_part_of_a_password_is_not_quoted_as_a_variable():
+    warning = suspect_variable('notify --password "p@$sw0rd"')
+    assert "single quotes" in warning
+    assert "sw0rd" not in warning

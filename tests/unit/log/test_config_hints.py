@@ -12,6 +12,11 @@ from epochfence.log.kafka.options import open_client
     [
         ({"security_protocol": "SSL"}, 'Did you mean "security.protocol"'),
         ({"sasl.user": "ada"}, 'Did you mean "sasl.username"'),
+        ({"sasl_plain_username": "ada"}, 'Did you mean "sasl.username"'),
+        ({"sasl_oauthbearer_client_id": "a"}, "which have dots"),
+        ({"ssl_keystore_password": "a"}, "which have dots"),
+        ({"ssl_crl_location": "a"}, "which have dots"),
+        ({"compression_level": 1}, "which have dots"),
         ({"max.block.ms": 1}, "librdkafka's property names"),
         ({"security.protocol": "TLS"}, "or SASL_SSL"),
         ({"sasl.jaas.config": "x"}, "Set sasl.username"),

@@ -27,6 +27,8 @@ _VALUE_BY_PROPERTY = {
     "debug": 'one string, such as "broker,security"',
 }
 _PROPERTY_BY_KAFKA_PYTHON_NAME = {
+    "sasl_plain_username": "sasl.username",
+    "sasl_plain_password": "sasl.password",
     "ssl_cafile": "ssl.ca.location",
     "ssl_certfile": "ssl.certificate.location",
     "ssl_keyfile": "ssl.key.location",
@@ -66,7 +68,9 @@ def _check_path(name: str, value: str) -> str:
 
 
 def _explain_unknown_property(name: str) -> str:
-    if match := _PROPERTY_BY_KAFKA_PYTHON_NAME.get(name) or find_similar_name(name, _VALUE_BY_PROPERTY):
+    # With dots, the name may be a valid property that is not listed here, so a similar one would mislead.
+    guess = name.lower().replace("_", ".") if "_" in name else find_similar_name(name, _VALUE_BY_PROPERTY)
+    if (match := _PROPERTY_BY_KAFKA_PYTHON_NAME.get(name, guess)) in _VALUE_BY_PROPERTY:
         return f'Did you mean "{match}"? It takes {_VALUE_BY_PROPERTY[match]}'
     if setting := find_similar_name(name, Settings.model_fields):
         return f"If you mean epochfence's setting `{setting}`, write that above [kafka]"
