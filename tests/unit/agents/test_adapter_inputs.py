@@ -1,5 +1,7 @@
 """Every wrong input of an adapter is answered with that input's own example, and no correct one is."""
 
+from asyncio import run
+
 import pytest
 from structlog.testing import capture_logs
 
@@ -7,7 +9,7 @@ from epochfence.agents import Fence, fenced
 from epochfence.agents.loop import ToolLoop
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
-from epochfence.testing import MemoryFence, run
+from epochfence.testing import MemoryFence
 
 
 @fenced(undo=None)
