@@ -1,14 +1,16 @@
 """Explain a framework adapter that is missing, or that was given the wrong kind of argument."""
 
 import inspect
+import re
 import sys
+import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from types import CoroutineType, FunctionType, MethodType, NoneType
 from typing import Any, NamedTuple, cast
 from uuid import UUID
 
-from epochfence.clients.misuse import accepts_arguments, warn_of_argument
+from epochfence.clients.misuse import accepts_arguments, is_mock, warn_of_argument
 from epochfence.errors import UsageError
 from epochfence.system.annotations import get_signature
 from epochfence.system.usage_hints import suggest_name
@@ -72,7 +74,15 @@ def _needs_setup_advice(error: BaseException) -> bool:
         return "fastmcp.server" in sys.modules
     # `explain_arguments` replaces Python's TypeError `from None`, and adds no note.
     is_reworded = isinstance(error.__context__, TypeError) and error.__suppress_context__ and error.__cause__ is None
-    return type(error) in (TypeError, AttributeError) and not is_reworded
+    return type(error) in (TypeError, AttributeError) and not is_reworded and _may_concern_adapter(error)
+
+
+def _may_concern_adapter(error: BaseException) -> bool:
+    """Whether an error came through a framework, or rejects a keyword, a number of arguments or one of our objects."""
+    frameworks = ("langchain", "agents.", *_ADAPTER_BY_MODULE, *_SERVER_ADAPTER_BY_MODULE)
+    modules = (str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__))
+    is_from_framework = any(module.startswith(frameworks) for module in modules)
+    return is_from_framework or bool(re.search("(keyword|positional) argument|Fence|ToolLoop|RunConfig", str(error)))
 
 
 def _has_epochfence_object(value: object) -> bool:
@@ -164,7 +174,7 @@ _INPUTS = {
 def warn_of_wrong_inputs(receiver: str, **values: object) -> None:
     """Check arguments that an adapter stores, which would otherwise fail only in the middle of a run, or be ignored."""
     for name, value in values.items():
-        if _INPUTS[name].is_wrong(value):
+        if not is_mock(value) and _INPUTS[name].is_wrong(value):
             warn_of_argument(f"{receiver} got {_describe_type(value)} as its {name}: pass {_INPUTS[name].expected}")
 
 

@@ -294,7 +294,7 @@ class Fence(LegacyRunMixin):
             return handler(source)
         except Exception as error:
             error.add_note(
-                "A Fence cannot be a parameter of a tool: use it from the enclosing scope. If the function returns "
+                "If this is a parameter of a tool, use the Fence from the enclosing scope. If the function returns "
                 "a tool, pass its result to the agent, as in take_back_tool(fence)."
             )
             raise

@@ -32,7 +32,7 @@ from epochfence.clients.function_runner import (
 )
 from epochfence.clients.journal.completed_undos import CompletedUndos
 from epochfence.clients.journal.interfaces import CompensatorJournal
-from epochfence.clients.misuse import warn_if_seconds, warn_if_wrong_signature
+from epochfence.clients.misuse import format_tool_names, warn_if_seconds, warn_if_wrong_signature
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.option_rules import check_options
 from epochfence.clients.recovery_policy import RecoveryPolicy
@@ -371,7 +371,8 @@ class Compensator(DispatchLoop):
             self._warned_tools.add(tool)
             advice = "add the tool and its undo, unless another process undoes it"
             if isinstance(self._handlers, Mapping) and self._handlers:
-                advice += f". The keys must be names of tools, as in {{{tool!r}: undo}}, and are {[*self._handlers]}"
+                names = format_tool_names(self._handlers)
+                advice += f". The keys must be names of tools, as in {{{tool!r}: undo}}, and are {names}"
             log.warning(
                 "this compensator has no function for the tool, and ignores its calls", tool=tool, what_to_do=advice
             )

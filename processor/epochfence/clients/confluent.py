@@ -45,7 +45,7 @@ from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import Reason
 from epochfence.settings import Settings, load_settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.system.usage_hints import explain_arguments, explain_attributes
+from epochfence.system.usage_hints import explain_arguments
 from epochfence.text.time_units import suspect_milliseconds
 from epochfence.wire.codec import OutputDecoder, ValueDecoder, encode_event
 from epochfence.wire.errors import DecodeError
@@ -266,11 +266,6 @@ class RecordDeserializer(Deserializer):
         return decoded
 
 
-@explain_attributes(lambda: "poll() returns a list, and raises on errors: write `for committed in decisions.poll(1.0)`")
-class _DecisionList(list[CommittedDecision]):
-    """A list that explains itself to code that expects one message, as from `Consumer.poll`."""
-
-
 class SealedConsumer:
     """Subscribes a `Consumer` to `decisions`, and returns only sealed decisions about calls.
 
@@ -301,7 +296,7 @@ class SealedConsumer:
         """
         warn_of_unit("timeout", suspect_milliseconds("timeout", timeout))
         try:
-            return _DecisionList(self._poll(timeout))
+            return self._poll(timeout)
         except BaseException:
             self._synced_partitions.clear()  # an interrupt may have dropped a message
             raise

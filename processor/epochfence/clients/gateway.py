@@ -23,7 +23,7 @@ from epochfence.clients.dispatch_loop import DispatchLoop
 from epochfence.clients.function_runner import NoEffect, ToolFunction, ToolRun, run_tool, should_record_messages
 from epochfence.clients.journal.batch_writer import BatchWriter
 from epochfence.clients.journal.interfaces import Entry, Journal, RecordedAnswer, Start, StartJournal, SupportsErase
-from epochfence.clients.misuse import require_async_connection, require_attribute, warn_of_argument
+from epochfence.clients.misuse import format_tool_names, require_async_connection, require_attribute, warn_of_argument
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.option_rules import check_options
 from epochfence.clients.round_trip import new_id
@@ -241,7 +241,8 @@ class ToolGateway(DispatchLoop):
                 "this gateway does not have the tool, and ignores its calls",
                 tool=tool,
                 runner=self.runner,
-                what_to_do=f"its tools are {[*self._tools]}: check the name, and add it unless another gateway runs it",
+                what_to_do=f"its tools are {format_tool_names(self._tools)}: "
+                "check the name, and add it unless another gateway runs it",
             )
 
     async def _claim_start(self, start: Start, open_dispatch: OpenDispatch) -> bool:

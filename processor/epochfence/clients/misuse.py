@@ -4,7 +4,7 @@ Errors keep the class that Python raises for the same mistake. An argument that 
 """
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from pathlib import PurePath
 from typing import Any
@@ -73,6 +73,15 @@ def warn_of_unit(name: str, suspicion: str | None) -> None:
 @lru_cache(maxsize=256)
 def warn_of_argument(problem: str) -> None:
     log.warning("an argument looks wrong", what_to_do=problem)
+
+
+def is_mock(value: object) -> bool:
+    return type(value).__module__ == "unittest.mock"
+
+
+def format_tool_names(keys: Iterable[object]) -> str:
+    """Show only the type of a key that is not a name. The repr of a partial or a bound method may hold a secret."""
+    return str([key if isinstance(key, str) else type(key) for key in keys])
 
 
 def accepts_arguments(function: object, count: int) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from numbers import Number
 from typing import Any, NamedTuple
 
-from epochfence.clients.misuse import accepts_arguments, warn_of_argument
+from epochfence.clients.misuse import accepts_arguments, is_mock, warn_of_argument
 
 Predicate = Callable[[Any], bool]
 
@@ -92,7 +92,7 @@ def check_options(**values: object) -> None:
     """Warn once of each value that breaks its option's rule. Only its type is logged, because it may be secret."""
     for name, value in values.items():
         rule = _RULES[name]
-        is_valid = rule.allows_none if value is None else rule.accepts(value)
+        is_valid = rule.allows_none if value is None else is_mock(value) or rule.accepts(value)
         if not is_valid:
             actual = f"(the class {value.__name__})" if isinstance(value, type) else f"of type {type(value).__name__}"
             warn_of_argument(f"invalid {name} {actual}: pass {rule.expected}, as in {name}={rule.example}")

@@ -156,7 +156,8 @@ def explain_attributes(get_usage: Callable[[], str]) -> Callable[[Class], Class]
             try:
                 return getattr(parent, "__getattr__", parent.__getattribute__)(name)
             except AttributeError as error:
-                error.add_note(get_usage())
+                if not any(name in vars(base) for base in type(self).__mro__):  # otherwise a property has failed
+                    error.add_note(get_usage())
                 raise
 
         cls.__getattr__ = get_missing

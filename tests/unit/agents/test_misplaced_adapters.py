@@ -61,7 +61,7 @@ def test_a_group_that_leaves_two_async_blocks_gets_one_note():
     async def scenario():
         with pytest.raises(ExceptionGroup) as raised:
             async with MemoryFence.open([book]), MemoryFence.open([book]):
-                raise ExceptionGroup("tasks", [TypeError(), AttributeError()])
+                raise ExceptionGroup("tasks", [TypeError("Fence"), AttributeError("Fence")])
         assert [ADVICE in note for note in raised.value.__notes__] == [True]
 
     run(scenario())
@@ -70,15 +70,15 @@ def test_a_group_that_leaves_two_async_blocks_gets_one_note():
 def fail_after_call(fence):
     with fence.step("trip", step=1, tool_call_id="a"):
         book(1)
-    raise TypeError
+    raise TypeError("Fence")
 
 
 @pytest.mark.parametrize(
     "action",
     [
         fail_after_call,
-        lambda fence: fence.around_blocking(CALL, len),
-        lambda fence: fence.missed_blocking("trip") + 1,
+        lambda fence: fence.around_blocking(CALL, lambda: len(fence)),
+        lambda fence: fence.missed_blocking("trip") + fence,
         lambda fence: fence.commit(),
         lambda fence: fence.step(),
         lambda fence: int("x"),

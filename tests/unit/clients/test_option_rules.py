@@ -98,7 +98,6 @@ def test_only_the_wrong_value_causes_a_warning(name, correct, wrong, logs):
 @pytest.mark.parametrize(
     ("mistake", "fix"),
     [
-        (lambda c: create_consumer().poll().error(), "for committed in"),
         (lambda c: create_consumer().poll(None), "-1 for no limit"),
         (lambda c: CommittedDecision(None, 0, 0, 0).verdict, r"committed\.decision\."),
         (lambda c: clients.Planner(c).start, "async with"),

@@ -81,7 +81,7 @@ def suggest_fix(error: BaseException) -> str | None:
                 return f"{class_name} has no attribute {error.name!r}: {fix.format(name=error.name)}"
         names = [name for name in dir(error.obj) if not name.startswith("_")]
         return f"{type(error.obj).__name__} has no attribute {error.name!r}. {suggest_name(error.name, names)}"
-    if "sqlite3.ProgrammingError" in get_mro_names(error):
+    if "sqlite3.ProgrammingError" in get_mro_names(error) and "same thread" in str(error):
         return _SQLITE_HINT
     message = error.args[0] if type(error) is TypeError and error.args else None
     if isinstance(message, str) and (match := _NOT_A_DICT.fullmatch(message)):
