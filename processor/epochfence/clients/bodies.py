@@ -22,9 +22,11 @@ from epochfence.wire.jsonl import canonical_json
 def validate_tool_functions(functions_by_tool: Mapping[str, Callable[..., object]]) -> None:
     """Raise UsageError if a function is not callable or declares an unserializable return type."""
     require_attribute(functions_by_tool, "items", "tools", 'a dict of functions by name, such as {"ship": ship}')
-    for tool, function in functions_by_tool.items():
-        if not isinstance(cast(object, tool), str):
-            warn_of_argument(f"a key of type {type(tool).__name__} matches no tool: use the tool's name, a str")
+    for key, function in functions_by_tool.items():
+        tool = key
+        if not isinstance(cast(object, key), str):
+            tool = f"a key of type {type(key).__name__}"  # its repr may hold a secret
+            warn_of_argument(f"{tool} matches no tool: use the tool's name, a str")
         warn_if_wrong_signature(tool, function)
         require_callable(function, f"the function of {tool}")
         require_serializable_return(function, f"the function of {tool}")

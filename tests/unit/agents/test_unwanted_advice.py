@@ -12,10 +12,12 @@ from structlog.testing import capture_logs
 from epochfence.agents import Fence, fenced
 from epochfence.agents.loop import ToolLoop
 from epochfence.clients import Compensator, ToolGateway
+from epochfence.clients.bodies import validate_tool_functions
 from epochfence.clients.confluent import SealedConsumer
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.clients.option_rules import check_options
 from epochfence.clients.tool_errors.api_hints import suggest_fix
+from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster, MemoryFence, run
 
 
@@ -73,3 +75,9 @@ def test_a_function_used_as_a_key_is_not_quoted(client_class):
         run(scenario())
     assert "'bill'" in str(logs)
     assert "hunter2" not in str(logs)
+
+
+def test_a_function_used_as_a_key_is_not_quoted_if_its_value_is_wrong_too():
+    with pytest.raises(UsageError) as raised:
+        validate_tool_functions({partial(dict, password="hunter2"): "ship"})
+    assert "hunter2" not in str(raised.value)
