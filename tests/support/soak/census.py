@@ -22,9 +22,9 @@ def take_census(roots: Iterable[object], *, without: Iterable[object] = ()) -> C
     while waiting:
         held, owner = waiting.popleft()
         counts[owner] += 1
-        if id(held) not in seen and not isinstance(held, type | ModuleType | FrameType):
+        if id(held) not in seen and not issubclass(type(held), type | ModuleType | FrameType):
             seen.add(id(held))
-            if isinstance(held, sqlite3.Connection):
+            if issubclass(type(held), sqlite3.Connection):
                 counts[owner] += _rows_in_memory(held)
             else:
                 waiting += _parts_of(held, owner)
@@ -38,10 +38,10 @@ def _globals_of(module: object) -> object:
 def _parts_of(held: object, owner: str) -> Iterator[tuple[object, str]]:
     """The objects that one refers to. A container keeps the owner of all that is in it."""
     kind = type(held)
-    is_ours = kind.__module__.startswith("epochfence") and not isinstance(held, dict | tuple)
+    is_ours = kind.__module__.startswith("epochfence") and not issubclass(type(held), dict | tuple)
     if is_ours and not owner.endswith("[]") and hasattr(held, "__dict__"):
         for name, value in vars(held).items():
-            is_container = isinstance(value, dict | list | set | deque)
+            is_container = issubclass(type(value), dict | list | set | deque)
             yield value, f"{kind.__name__}.{name}{'[]' * is_container}"
     else:
         yield from ((part, owner) for part in gc.get_referents(held))
