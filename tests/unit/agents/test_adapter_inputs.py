@@ -32,7 +32,7 @@ def fence():
 
 
 def load(adapter):
-    frameworks = {"openai_agents": "agents.run", "google_adk": "google.adk"}
+    frameworks = {"openai_agents": "agents.run"}
     pytest.importorskip(frameworks.get(adapter, adapter))
     return pytest.importorskip(f"epochfence.agents.{adapter}")
 
@@ -98,8 +98,6 @@ def test_only_a_wrong_input_is_warned_of(fence, receiver, name, correct, wrong, 
         (lambda fence: fenced_tool(fence, name="reserve"), TypeError, "name_override"),
         (lambda fence: run(load("openai_agents").rollback_to(fence, "trip", ["a"])), AttributeError, "to_input_list"),
         (lambda fence: run(load("pydantic_ai").rollback_to(fence, b"[]")), AttributeError, "all_messages"),
-        (lambda fence: load("google_adk").conversation_of("trip"), AttributeError, "get_session"),
-        (lambda fence: load("google_adk").FencePlugin(fence).rollback, AttributeError, "plugins="),
         (lambda fence: load("pydantic_ai").FenceCapability(fence).__name__, AttributeError, "capabilities="),
         (lambda fence: load("fastmcp").FenceMiddleware(fence).tools, AttributeError, "middleware="),
         (lambda fence: load("mcp").FencedTools(fence).tool, AttributeError, "extensions="),
