@@ -117,4 +117,4 @@ def test_older_replies_and_attachments_are_read_only_for_a_rule_that_needs_them(
     turn.without_older_turns().with_salt("chat").to_receipt(None)
     assert sorted(text for text in read if "MODEL" in text) == ["MODEL 48", "MODEL 49"]
     assert sorted(opened) == ["USER 48", "USER 49"]
-    assert list(turn.answered_turns) == [hash_history(messages[:end], content).current for end in range(2, 100, 2)]
+    assert list(turn.replied_turns) == [hash_history(messages[:end], content).current for end in range(2, 100, 2)]

@@ -118,7 +118,7 @@ def _describe_messages(
     is_first_request: bool = False,
     may_have_denials: bool = True,
 ) -> History:
-    """Build the History of a list of messages.
+    """Summarize what the model has seen. In the field names of `History`, an "answer" is a tool result.
 
     - `bookmark`: if None, use that of the last bookmarked reply.
     - `tools`: the names of the model's tools, or None to allow any.
@@ -138,7 +138,7 @@ def _describe_messages(
         conversation=get_thread_id(config),
         bookmark=location.bookmark,
         answered=seen_results,
-        said=LazyList(partial(_list_visible_texts, messages, recent_start, recent)),
+        said=LazyList(partial(_list_visible_texts, messages, recent_start, recent)),  # not to be repeated to the model
         tool_call_ids=LazyList(partial(_list_tool_call_ids, messages, recent_start, recent)),
         tools=tools,
         unanswered=ordering.find_unanswered_calls(wrapped),
@@ -147,6 +147,7 @@ def _describe_messages(
         inserts_earlier_calls=True,  # a lost call that predates that message is inserted before it
         # Only rollbacks read this. If there is a bookmark, they require the first message to carry it.
         messages=() if location.is_only_in_state else wrapped[location.message_index :],
+        # Results that may have bypassed the tool are verified against the log: a getter, and the ids of the new ones.
         answers_to=partial(_get_unverified_results, since_bookmark),
         bypassed=_find_unverified_result_ids(since_bookmark, wrapped) if may_have_denials else (),
         begins_run=is_first_request,
@@ -168,7 +169,6 @@ def _list_seen_results(messages: Sequence[BaseMessage], config: RunnableConfig) 
 
 
 def _list_visible_texts(messages: Sequence[Any], recent_start: int, recent: Sequence[Any]) -> list[str]:
-    """List the user and tool texts, so that the model is not told something that they already say."""
     texts = [get_text(message) for message in messages[:recent_start] if message.type in ("human", "tool")]
     return texts + [get_text(message) for message in recent if isinstance(message, HumanMessage | ToolMessage)]
 

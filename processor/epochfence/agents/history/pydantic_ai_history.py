@@ -2,6 +2,7 @@
 
 The fence *restores* calls that the messages have lost, and reports rollbacks to the model in a text *notice*. It leaves
 a *bookmark* in a message's metadata, so that only the results after that message need comparing next time.
+In the public names of `History` and `Message`, an "answer" is a tool result.
 """
 
 from collections.abc import Collection, Sequence
@@ -28,7 +29,8 @@ with extra("pydantic-ai"):
 # Keys in a message's metadata.
 RESTORED_KEY = "epochfence_restored"
 SUCCESSES_KEY = "epochfence_successes"
-"""The call_ids restored as successful. Kept on a response, as a request loses its bookmark when requests are merged."""
+"""Lists the log's ids of the successful calls already restored, so that none is restored twice.
+The bookmark is not enough: Pydantic AI drops it when it merges `ModelRequest`s. So this goes on a `ModelResponse`."""
 
 NOTICE_FIELD = "note_from_the_program"
 """Holds the notice in a tool result that is a dict."""
@@ -38,38 +40,42 @@ def build_history(
     conversation: str | None,
     messages: Sequence[ModelMessage],
     tools: Collection[str] | None = None,
-    ids: TurnIds | None = None,
+    turn_ids: TurnIds | None = None,
     *,
     is_first_request: bool = False,
 ) -> History:
+    """Summarize what the model has seen. `is_first_request` is true for an agent run's first model request.
+
+    `tools` names the model's tools (None allows any). `turn_ids` identifies the current turn: a user message and reply.
+    """
     bookmark_index, bookmark = find_last_bookmark(messages)
     after_bookmark = [part for message in messages[bookmark_index + 1 :] for part in message.parts]
     denials = [part for part in after_bookmark if isinstance(part, ToolReturnPart) and part.outcome == "denied"]
     calls = [part for message in messages for part in message.parts if isinstance(part, ToolCallPart)]
     ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
+    seen_texts = [text for message in messages for part in message.parts for text in list_texts(part)]
     return History(
         conversation,
         bookmark,
         answered=[(part.tool_call_id, part.tool_name or "") for part in after_bookmark if is_result(part)],
-        # Searched for notices, so that none is repeated.
-        said=[text for message in messages for part in message.parts for text in list_texts(part)],
+        said=seen_texts,  # a notice found in these is not repeated
         tool_call_ids={call.tool_call_id for call in calls},
         tools=tools,
         unanswered=find_unanswered_calls(messages),
         successes=[call_id for message in messages for call_id in (message.metadata or {}).get(SUCCESSES_KEY, ())],
-        turn=find_turn(messages, ids),
+        turn=find_turn(messages, turn_ids),
         inserts_earlier_calls=ends_with_prompt,  # calls of earlier turns are restored before that prompt
         begins_run=is_first_request,
-        # Results from before this agent run may not come from the tool, so they are verified against the log.
+        # Gets a call's results, to verify against the log: those from before this run may not come from the tool.
         answers_to=partial(list_results, messages) if is_first_request else None,
-        bypassed={denial.tool_call_id for denial in denials},
+        bypassed={denial.tool_call_id for denial in denials},  # denied by the user, but may have run earlier
         list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
     )
 
 
-def find_turn(messages: Sequence[ModelMessage], ids: TurnIds | None) -> Turn | None:
+def find_turn(messages: Sequence[ModelMessage], turn_ids: TurnIds | None) -> Turn | None:
     wrapped = [part for message in messages for part in wrap_message(message)]
-    return find_current_turn(wrapped, ContentReader(_get_text, _list_attachments), ids)
+    return find_current_turn(wrapped, ContentReader(_get_text, _list_attachments), turn_ids)
 
 
 def _get_text(item: ModelResponse | UserPromptPart) -> str:
@@ -125,8 +131,8 @@ def find_unanswered_calls(messages: Sequence[ModelMessage]) -> list[AskedCall]:
             if isinstance(part, ToolCallPart):
                 calls.append(AskedCall(part.tool_call_id, part.tool_name, part.args_as_dict()))
             elif is_result(part):
-                answered = next((call for call in calls if call.tool_call_id == part.tool_call_id), None)
-                calls = [call for call in calls if call is not answered]
+                completed = next((call for call in calls if call.tool_call_id == part.tool_call_id), None)
+                calls = [call for call in calls if call is not completed]
     return calls
 
 

@@ -16,8 +16,14 @@ and the response to it) is retained. It shows neither call, yet the result must 
    log, its *receipt*.
 3. If no turn fits, or several that would undo different effects, the end is unknown and nothing is undone.
 
-`history.messages` starts at the reply with a *bookmark* (the position that the model had seen), if there is one.
-`dialogue` omits instructions. `digests` has hashes of each turn's text, and `last_retained` those of the turn to find.
+The receipt of the turn "Add a meal" has a digest of the model's reply, and these:
+
+    text_digest             "Add a meal"
+    turn_digest             "Book seat 12" and "Add a meal": all user messages so far
+    previous_turn_digest    "Book seat 12": the history that the turn started from
+
+`HistoryDigests` hashes the retained turns likewise. `current` is the newest, and `last_replied` the last one before it
+with a reply. `last_retained` is the turn to find: `current`, or its predecessor if `current` still awaits a reply.
 """
 
 from bisect import bisect_right
@@ -39,7 +45,7 @@ from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests
 
 _DIALOGUE_KINDS = (MessageKind.USER, MessageKind.MODEL, MessageKind.ANSWER, MessageKind.RESTORED)
-"""RESTORED is a call or result that the history had lost, and that epochfence added back from the log."""
+"""ANSWER is a tool result. RESTORED is a lost call or result that epochfence added back from the log."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +53,7 @@ class RetainedHistory:
     """The retained messages. A `ToolCallKey` is (tool_call_id, tool name). Models reuse ids, so keys are counted."""
 
     digests: HistoryDigests | None
-    """Hashes of each turn's text, of which `current` is the newest. None if there is no user message."""
+    """None if there is no user message."""
     result_counts: Counter[ToolCallKey]
     messages: Sequence[Message[Any]]
     """Starts at the bookmarked message, if there is one. Empty if the adapter does not supply messages."""
@@ -62,7 +68,6 @@ class RetainedHistory:
 
     @property
     def last_retained(self) -> TurnDigests:
-        """The last retained turn. An unanswered user message at the end does not count: it is about to be rerun."""
         return self.digests.last_retained if self.digests else TurnDigests(turn_digest="", text="")
 
     @property
@@ -78,7 +83,7 @@ class RetainedHistory:
         if not self.result_counts or self.digests is None:
             return False
         # The model has responded, but without text, so its last message was a tool call.
-        return not self.digests.is_unanswered and not self.digests.current.reply
+        return not self.digests.awaits_reply and not self.digests.current.reply
 
 
 def _find_last_shown_position(calls: Iterable[LoggedModelCall], call_counts: Counter[ToolCallKey], default: int) -> int:
@@ -209,7 +214,7 @@ def _can_rule_out_later_calls(
     shows_logged_call = lower_bound != 0
     if not shows_logged_call or history.digests is None:
         return False
-    if log.receipts:
+    if log.receipts:  # empty if no turn has completed, or if the adapter does not report the ends of turns
         return _receipts_rule_out_calls(history.last_retained, log, candidates, lower_bound)
     return _turn_digests_rule_out_calls(history.digests, history.result_counts, log, lower_bound)
 
@@ -217,11 +222,11 @@ def _can_rule_out_later_calls(
 def _turn_digests_rule_out_calls(
     digests: HistoryDigests, result_counts: Counter[ToolCallKey], log: LoggedConversation, lower_bound: int
 ) -> bool:
-    """Calls are logged with their turn's digest. `_match_by_user_text` found none for "Thanks", so it made no call.
+    """Return True if the retained turns after `lower_bound` made no calls, going by the calls' turn digests.
 
-    That holds only for an untrimmed history, because the digest covers all user messages so far.
+    The caller found no call with the digest of "Thanks". That is proof only if the history is untrimmed.
     """
-    retained_digests = {turn.turn_digest for turn in (digests.current, *digests.answered_turns)}
+    retained_digests = {turn.turn_digest for turn in (digests.current, *digests.replied_turns)}
     logged_digests = {call.turn_digest for call in log.calls if call.position <= lower_bound} - {None}
     is_untrimmed = logged_digests <= retained_digests
     may_show_later_call = any(call.tool_call_key in result_counts for call in log.calls if call.position > lower_bound)
@@ -231,10 +236,9 @@ def _turn_digests_rule_out_calls(
 def _receipts_rule_out_calls(
     last_retained: TurnDigests, log: LoggedConversation, candidates: list[LoggedTurn], lower_bound: int
 ) -> bool:
-    """Find the "Thanks" turn by its reply alone, which is the same even if the history was trimmed.
+    """Return True if turns with the retained reply exist, and all made no call and ended before the next effect.
 
-    Several turns may have that reply. If all made no call and ended before the next effect, it does not matter which is
-    the right one: each would undo the same effects as the lower bound.
+    Each would then undo the same effects as `lower_bound`. Replies are compared because trimming does not change them.
     """
     same_reply = [turn for turn in candidates if turn.reply and turn.reply == last_retained.reply]
     similar = [turn for turn in same_reply if turn.has_same_user_text(last_retained)] or same_reply
@@ -262,16 +266,6 @@ def _match_by_user_text(
 
     A sliding window can fake a match. The chat "Book", "Pay", "Book", trimmed to its last turn, has the digest of its
     first turn. So unless the log rules out trimming, later turns that look alike are returned too.
-
-    The receipt for the second turn of the chat "Book seat 12", "Add a meal" has:
-
-        text_digest             "Add a meal"
-        turn_digest             "Book seat 12" and "Add a meal": all user messages so far
-        previous_turn_digest    "Book seat 12": the history that the turn started from
-
-    `HistoryDigests` has the same digests for each turn of the retained history. If that ends with an unanswered "Pay",
-    then "Pay" is `current` and will be rerun. "Add a meal" is `last_retained`, the turn to find. If it got a reply, it
-    is also `last_answered`. In a history that ends with a reply, `last_retained` is `current`.
     """
     if digests is None:
         return []
@@ -295,14 +289,14 @@ def _started_from(logged: LoggedTurn | None, digests: HistoryDigests) -> bool:
     """Return whether the logged turn was started with this history as its input."""
     if logged is None:
         return False
-    if digests.is_unanswered:  # the history ends with a user message, as after Edit or Regenerate
+    if digests.awaits_reply:  # the history ends with a user message, as after Edit or Regenerate
         if logged.turn_digest == digests.current.turn_digest:  # an earlier attempt at that same message
             return True
-        last_answered = digests.last_answered
+        last_replied = digests.last_replied
     else:
-        last_answered = digests.current
-    has_answered_turn = bool(last_answered.turn_digest)
-    return has_answered_turn and logged.receipt is not None and last_answered.directly_precedes(logged.receipt)
+        last_replied = digests.current
+    has_replied_turn = bool(last_replied.turn_digest)
+    return has_replied_turn and logged.receipt is not None and last_replied.directly_precedes(logged.receipt)
 
 
 def _is_unbroken_chain(turns: Sequence[LoggedTurn]) -> bool:

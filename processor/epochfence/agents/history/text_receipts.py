@@ -73,7 +73,7 @@ class TextReceipts:
     async def find_bookmark(self) -> str | None:
         """Return the bookmark of the latest turn that has a reply in the history."""
         history_digests = self._get_digests()
-        if history_digests is None or not history_digests.answered_turns:  # no earlier turn has a reply
+        if history_digests is None or not history_digests.replied_turns:  # no earlier turn has a reply
             return None
         # Fast path: that turn usually has the newest receipt.
         for newest in await self._read_newest_first(limit=1):

@@ -29,8 +29,8 @@ def find_matching_receipt(history: HistoryDigests, newest_first: Sequence[TurnRe
     """
     replies = {receipt.reply_digest for receipt in newest_first if receipt.reply_digest}
     # A different reply rules out a receipt, unless the application edits replies before saving them.
-    saves_exact_replies = any(turn.reply in replies for turn in history.answered_turns)
-    for turn in reversed(history.answered_turns):
+    saves_exact_replies = any(turn.reply in replies for turn in history.replied_turns)
+    for turn in reversed(history.replied_turns):
         for receipt in _list_candidates(turn, newest_first):
             if digests_conflict(receipt.attachments_digest, turn.attachments):
                 continue
@@ -60,14 +60,14 @@ def _may_be_later_turn(receipt: TurnReceipt, turn: TurnDigests, history: History
     Suppose the user says "Book another" twice, and the second turn is lost. Its receipt has the same text as the first
     turn, but names that one as its previous turn.
     """
-    return receipt.previous_turn_digest in (history.last_answered.turn_digest, turn.turn_digest)
+    return receipt.previous_turn_digest in (history.last_replied.turn_digest, turn.turn_digest)
 
 
 def directly_follows(history: HistoryDigests, newest: TurnReceipt) -> bool:
     """Return whether the last answered turn has the newest receipt, so that older receipts need not be read."""
     return (
         bool(newest.reply_digest)
-        and newest.reply_digest == history.last_answered.reply
+        and newest.reply_digest == history.last_replied.reply
         and find_matching_receipt(history, [newest]) is newest
     )
 
@@ -90,7 +90,7 @@ def find_last_finished(history: HistoryDigests, newest_first: Sequence[TurnRecei
 
     Those attempts count as unfinished, so the retry takes over their calls instead of making them again.
     """
-    lost_count = _count_lost_turns(history.last_answered, newest_first)
+    lost_count = _count_lost_turns(history.last_replied, newest_first)
     for index, receipt in enumerate(newest_first):
         is_lost_attempt = index < lost_count and _is_same_turn(receipt, history.current)
         if not is_lost_attempt:

@@ -3,7 +3,7 @@
 A turn is a user message and everything up to the model's final reply. Before each model request, `hash_history`
 reduces every turn to its `TurnDigests`, so that the log never holds the text:
 
-    user: "Find a flight"   model: "LH 400"     `last_answered`
+    user: "Find a flight"   model: "LH 400"     `last_replied`
     user: "Book seat 12"    (no reply)          `previous`
     user: "Add a meal"                          `current`
 
@@ -41,7 +41,7 @@ class TurnDigests(NamedTuple):
     """The framework's id of the user's message."""
 
     def directly_precedes(self, receipt: TurnReceipt) -> bool:
-        """Return whether the receipt's turn started from a history whose last answered turn was this one."""
+        """Return whether the receipt's turn started from a history whose last turn with a reply was this one."""
         return (receipt.previous_turn_digest, receipt.previous_reply_digest) == (self.turn_digest, self.reply)
 
 
@@ -50,9 +50,9 @@ class HistoryDigests:
     """Digests of a history's turns. Apply `with_salt` before storing them or comparing them with the log."""
 
     current: TurnDigests
-    answered_turns: Sequence[TurnDigests]
+    replied_turns: Sequence[TurnDigests]
     """The earlier turns that have a model reply, oldest first."""
-    is_unanswered: bool
+    awaits_reply: bool
     """Whether the model has yet to reply to `current`."""
     previous: TurnDigests | None = None
     """The turn before `current`, with or without a reply."""
@@ -66,13 +66,13 @@ class HistoryDigests:
         def salt(turn: TurnDigests) -> TurnDigests:
             return TurnDigests(*[digest and _digest(f"{conversation}\n{digest}")[:8] for digest in turn])
 
-        current, *answered = map(salt, (self.current, *self.answered_turns))
+        current, *replied = map(salt, (self.current, *self.replied_turns))
         previous = self.previous and salt(self.previous)
-        return HistoryDigests(current, answered, self.is_unanswered, previous)
+        return HistoryDigests(current, replied, self.awaits_reply, previous)
 
     def without_older_turns(self) -> "HistoryDigests":
-        """Drop the turns before `last_answered`, so that `with_salt` need not hash them."""
-        return replace(self, answered_turns=self.answered_turns[-1:])
+        """Drop the turns before `last_replied`, so that `with_salt` need not hash them."""
+        return replace(self, replied_turns=self.replied_turns[-1:])
 
     def to_call_metadata(self) -> dict[str, str]:
         """Return the digests to log with each call of this turn."""
@@ -83,25 +83,25 @@ class HistoryDigests:
         return TurnReceipt(
             turn_digest=self.current.turn_digest,
             text_digest=self.current.text,
-            previous_turn_digest=self.last_answered.turn_digest,
+            previous_turn_digest=self.last_replied.turn_digest,
             bookmark=bookmark,
             reply_digest=self.current.reply,
             tool_call_digest=self.current.tool_call,
-            previous_reply_digest=self.last_answered.reply,
+            previous_reply_digest=self.last_replied.reply,
             attachments_digest=self.current.attachments,
             message_id_digest=self.current.message_id,
         )
 
     @property
-    def last_answered(self) -> TurnDigests:
-        """The last answered turn before the current one: where the history ended when this turn started."""
-        return self.answered_turns[-1] if self.answered_turns else TurnDigests("", "")
+    def last_replied(self) -> TurnDigests:
+        """The last turn with a reply before the current one: where the history ended when this turn started."""
+        return self.replied_turns[-1] if self.replied_turns else TurnDigests("", "")
 
     @property
     def last_retained(self) -> TurnDigests:
         """The last turn to keep when rolling back to this history. An unanswered `current` will be rerun."""
-        if self.is_unanswered:
-            return self.previous or self.last_answered
+        if self.awaits_reply:
+            return self.previous or self.last_replied
         return self.current
 
 
@@ -163,8 +163,8 @@ def hash_history(messages: Sequence[Message[Item]], content: ContentReader[Item]
 
     return HistoryDigests(
         current=hash_turn_at(starts[-1]),
-        answered_turns=_LazyTurnDigests(list(filter(has_reply, starts[:-1])), hash_turn_at),
-        is_unanswered=not has_reply(starts[-1]),
+        replied_turns=_LazyTurnDigests(list(filter(has_reply, starts[:-1])), hash_turn_at),
+        awaits_reply=not has_reply(starts[-1]),
         previous=None if previous_turn_start is None else hash_turn_at(previous_turn_start),
     )
 
