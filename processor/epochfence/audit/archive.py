@@ -61,7 +61,7 @@ class Archive(Protocol):
         """Return a reader for the committed records of one partition."""
 
 
-LogSource = Archive  # The source uses this name, because the released one cannot change.
+LogSource = Archive  # `Archive` is the released name and must stay. Internal code uses `LogSource`.
 
 
 def default_extents(topic_metadata: TopicFacts) -> Mapping[int, Extent]:

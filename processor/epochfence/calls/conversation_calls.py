@@ -1,13 +1,12 @@
 """List the tool calls of a conversation, and record what its model was told about them.
 
 A chat history can lose a call in a crash, so the log keeps its own list of each conversation's requests, the *ledger*.
-A *bookmark*, saved with the history, marks how much of it the model has seen.
+A *bookmark*, saved with the history, marks how much of it the model has seen. A *receipt* records a completed turn.
 
 A call's *parent* is the call whose tool made it. Undoing `book_trip` also undoes the `book_hotel` that it called.
 
-A call is *settled* once neither its tool nor its undo has work left, and *final* once it is settled, has succeeded
-(`Committed`) or has failed. *Forward recovery* completes a timed-out call instead of undoing it. A `Kept` call was
-aborted, but its effect stays.
+A call is *settled* once neither its tool nor its undo has work left. A `Committed` call has succeeded. A `Kept` call
+was aborted, but its effect stays. *Forward recovery* completes a timed-out call instead of undoing it.
 """
 
 from collections.abc import Callable, Container, Iterable
@@ -44,10 +43,10 @@ async def record_reported(
         state = reported.state
         if isinstance(state, Committed | Kept) and uses_forward_recovery(reported.call.labels):
             # Until the model knows of the success, an equal request counts as a retry, and shares this call.
-            # There is no request metadata, because a notice delivered the outcome, not a tool result.
+            # A message added to the chat delivered the outcome, so there is no request to take metadata from.
             await ledger.append(OutcomeReported(reported.call.call_id, agent, metadata=None))
         elif not isinstance(state, Running) and not is_final(state):
-            # The model heard, say, "is being undone". The entry makes a later turn report how that ended.
+            # The outcome can still change, as with "is being undone". Have a later turn report how it ended.
             await ledger.append(_build_interim_entry(agent, conversation, reported))
 
 
@@ -56,9 +55,9 @@ def _build_interim_entry(agent: str, conversation: str, reported: LoggedCall) ->
     request = ledgers.conversation(conversation).parse(reported.entry)
     assert isinstance(request, CallRequested), "only a missing call is reported in an interim state"
     interim = InterimReported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
-    state = reported.state
-    effect = classify_effect(state, reported.facts) if isinstance(state, AbortedState) else None
-    return replace(interim, expects_escalation=effect is ReportedEffect.ESCALATED, expects_undo=effect in NOT_DONE)
+    state, advice_inputs = reported.state, reported.facts  # e.g. whether the tool has an undo
+    effect = classify_effect(state, advice_inputs) if isinstance(state, AbortedState) else None
+    return replace(interim, expects_escalation=effect is ReportedEffect.ESCALATED, says_not_done=effect in NOT_DONE)
 
 
 async def fetch_calls(
@@ -85,7 +84,7 @@ async def _read_opening_requests(
 ) -> tuple[LedgerHead, list[LedgerRecord[CallRequested]]]:
     """Return the request that opened each call, skipping expired calls whose id has since been reused.
 
-    `feature_name` only appears in the error that is raised if the log does not support ledgers.
+    `feature_name` is only text for the error that is raised if the log does not support ledgers.
     """
     ledger = call_log.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head(feature_name)
@@ -94,7 +93,7 @@ async def _read_opening_requests(
 
 
 async def attach_parent_undo(call_log: CallLog, logged_call: LoggedCall) -> LoggedCall:
-    """If a parent's undo will roll back this successful call, return a copy with the parent's state as `undo`."""
+    """Return the call with `undo` (the state of its rollback) taken from a parent that is being undone, if any."""
     if not isinstance(logged_call.state, Committed) or logged_call.undo is not None:
         return logged_call
     parent_id = logged_call.call.labels.get(PARENT_LABEL)
@@ -102,7 +101,7 @@ async def attach_parent_undo(call_log: CallLog, logged_call: LoggedCall) -> Logg
     return logged_call if isinstance(parent_state, Running) else logged_call._replace(undo=parent_state)
 
 
-async def wait_while_open(call_log: CallLog, call_id: str, deadline_s: float) -> CallState | None:
+async def wait_while_running(call_log: CallLog, call_id: str, deadline_s: float) -> CallState | None:
     state = None
     async with aclosing(call_log.watch_states(call_id, deadline_s)) as states:
         async for state in states:
@@ -114,12 +113,12 @@ async def wait_while_open(call_log: CallLog, call_id: str, deadline_s: float) ->
 async def find_unsettled_parent(
     call_log: CallLog, call_id: str | None, exempt_ids: Container[str], deadline_s: float
 ) -> OpenedState | None:
-    """Walk up the parents, starting at `call_id`, and return the first state that is open or being undone."""
+    """Walk up the parents, starting at `call_id`, and return the state of the first that is running or being undone."""
     while call_id is not None and call_id not in exempt_ids:
-        state, undo = await call_log.fetch_with_undo(await wait_while_open(call_log, call_id, deadline_s))
+        state, undo_state = await call_log.fetch_with_undo(await wait_while_running(call_log, call_id, deadline_s))
         if state is None or isinstance(state, Cancelled):
             break
-        latest = undo or state
+        latest = undo_state or state
         if isinstance(latest, Kept):
             break
         if not is_settled(latest):
@@ -132,10 +131,10 @@ async def load_call(
     call_log: CallLog, request: LedgerRecord[CallRequested], conversation: str, state: CallState | None
 ) -> LoggedCall | None:
     """Load the requested call, or return None unless this conversation opened it."""
-    state, undo = await call_log.fetch_with_undo(state)
+    state, undo_state = await call_log.fetch_with_undo(state)
     if state is None or isinstance(state, Cancelled):
         return None
     call = await call_log.fetch_tool_call(state.call_id, state.incarnation)
     if not to_listed_call(request, conversation).was_opened_here(call):
         return None
-    return LoggedCall(request.entry.to_fields(), call, state, undo, request.number)
+    return LoggedCall(request.entry.to_fields(), call, state, undo_state, request.number)

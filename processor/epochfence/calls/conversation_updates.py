@@ -21,7 +21,7 @@ from typing import Any
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled, to_call_ref
-from epochfence.calls.conversation_calls import find_unsettled_parent, load_call, wait_while_open
+from epochfence.calls.conversation_calls import find_unsettled_parent, load_call, wait_while_running
 from epochfence.calls.conversations import ConversationUpdates, LoggedCall
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, ExclusiveRun, read_valid_records
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
@@ -215,7 +215,7 @@ class _LostCallCollector:
         if isinstance(parent, Running):  # the enclosing call may still fail, which would undo this one
             self._defer(request)
             return
-        state: CallState | None = await wait_while_open(call_log, call_id, self._deadline_s)
+        state: CallState | None = await wait_while_running(call_log, call_id, self._deadline_s)
         if isinstance(state, Compensating | Compensated | Escalated) and not has_no_effect(state):
             state = await self._resolve_aborted_state(state)
         if isinstance(state, Running) or (state is None and self._scan.may_still_open(request.at_ms)):
@@ -244,7 +244,7 @@ class _LostCallCollector:
                     break
         while True:
             deadline_s = now_s() + _REQUERY_INTERVAL_S
-            state = await wait_while_open(call_log, entry.call_id, deadline_s)
+            state = await wait_while_running(call_log, entry.call_id, deadline_s)
             parent_state = await find_unsettled_parent(call_log, entry.parent_id, self._parent_ids, deadline_s)
             if not isinstance(state, Running) and not isinstance(parent_state, Running):
                 return
@@ -313,7 +313,7 @@ async def _collect_outcomes(
         if call_id in delivered_ids or _is_reported_as_lost(scan, interim, lost_ids):
             continue
         state = await scan.call_log.fetch_state(call_id)
-        was_reported_as_not_done = interim.entry.expects_undo and call_id not in escalated_ids
+        was_reported_as_not_done = interim.entry.says_not_done and call_id not in escalated_ids
         if was_reported_as_not_done and has_no_effect(state):
             continue
         if isinstance(state, Committed) and await _is_shared_by_other_conversation(scan, state):
@@ -332,8 +332,8 @@ def _index_interim_results(records: list[_ConversationRecord]) -> dict[str, _Int
     for record in records:
         if isinstance(entry := record.entry, InterimReported):
             first = interim_by_id.get(entry.call_id)
-            # `expects_undo`: the caller was told "not done", so a successful undo is no news to it.
-            if first is None or (first.entry.expects_undo and not entry.expects_undo):
+            # A caller that was told "not done" needs no report of a successful undo.
+            if first is None or (first.entry.says_not_done and not entry.says_not_done):
                 interim_by_id[entry.call_id] = LedgerRecord(record.number, record.at_ms, entry)
     return interim_by_id
 

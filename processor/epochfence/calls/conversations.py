@@ -38,7 +38,7 @@ class Seen(NamedTuple):
         return not has_no_effect(self.state) and not has_no_effect(self.undo)
 
 
-LoggedCall = Seen  # The source uses this name, because the released one cannot change.
+LoggedCall = Seen  # `Seen` is the released name and must stay. Internal code uses `LoggedCall`.
 
 
 @dataclass
@@ -66,4 +66,4 @@ class Unseen:
             self.lost_and_undone.append(lost)
 
 
-ConversationUpdates = Unseen  # The source uses this name, because the released one cannot change.
+ConversationUpdates = Unseen  # `Unseen` is the released name and must stay. Internal code uses `ConversationUpdates`.

@@ -51,7 +51,7 @@ class OutcomeRecorder:
             parent_id,
             request.note,
             expects_escalation=effect in (ReportedEffect.UNKNOWN, ReportedEffect.ESCALATED),
-            expects_undo=effect in NOT_DONE and not self.is_caller_cancelled,
+            says_not_done=effect in NOT_DONE and not self.is_caller_cancelled,
         )
 
     async def append(self, entry: InterimReported | OutcomeReported) -> None:

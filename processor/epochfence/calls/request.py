@@ -36,12 +36,12 @@ class OuterCallEndedError(EpochfenceError):
 
 @dataclass(slots=True)
 class Request:
-    """A request to run a tool. Its callbacks run on the connection's event loop."""
+    """A request to execute a tool. Its callbacks run on the connection's event loop."""
 
     tool: Tool
     arguments: bytes
     execute: Callable[[ExecutionContext], Awaitable[bytes]]
-    """Runs the tool. Raises NoEffect if it did nothing. The payload `{"asks": true}` means that it stopped for user
+    """Calls the tool. Raises NoEffect if it did nothing. The payload `{"asks": true}` means that it stopped for user
     input, so the calls nested in it are kept for when it resumes."""
     identity: Identity = field(default_factory=Identity)
     conversation: str | None = None
@@ -50,32 +50,32 @@ class Request:
     resources: Collection[str] = ()
     """Names to lock through the log, such as "seat/12"."""
     before: Callable[[], Awaitable[bytes]] | None = None
-    """Reads the state that an undo would restore, as UTF-8, once `resources` are locked."""
+    """Takes the "before" snapshot (UTF-8) that an undo would restore. Called once `resources` are locked."""
     labels: Mapping[str, str] = field(default_factory=dict)
     note: Mapping[str, Any] = field(default_factory=dict)
-    """Extra fields for the call's entry in the conversation's list of calls."""
+    """Metadata to store with the call's entry in the conversation's list of calls."""
     undo_if_cancelled: bool = False
     """Abort the call when the last request waiting for it is cancelled."""
     alone_on: Sequence[bytes] = ()
-    """Wait until no unfinished call acts on one of these targets (see `target` below), this call's own listed first.
-    Unlike `resources`, this locks nothing in the log, so two processes can miss each other."""
+    """Targets that the call needs exclusively, starting with its own `target`. It waits for unfinished calls on them.
+    Unlike `resources`, they are not locked in the log, so two processes can still race."""
     last_arguments: Callable[[], Awaitable[bytes]] | None = None
-    """Recomputes `arguments` once nothing blocks the call."""
+    """Returns the final `arguments` after the wait for conflicting calls, whose effects may have changed them."""
     target: bytes | None = None
     """The key of what the call's undo would affect: `tool.target(arguments)`, if already computed."""
     needs_thread: bool = False
     exclusive_run: ExclusiveRun | None = None
-    """The tool does not start once a newer agent run has superseded this one."""
+    """The agent invocation that made the request. The tool does not start once a newer one has superseded it."""
 
 
 class Ended(NamedTuple):
-    """The result of a request. `run` is the tool's execution, or None if another request opened the call."""
+    """The result of a request."""
 
-    outcome: RunOutcome
-    run: ToolExecution | None
+    outcome: RunOutcome  # the call's state in the log, such as Committed or Failed
+    run: ToolExecution | None  # None if the request shared a call that another request opened
 
 
-CallResult = Ended  # The source uses this name, because the released one cannot change.
+CallResult = Ended  # `Ended` is the released name and must stay. Internal code uses `CallResult`.
 
 
 @dataclass(slots=True)
@@ -114,7 +114,8 @@ class Services:
         call = self.open_calls.calls.get(call_id)
         return self.call_log.now_ms() if call is None or call.opened_at_ms is None else call.opened_at_ms
 
-    def record_heartbeat(self, run: ToolExecution) -> None:
-        """Notify other replicas that the tool is still running."""
-        heartbeats = self.call_log.ledger(ledgers.heartbeats(run.ref))
-        self.spawn(heartbeats.append(Heartbeat(round(run.deadline.paused_s * 1000)), keep_ms=run.tool.quiet_ms))
+    def record_heartbeat(self, execution: ToolExecution) -> None:
+        """Notify other replicas that the tool is still running, and by how much its deadline has been extended."""
+        heartbeat = Heartbeat(round(execution.deadline.paused_s * 1000))  # the timeout pauses during nested undos
+        ledger = self.call_log.ledger(ledgers.heartbeats(execution.ref))
+        self.spawn(ledger.append(heartbeat, keep_ms=execution.tool.quiet_ms))

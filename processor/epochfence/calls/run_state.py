@@ -273,4 +273,6 @@ class RunningCall(ToolRun):
         self.run.heartbeat()
 
 
-ExecutionContext = RunningCall  # The source uses this name, because the released one cannot change.
+ExecutionContext = (
+    RunningCall  # `RunningCall` is the released name and must stay. Internal code uses `ExecutionContext`.
+)

@@ -388,4 +388,4 @@ class Calls:
         await conversation_calls.record_reported(self.log, self._services.agent, conversation, told)
 
 
-CallRuntime = Calls  # The source uses this name, because the released one cannot change.
+CallRuntime = Calls  # `Calls` is the released name and must stay. Internal code uses `CallRuntime`.

@@ -7,7 +7,7 @@ closed call has a new effect and needs another resolution. Three kinds of call n
 
 - *Escalated*: the undo has run out of attempts.
 - *Unsettled*: the tool's result arrived late, and the undo of that effect has not succeeded yet.
-- With a *reported effect*: a success arrived after the call had closed, and its policy is only to report that.
+- Closed before its tool succeeded, and configured not to undo such a late effect automatically.
 
 An operator cannot edit a call. It sends requests to the log, and the processor responds to each with a decision, which
 has the call's state. A call's attempts are numbered by *epoch*. Only requests for the current one (`live_epoch`) are
@@ -140,9 +140,8 @@ class Operator:
             waiting_since_ms = _waiting_since_ms(record)
             if waiting_since_ms < (since_ms or 0) or (until_ms is not None and waiting_since_ms >= until_ms):
                 return False
-            is_unresolved = record.may_stand
-            has_legacy_reported_effect = record.has_flagged_effect
-            return is_unresolved or has_legacy_reported_effect
+            # "Flagged" is a late effect under version 1 of the processor's rules, which `may_stand` does not cover.
+            return record.may_stand or record.has_flagged_effect
 
         records = await as_log_reader(self._connection).calls(visit_and_filter)
         if has_exact_name:
@@ -229,16 +228,13 @@ class Operator:
     async def _send_resolution(
         self, call_id: str, reason: str, execution_id: str, reviewed: CallRecord | None
     ) -> AsyncIterator[CommittedDecision]:
-        """Send a resolution, and yield each response. It needs an open epoch, and uses that epoch up:
+        """Send requests until the call closes, at most `_MAX_REQUESTS`, and yield each response.
 
-            resolve                         the current epoch is still open
-            start epoch, resolve            the call had closed before the tool's late success arrived
-            resolve, start epoch, resolve   a result arrived during the epoch; a resolution covers only earlier effects
+        Each epoch accepts one resolution, so start a new epoch whenever none is open. That is needed if the call has
+        closed before, or if a late result arrived during the epoch, since a resolution covers only earlier effects.
 
-        An open epoch is reused so that concurrent operators compete in the same one, where the first wins. Otherwise
-        the later could win, while the call's record, which stores the first resolution, showed the loser's choice.
-
-        After `_MAX_REQUESTS`, this stops without an error. The last response then shows that the call is unresolved.
+        Reuse an open epoch, so that of two concurrent operators the first wins, as the call's record will show.
+        Reaching the limit raises nothing: the last response then shows that the call is unresolved.
         """
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
@@ -372,7 +368,7 @@ def _is_escalated_or_unsettled(decision: Decision) -> bool:
 
 
 def _may_need_operator(decision: Decision) -> bool:
-    """A decision does not show reported effects, so any call that closed without success might have one."""
+    """A decision does not show an unhandled late effect, so any call that closed without success might have one."""
     has_closed_without_success = (
         decision.status is Status.COMMITTED and decision.committed_outcome is not Outcome.SUCCESS
     )

@@ -59,7 +59,7 @@ class Permit(HasUuid):
         return FenceToken(self.incarnation, self.epoch)
 
 
-Running = Permit  # The source uses this name, because the released one cannot change.
+Running = Permit  # `Permit` is the released name and must stay. Internal code uses `Running`.
 """A `Permit` seen as the state of a call, which any process may be running."""
 
 

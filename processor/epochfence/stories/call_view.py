@@ -61,7 +61,11 @@ _ABORT_REASON_BY_TIMEOUT_CAUSE = {
 
 
 class CallView(CallData):
-    """The state of one call. Pass its decisions to `take` in order."""
+    """The state of one call. Pass its decisions to `take` in order.
+
+    Of the inherited public fields, `answer` is the tool's result payload, `given_up_*` describe the abort, and
+    `is_finishing` means that forward recovery is on. `is_reported` marks a late effect that no undo covers yet.
+    """
 
     __slots__ = ()
 
@@ -83,7 +87,7 @@ class CallView(CallData):
         if decision.verdict is Verdict.OPEN:
             self._apply_opening(decision, event)
         elif decision.event is EventType.RESULT:
-            self._apply_result(decision, event)  # sets `is_reported` for a late effect that no undo covers
+            self._apply_result(decision, event)
         elif decision.event is EventType.COMPENSATION:
             self._apply_compensation(decision, event)
         elif decision.verdict is Verdict.FENCE and _is_request_to_recover_or_undo(decision):
@@ -101,8 +105,7 @@ class CallView(CallData):
         self.labels = call.labels
         self.holds_up_others = order is not None and bool(order.group)  # its undo is part of a sequence
         # Only calls from the agent library declare whether they have an undo. Assume that all others do.
-        is_from_agent_library = failed_undos.is_opened_by_fence(call)
-        self.has_undo = not (is_from_agent_library and failed_undos.has_no_undo(call))
+        self.has_undo = not (failed_undos.is_from_agent_library(call) and failed_undos.has_no_undo(call))
         self.is_finishing |= finishing.uses_forward_recovery(call.labels)
 
     def _copy_protocol_state(self, decision: Decision) -> None:
@@ -165,17 +168,16 @@ class CallView(CallData):
         For example, a slow booking goes through after its undo has found nothing to cancel. Either the call has used up
         its undo attempts (epochs), or it was opened with `orphans = REPORT`, which leaves such effects to an operator.
         """
-        self.is_reported = True  # no undo covers this effect yet
+        self.is_reported = True
         is_out_of_epochs = decision.unsettled  # the effect awaits an undo, so only the epoch limit prevented a dispatch
         if is_out_of_epochs:
             return
         self.reported_in_epoch = decision.live_epoch
-        self.is_only_flagged = self.lost_arguments or _drops_arguments_on_commit(decision)
+        self.is_only_flagged = self.lost_arguments or _drops_arguments_on_commit(decision)  # no undo is possible
         if decision.outcome is Outcome.SUCCESS and decision.committed_by is CommittedBy.COMPENSATION:
-            self.was_not_final = True
+            self.was_not_final = True  # the undo should have prevented this later success
 
     def _is_redundant_ok(self, decision: Decision) -> bool:
-        """Return whether this is a rejected OK that leaves the call unchanged."""
         if decision.outcome is not Outcome.OK or decision.verdict is not Verdict.REJECT:
             return False
         if not resolutions.is_sent_by_operator(decision):
@@ -245,7 +247,7 @@ class CallView(CallData):
 
     def _store_bodies(self, dispatch: Dispatch) -> None:
         self.arguments = self.arguments or dispatch.arguments
-        newest_result = dispatch.evidence
+        newest_result = dispatch.evidence  # the tool's result payload, which is passed on to the undo
         has_recovered_result = self.answer_source is not None
         if has_recovered_result:
             self.answer = newest_result or self.answer  # the stored one may be an earlier attempt's error

@@ -58,7 +58,7 @@ class Story(CallView):
         return sentences.format_alert(self)
 
 
-CallSummary = Story  # The source uses this name, because the released one cannot change.
+CallSummary = Story  # `Story` is the released name and must stay. Internal code uses `CallSummary`.
 
 
 def summary_to_json(view: CallView, *, bodies: bool) -> dict[str, Any]:

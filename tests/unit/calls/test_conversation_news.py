@@ -19,7 +19,7 @@ from tests.support.logs.scripted_calls import FAILS, REFUSES, Reply, of_type, sc
 
 NEEDS_A_PERSON = Reply(error=lambda: PersonNeeded("it has shipped"))
 AWAITED = InterimReported("a", "book", "")
-NOT_DONE = replace(AWAITED, expects_undo=True)
+NOT_DONE = replace(AWAITED, says_not_done=True)
 
 
 class History:

@@ -169,7 +169,7 @@ async def test_the_inner_call_of_a_continued_run_names_the_run_that_has_asked(fl
     assert [one.entry for one in await ledger.read_records(await ledger.fetch_head(), 2)] == [
         CallRequested(build_run_id("a", 1), "book", "", rerun_of="a"),
         CallRequested("inner", "book", "", "a", metadata={"inside": 1}),
-        InterimReported("inner", "book", "", "a", {"inside": 1}, expects_undo=True),
+        InterimReported("inner", "book", "", "a", {"inside": 1}, says_not_done=True),
     ]
     assert (await replica.calls.calls_of("trip"))[-1].call.labels[PARENT_LABEL] == "a"
 

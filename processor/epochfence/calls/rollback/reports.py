@@ -82,7 +82,7 @@ class TakenBack:
         return "\n".join(lines)
 
 
-RollbackReport = TakenBack  # The source uses this name, because the released one cannot change.
+RollbackReport = TakenBack  # `TakenBack` is the released name and must stay. Internal code uses `RollbackReport`.
 
 
 def format_complete_since(complete_since: datetime) -> str:

@@ -33,11 +33,11 @@ class UndoFailure(Enum):
 
 
 def has_no_undo(fenced_call: ToolCall) -> bool:
-    """Return whether the tool has no undo. Only meaningful if `is_opened_by_fence` is true."""
+    """Return whether the tool has no undo. Only meaningful if `is_from_agent_library` is true."""
     return fenced_call.max_epochs == EPOCHS_WITHOUT_UNDO or fenced_call.labels.get(FINISH_LABEL) == FinishLabel.NO_UNDO
 
 
-def is_opened_by_fence(call: ToolCall) -> bool:
+def is_from_agent_library(call: ToolCall) -> bool:
     """Return whether a `Fence` opened the call. For other clients, `max_epochs` implies nothing about the undo."""
     return call.runner == call.source and (CONVERSATION_LABEL in call.labels or KEY_LABEL in call.labels)
 

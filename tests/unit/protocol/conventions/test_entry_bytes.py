@@ -26,7 +26,7 @@ WRONG_VALUES = (None, "8", 8.5, [])
 SAMPLES = [
     *((ledger, entry) for ledger, entry, _ in STORED),
     (CONVERSATION, ledgers.RollbackStarted("r", "a", supersedes=True)),
-    (CONVERSATION, ledgers.InterimReported("c", "t", "a", expects_escalation=True, expects_undo=True)),
+    (CONVERSATION, ledgers.InterimReported("c", "t", "a", expects_escalation=True, says_not_done=True)),
     (CONVERSATION, ledgers.TurnMark("t", "")),
     (
         CONVERSATION,

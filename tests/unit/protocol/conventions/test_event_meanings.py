@@ -207,7 +207,7 @@ def test_a_fence_runs_its_own_calls_and_labels_them():
     own = {"runner": "agent", "source": "agent"}
     calls = [call(**own, labels={"conversation": "a"}), call(**own, labels={"~key": "k"}), call(**own)]
     calls.append(call(runner="gateway", source="agent", labels={"conversation": "a"}))
-    assert [failed_undos.is_opened_by_fence(one) for one in calls] == [True, True, False, False]
+    assert [failed_undos.is_from_agent_library(one) for one in calls] == [True, True, False, False]
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ _PARENT_ID = "outer"
 _RERUN_OF = "first"
 _REQUEST_DIGEST = "target"
 _EXPECTS_ESCALATION = "person"
-_EXPECTS_UNDO = "not_done"
+_SAYS_NOT_DONE = "not_done"
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +78,12 @@ class InterimReported:
     metadata: Fields = field(default_factory=dict)
     expects_escalation: bool = False
     """Whether the caller was told that the call was, or may be, escalated (handed to an operator)."""
-    expects_undo: bool = False
+    says_not_done: bool = False
     """Whether the caller was told that the call was not done. A successful undo then needs no report."""
 
     def to_fields(self) -> dict[str, Any]:
         call_fields = {_INTERIM_ID: self.call_id, "tool": self.tool, "agent": self.agent, _PARENT_ID: self.parent_id}
-        flags = {_EXPECTS_ESCALATION: self.expects_escalation or None, _EXPECTS_UNDO: self.expects_undo or None}
+        flags = {_EXPECTS_ESCALATION: self.expects_escalation or None, _SAYS_NOT_DONE: self.says_not_done or None}
         return {**self.metadata, **drop_none(**call_fields, **flags)}
 
 
@@ -137,7 +137,7 @@ ConversationEntry = (
 )
 
 _RESERVED_FIELDS = {_REQUESTED_ID, _INTERIM_ID, "tool", "agent", _PARENT_ID, "step", _RERUN_OF, _REQUEST_DIGEST}
-_RESERVED_FIELDS |= {_EXPECTS_ESCALATION, _EXPECTS_UNDO}
+_RESERVED_FIELDS |= {_EXPECTS_ESCALATION, _SAYS_NOT_DONE}
 
 
 def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
@@ -148,9 +148,9 @@ def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
         step, rerun_of, digest = fields.get("step"), fields.get(_RERUN_OF), fields.get(_REQUEST_DIGEST)
         return CallRequested(fields[_REQUESTED_ID], fields["tool"], agent, parent_id, step, rerun_of, metadata, digest)
     if _INTERIM_ID in fields:
-        expects_escalation, expects_undo = fields.get(_EXPECTS_ESCALATION, False), fields.get(_EXPECTS_UNDO, False)
+        expects_escalation, says_not_done = fields.get(_EXPECTS_ESCALATION, False), fields.get(_SAYS_NOT_DONE, False)
         call_id, tool = fields[_INTERIM_ID], fields["tool"]
-        return InterimReported(call_id, tool, agent, parent_id, metadata, expects_escalation, expects_undo)
+        return InterimReported(call_id, tool, agent, parent_id, metadata, expects_escalation, says_not_done)
     if _REPORTED_ID in fields:
         return OutcomeReported(fields[_REPORTED_ID], agent, fields.get("request"))
     if _ROLLED_BACK_ID in fields:
