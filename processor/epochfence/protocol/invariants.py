@@ -3,12 +3,15 @@
 `Partition` runs them after every event. A violation means a bug in the state machine, and stops the partition before
 the decision is written. Each `find_*` function returns a description of the first violated invariant, or None.
 
-Say a booking times out, is undone, and then reports success. Each attempt to run the tool or its undo (compensation)
-has a number, its *epoch*, and starts with a *dispatch*, the order to run it. The late success must not count. So only
-the newest (live) epoch may commit, only one ever does, and the tool is never dispatched again once its undo was.
+Each attempt to run a tool or its undo (compensation) has a number, its *epoch*, and starts with a *dispatch*, the order
+to run it. A timeout *fences* the attempt: it starts the next epoch, so that a late result is rejected. Only the newest
+(live) epoch may *commit* (have its result accepted), only one ever does, and no tool is dispatched after its undo.
 
 `before` and `after` are the stored record around one event. Its *incarnation*, the offset of the event that created it,
-tells apart two uses of one id.
+tells apart two uses of one id. Epoch and incarnation together are the *fence token*.
+
+A *ledger* is an append-only list. It has no epochs, but reuses the fields of `CallRecord`: `live_epoch` counts its
+entries, `commit_seq` is the decision that added the newest, and `settled_epoch` is set once it is closed.
 """
 
 from epochfence.protocol.decisions import Decision
@@ -114,16 +117,12 @@ def _find_decision_violation(record: CallRecord, decision: Decision) -> str | No
 def _find_ledger_step_violation(before: CallRecord | None, step: LedgerStep) -> str | None:
     decision = step.decision
     if decision.dispatch is not None or decision.status is not None or decision.call_seq:
-        return "a decision about a ledger speaks of a call"
+        return "a ledger decision has call-only fields set"
     return None if step.record is None else find_ledger_violation(before, step.record, decision.seq)
 
 
 def find_ledger_violation(before: CallRecord | None, after: CallRecord, seq: int) -> str | None:
-    """Check decision `seq` about a ledger: an append-only list, whose state is stored in the fields of a call.
-
-    `live_epoch` counts its entries, `commit_seq` is the decision that added the newest, and `settled_epoch` is set once
-    it is closed. `to_ledger_state` would name these fields, but is too slow here.
-    """
+    # For speed, this reads the reused fields (see the module docstring) without calling `to_ledger_state`.
     old_entry_count = 0 if before is None else before.live_epoch
     old_newest_seq = 0 if before is None else before.commit_seq or 0
     was_closed = before is not None and before.settled_epoch is not None

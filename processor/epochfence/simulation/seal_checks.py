@@ -1,4 +1,4 @@
-"""The safety properties of the Kafka transaction model in seal_model.py.
+"""The safety properties of the Kafka transaction model in seal_model.py, as a consumer sees them.
 
 A delayed commit can expose half a transaction, so the log may hold several decisions with one sequence number (`seq`).
 Only those that a checkpoint confirms are *sealed* and may be delivered. After each request, `poll` checks that:
@@ -6,6 +6,9 @@ Only those that a checkpoint confirms are *sealed* and may be delivered. After e
 - a delivered decision is never withdrawn, and each input is decided exactly once;
 - a reader that resumes from a saved position delivers the same decisions;
 - a lookup by `seq` finds the sealed copy.
+
+A violation raises `WrongError`. `explore --seal` prints its message, where "counts" means is sealed, and a "slot" is a
+processor. `SealRules` has a flag for each safeguard of the protocol; tests turn one off to see these checks fail.
 """
 
 from __future__ import annotations
@@ -24,8 +27,6 @@ from epochfence.simulation.seal_model import (
 
 
 class ReaderChecks:
-    """Checks the log from a consumer's point of view, and raises WrongError on a violation."""
-
     def __init__(self, cluster: ModelCluster, rules: SealRules) -> None:
         self.cluster = cluster
         self.rules = rules
@@ -42,7 +43,7 @@ class ReaderChecks:
             log = self.cluster.read_committed("decisions" + partition_id)
             sealed_log = filter_sealed(self.rules, log, INITIAL_CHECKPOINT)
             self.delivered[partition_id] = sealed_log
-            if sealed_log[: len(previous)] != previous:
+            if sealed_log[: len(previous)] != previous:  # a delivered decision was withdrawn or replaced
                 raise WrongError("a decision that was acted on counts no more")
             if [decision.input for decision in sealed_log] != list(range(1, len(sealed_log) + 1)):
                 raise WrongError("an input is decided twice or never")
@@ -52,6 +53,7 @@ class ReaderChecks:
     def _check_resume(
         self, log: list[ModelDecision], sealed_log: list[ModelDecision], positions: set[tuple[int, int]]
     ) -> None:
+        """Check resuming from each position saved so far, then add those that this log offers."""
         for read_count, delivered_count in positions:
             if filter_sealed(self.rules, log[read_count:]) != sealed_log[delivered_count:]:
                 raise WrongError("a reader that goes on from its position misses or repeats something")
@@ -60,7 +62,7 @@ class ReaderChecks:
         for read_count, decision in enumerate(log, 1):
             newly_sealed = reader(decision)
             delivered_count += len(newly_sealed)
-            if newly_sealed or not self.rules.position_at_checkpoint:
+            if newly_sealed or not self.rules.position_at_checkpoint:  # the safeguard: save only at checkpoints
                 positions.add((read_count, delivered_count))
 
     def _check_lookups(self, log: list[ModelDecision], sealed_log: list[ModelDecision]) -> None:
@@ -73,7 +75,7 @@ class ReaderChecks:
     def _find_decision(self, log: list[ModelDecision], seq: int) -> ModelDecision | None:
         newest = log[0]
         if not self.rules.lookup_reads_to_checkpoint:
-            return newest
+            return newest  # without the safeguard, trust the first copy even if a later one replaces it
         for decision in log:
             if decision.seq == seq:
                 newest = decision
@@ -82,15 +84,15 @@ class ReaderChecks:
         return None
 
     def check_slot_state(self, slot: ModelSlot) -> None:
-        """Check that the slot's in-memory state matches the sealed log, unless a transaction is open."""
+        """Check that a processor's in-memory state matches a replay of the sealed log, unless a transaction is open."""
         self.poll()
         if any(entry.state == "open" for log in self.cluster.logs.values() for entry in log):
             return
         for partition_id, sealed_log in self.delivered.items():
-            calls: dict[int, int] = {}
+            hash_by_call: dict[int, int] = {}
             for decision in sealed_log:
-                apply_decision(calls, decision)
-            last = sealed_log[-1].checkpoint if sealed_log else INITIAL_CHECKPOINT
+                apply_decision(hash_by_call, decision)
+            last_checkpoint = sealed_log[-1].checkpoint if sealed_log else INITIAL_CHECKPOINT
             state = slot.states[partition_id]
-            if state.checkpoint != last or state.calls != calls:
+            if state.checkpoint != last_checkpoint or state.hash_by_call != hash_by_call:
                 raise WrongError("a slot goes on from something else than the sealed log")

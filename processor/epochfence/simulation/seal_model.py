@@ -74,10 +74,10 @@ class ModelDecision(NamedTuple):
     checkpoint: ModelCheckpoint | None = None
 
 
-def apply_decision(calls: dict[int, int], decision: ModelDecision) -> None:
-    """Update the state of the tool call that the input belongs to. A call's state is a hash of its decisions."""
+def apply_decision(hash_by_call: dict[int, int], decision: ModelDecision) -> None:
+    """Update the state of the input's tool call, which is modelled as a hash of the call's decisions."""
     call = decision.input % CALL_COUNT
-    calls[call] = hash((calls.get(call, 0), decision.input, decision.attempt))
+    hash_by_call[call] = hash((hash_by_call.get(call, 0), decision.input, decision.attempt))
 
 
 SealReader = Callable[[ModelDecision], list[ModelDecision]]
@@ -153,8 +153,7 @@ class ProducerState:
 
     def __init__(self) -> None:
         self.epoch = 0
-        self.state = "empty"
-        """empty, ongoing, commit or abort. In the last two states, markers may still be missing."""
+        self.state = "empty"  # or "ongoing", "commit", "abort". In the last two, markers may still be pending
         self.partitions: list[str] = []
         self.pending_markers: list[str] = []
 
@@ -168,15 +167,12 @@ class ModelLogEntry:
 
 class ModelCluster:
     def __init__(self, *, verifies_partitions: bool = True) -> None:
-        self.verifies_partitions = verifies_partitions
-        """Whether the broker has `transaction.partition.verification.enable` set."""
+        self.verifies_partitions = verifies_partitions  # the broker's `transaction.partition.verification.enable`
         names = [topic + partition_id for topic in ("decisions", "table") for partition_id in PARTITIONS]
         self.logs: dict[str, list[ModelLogEntry]] = {name: [] for name in (*names, OFFSETS)}
         self.producers: dict[str, ProducerState] = {}
-        self.generation = 0
-        """The consumer group generation, incremented by each rebalance."""
-        self.marker_count = 0
-        """Visibility changes only when a transaction marker is written."""
+        self.generation = 0  # of the consumer group; each rebalance increments it
+        self.marker_count = 0  # what consumers see changes only when a transaction marker is written
 
     def init_producer(self, name: str) -> int:
         """InitProducerId: abort any open transaction, fence the previous producer and return the new epoch."""
@@ -256,14 +252,14 @@ def compact(table: list[tuple[Any, Any]]) -> dict[Any, Any]:
     return {key: value for key, value in dict(table).items() if value is not None}
 
 
-# ---- a worker slot -----------------------------------------------------------------------------------------------
+# ---- the processor -----------------------------------------------------------------------------------------------
 
 
 class CommittedState(NamedTuple):
     """A partition's state at its last commit. `dirty_calls` have changes not yet written to the table."""
 
     checkpoint: ModelCheckpoint
-    calls: dict[int, int]
+    hash_by_call: dict[int, int]
     dirty_calls: frozenset[int]
 
 
@@ -271,23 +267,23 @@ def _decide_inputs(state: CommittedState, count: int, attempt: int) -> tuple[lis
     """Return the next `count` decisions, of which the last carries a checkpoint, and the state after them."""
     checkpoint = previous = state.checkpoint
     decisions = [ModelDecision(previous.seq + step + 1, previous.next_input + step, attempt) for step in range(count)]
-    calls = dict(state.calls)
+    hash_by_call = dict(state.hash_by_call)
     chain = previous.chain
     for decision in decisions:
-        apply_decision(calls, decision)
+        apply_decision(hash_by_call, decision)
         chain = hash((chain, decision))
     if decisions:
         checkpoint = ModelCheckpoint(previous.seq + count, previous.next_input + count, chain, previous.chain)
         decisions[-1] = decisions[-1]._replace(checkpoint=checkpoint)
     dirty_calls = state.dirty_calls | {decision.input % CALL_COUNT for decision in decisions}
-    return decisions, CommittedState(checkpoint, calls, dirty_calls)
+    return decisions, CommittedState(checkpoint, hash_by_call, dirty_calls)
 
 
 class ModelSlot:
     """One processor process, whose `name` is its transactional id. `states` is its in-memory state.
 
     It owns two partitions. Each has a log of decisions ("decisions0"), which is the source of truth, and a compacted
-    snapshot of the calls' states ("table0"). The snapshot may lag, and its "checkpoint" row says how far it goes.
+    snapshot of each call's state ("table0"). The snapshot may lag, and its "checkpoint" row says how far it goes.
     """
 
     attempts = 0  # counts the transactions of all slots, to make each decision unique
@@ -314,14 +310,14 @@ class ModelSlot:
             if offsets:
                 self._check_for_loss(last_checkpoint, *offsets[-1][partition_id])
             table = self.cluster.read_after_timeouts("table" + partition_id)
-            calls = self._rebuild_calls(log, compact(table))
-            self.states[partition_id] = CommittedState(last_checkpoint, calls, dirty_calls=frozenset())
+            hash_by_call = self._rebuild_calls(log, compact(table))
+            self.states[partition_id] = CommittedState(last_checkpoint, hash_by_call, dirty_calls=frozenset())
             self._repair_table(partition_id, compact(table))
 
     def _repair_table(self, partition_id: str, actual: dict[Any, Any]) -> None:
         """Make the table match the restored state. This is modelled as a separate atomic transaction."""
         state = self.states[partition_id]
-        expected: dict[Any, Any] = dict(state.calls)
+        expected: dict[Any, Any] = dict(state.hash_by_call)
         expected["checkpoint"] = state.checkpoint
         if actual != expected:
             tombstones = dict.fromkeys(actual)
@@ -348,11 +344,11 @@ class ModelSlot:
         is_trusted = table_checkpoint is not None
         if is_trusted and self.rules.compare_checkpoint:
             is_trusted = table_checkpoint in (INITIAL_CHECKPOINT, *(decision.checkpoint for decision in log))
-        calls = rows if is_trusted else {}
+        hash_by_call = rows if is_trusted else {}
         for decision in log:
             if table_checkpoint is None or not is_trusted or decision.seq > table_checkpoint.seq:
-                apply_decision(calls, decision)
-        return calls
+                apply_decision(hash_by_call, decision)
+        return hash_by_call
 
     def prepare_writes(self, input_counts: Sequence[int], table_partitions: str) -> dict[str, list[Any]]:
         """Decide `input_counts[i]` inputs in partition i, and return the records to write, keyed by log name."""
@@ -365,7 +361,7 @@ class ModelSlot:
                 writes["decisions" + partition_id] = decisions
             if partition_id in table_partitions and state.dirty_calls:  # the other partitions defer their table write
                 tombstone = [("checkpoint", None)] if self.rules.tombstone_checkpoint else []
-                rows = [(call, state.calls[call]) for call in sorted(state.dirty_calls)]
+                rows = [(call, state.hash_by_call[call]) for call in sorted(state.dirty_calls)]
                 writes["table" + partition_id] = [*tombstone, *rows, ("checkpoint", state.checkpoint)]
                 state = state._replace(dirty_calls=frozenset())
             self.pending_states[partition_id] = state

@@ -5,6 +5,7 @@ transactions from readers. Two kinds of scenario test that, and raise `WrongErro
 `RefusedError` (recovery fails) otherwise:
 - `LateEndTxnScenario` enumerates when the request arrives, and whether an abort or crash follows.
 - `RebalanceScenario` randomly combines it with a rebalance between two *slots* (processor instances).
+`SealRules` has a flag for each safeguard of the protocol. All are on, unless a test shows that one is needed.
 """
 
 from __future__ import annotations
@@ -36,14 +37,11 @@ class FaultSchedule(NamedTuple):
     """When the delayed EndTxn arrives and which fault follows. A step is the 0-based index of a request."""
 
     late_action: str  # "commit" or "abort"
-    arrival_step: int
-    """The delayed request arrives just before this step."""
-    marker_interval: int
-    """Steps between the transaction markers that it triggers, or 0 to write them all immediately."""
+    arrival_step: int  # the delayed request arrives just before this step
+    marker_interval: int  # steps between the transaction markers that it triggers; 0 writes them all immediately
     write_order: str  # partition by partition ("up", "down"), or interleaved ("together")
     offsets_position: str  # whether the consumer offsets are sent "first" or "last"
-    table_partitions: str
-    """The partitions whose state table is written: "" (neither), "0", or "01" (both)."""
+    table_partitions: str  # the partitions whose state table is written: "" (neither), "0", or "01" (both)
     fault: str | None = None  # "abort" or "crash"
     fault_step: int = 0
 

@@ -228,7 +228,7 @@ def test_a_step_that_breaks_a_ledger_stops_the_partition(first, wrong, said):
 
 def test_a_decision_about_a_ledger_that_speaks_of_a_call_stops_the_partition():
     step = fold_ledger(None, append(), Input("tool-calls", 0, 0, 0, ""), 1, PARAMETERS, 3)
-    with pytest.raises(InvariantError, match="speaks of a call"):
+    with pytest.raises(InvariantError, match="has call-only fields set"):
         check_ledger_step(None, step._replace(decision=replace(step.decision, call_seq=1)))
 
 

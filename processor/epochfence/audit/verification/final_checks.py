@@ -1,8 +1,10 @@
 """The checks that `audit verify` runs after it has replayed a partition's last decision.
 
 Decisions are numbered by `seq`. If the newest ones were lost, the rest still looks valid. So the last seq is compared
-with an export's manifest, and with the *epoch table*, the compacted topic that stores each call's state. Whatever
-missing data left unchecked is listed in the proof as `unverified`, and is not a finding.
+with an export's manifest, and with the *epoch table*, the compacted topic that stores each call's state.
+
+A *finding* fails the audit. Records that were *deleted* (by retention) or *erased* (exported without payloads) do not.
+The report, `proof`, describes such gaps in `unverified`, and lists the checks that they left incomplete in `partly`.
 
 In the messages, "folded again" (REFOLD) means replayed, and a "sealed" decision is one with a valid checkpoint.
 """
@@ -25,7 +27,7 @@ from epochfence.audit.verification.table import TableChecker
 from epochfence.protocol.decisions import Chain
 
 _MAX_SCHEMAS_SHOWN: Final = 3
-_CHECKS_NEEDING_BODIES: Final = {
+_CHECKS_NEEDING_PAYLOADS: Final = {
     FindingKind.DECISIONS_CHAIN,
     FindingKind.INPUTS_CHAIN,
     FindingKind.REFOLD,
@@ -42,7 +44,7 @@ class ReplayEnd(NamedTuple):
     seq: int
     chain: Chain
     start_seq: int  # the seq after which verification started; 0 for a complete log
-    has_void_tail: bool  # the last transaction is void: it has no valid checkpoint
+    has_void_tail: bool  # the last transaction was only half committed: it has no valid checkpoint
     is_consistent: bool  # this partition has no findings, other than clients' faults
     log_start: int  # the first offset of `decisions` that still exists
 
@@ -53,10 +55,10 @@ class ReplayEnd(NamedTuple):
 
 def check_export_head(end: ReplayEnd, extent: Extent, findings: PartitionFindings) -> None:
     """Check that the hash chain ends at the head recorded in the export's manifest."""
-    manifest_head = extent.ends_at
+    manifest_head = extent.ends_at  # `extent` is the range of the log that was exported. A live log has no end
     if manifest_head is None or manifest_head == end.head:
         return
-    for name in ("seq", "decisions", "inputs"):
+    for name in ("seq", "decisions", "inputs"):  # the last two are hashes
         if getattr(manifest_head, name) != getattr(end.head, name):
             diff = describe_difference(name, getattr(manifest_head, name), getattr(end.head, name))
             findings.add(FindingKind.HEAD, None, None, "it does not end as its export has noted", *diff)
@@ -68,28 +70,27 @@ def check_table_position(
 ) -> None:
     """Report an epoch table that is ahead of or behind the decisions, or that could not be compared.
 
-    The table is written with or after its decisions. So it may lag a little, but can be ahead only if the last
-    transaction is void. It is compared when the replay reaches its seq.
+    The table is a snapshot as of `table_seq`. The replay has `compared` it if a transaction ended at that seq.
     """
     position = f"{topic}[{end.partition}] ends at seq {table.checkpoint_seq}"
     table_seq = table.checkpoint_seq
     is_before_verified_part = table_seq is not None and 0 < table_seq <= end.start_seq
-    is_inexplicably_skipped = not table.compared and end.is_consistent and not is_before_verified_part
+    is_seq_unmatched = not table.compared and end.is_consistent  # and no earlier finding explains why
     if table_seq is None:
         _report_table_without_checkpoint(end, table, topic, proof, findings)
-    elif table_seq > end.seq and end.has_void_tail:
+    elif table_seq > end.seq and end.has_void_tail:  # harmless: the half-committed transaction wrote the table
         proof.partly.add(FindingKind.TABLE)
         proof.unverified.append(f"{position}, which no sealed decision has: the next start builds it again")
-    elif table_seq > end.seq:
+    elif table_seq > end.seq:  # the table is never written before its decisions
         detail = "it is ahead of the last decision: decisions were lost"
         findings.add_for_table(call_id=None, detail=detail, field="seq", logged=table_seq, computed=end.seq)
-    elif is_inexplicably_skipped:
+    elif is_seq_unmatched and not is_before_verified_part:  # the replay should have stopped at that seq
         detail = "no transaction ends at its seq"
         findings.add_for_table(call_id=None, detail=detail, field="seq", logged=table_seq, computed=None)
-    elif table.is_behind(end.seq):
+    elif table.is_behind(end.seq):  # truncated, as opposed to lagging normally
         detail = "it is behind the last decision: its newest records were lost"
         findings.add_for_table(call_id=None, detail=detail, field="seq", logged=table_seq, computed=end.seq)
-    elif not table.compared and end.is_consistent and is_before_verified_part:
+    elif is_seq_unmatched and is_before_verified_part:  # harmless: the replay started after the snapshot
         proof.unverified.append(f"{position}, before the verified part: it was not compared")
     elif not table.compared:  # a fault that is already reported may be the reason
         proof.partly.add(FindingKind.TABLE)
@@ -145,5 +146,5 @@ def record_unverified(
 
 def record_erased(proof: Proof, partition: int, erased_count: int) -> None:
     if erased_count:
-        proof.partly |= _CHECKS_NEEDING_BODIES
+        proof.partly |= _CHECKS_NEEDING_PAYLOADS
         proof.unverified.append(f"{partition}: {erased_count:,} decisions {NOT_RECOMPUTED}")

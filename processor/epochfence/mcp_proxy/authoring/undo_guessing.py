@@ -101,17 +101,21 @@ class UndoGuess(NamedTuple):
         return uses_root(self.arguments, "result")
 
     def as_table(self) -> dict[str, Any]:
-        """Return the guess as config keys. `mcp probe` adds those that can only be learned from real calls."""
+        """Return the guess as the tool's table in the TOML config.
+
+        `before` reads the old state ahead of the call. If it finds nothing, `undo_new` runs in place of `undo`.
+        `needs_answer` is a regex that a successful result must match for the undo to run.
+        """
         before = {"before": self.before, "before_arguments": dict(self.before_arguments)} if self.before else {}
         undo = {"undo": self.tool, "undo_arguments": self.arguments}
-        if self.uses_result:  # delete_issue, with the id that create_issue returned
+        if self.uses_result:  # create_issue: delete the id that it returned
             return undo
-        if self.before is None:  # unstar, where no tool reads the old state
-            return undo | {"needs_answer": ""}  # undo only after a successful result. "" matches any text
-        if not uses_root(self.arguments, "before"):  # delete_directory: `undo_new` runs only if `before` found nothing
+        if self.before is None:  # star: the old state cannot be read, so unstar only if the call succeeded
+            return undo | {"needs_answer": ""}  # the empty regex matches every result
+        if not uses_root(self.arguments, "before"):  # create_directory: delete it only if it did not exist before
             return before | {"undo_new": self.tool, "undo_new_arguments": self.arguments}
         undo_new = {"undo_new": self.remove[0], "undo_new_arguments": self.remove[1]} if self.remove else {}
-        return before | undo | undo_new  # write_file with the old content, or delete_file if there was none
+        return before | undo | undo_new  # write_file: restore the old content, or delete a new file
 
 
 class ResultField(NamedTuple):
@@ -212,8 +216,8 @@ def _build_undo_template(undo_tool: ListedTool, tool: ListedTool) -> dict[str, A
     template: dict[str, Any] = {}
     for name in undo_tool.required:
         source = _find_in_result(name, undo_tool.parameters[name], tool)
-        if source is None or _is_echoed_argument(name, source, tool):
-            argument_path = _get_argument_path(name, tool) or _find_echoed_argument(source, tool)
+        if source is None or _should_prefer_argument(name, source, tool):
+            argument_path = _get_argument_path(name, tool) or _map_result_to_argument(source, tool)
             source = argument_path or _find_new_name_argument(name, tool)
         if source is None:
             return None
@@ -221,19 +225,19 @@ def _build_undo_template(undo_tool: ListedTool, tool: ListedTool) -> dict[str, A
     return template | _forward_options(tool, undo_tool)
 
 
-def _is_echoed_argument(name: str, source: _Template, tool: ListedTool) -> bool:
-    """Whether `source`, the result path chosen for undo parameter `name`, merely echoes an argument.
+def _should_prefer_argument(name: str, source: _Template, tool: ListedTool) -> bool:
+    """Whether the result field `source` may just echo an argument named like it, or like undo parameter `name`.
 
     An echo does not prove that the object is new. Lists are exempt, since they may hold only the items that were added.
     """
     is_non_list_argument = name in tool.parameters and tool.parameters[name].get("type") != "array"
-    return _find_echoed_argument(source, tool) is not None or is_non_list_argument
+    return _map_result_to_argument(source, tool) is not None or is_non_list_argument
 
 
-def _find_echoed_argument(source: _Template | None, tool: ListedTool) -> _Template | None:
-    """Return the path of the argument that has the same name as the result field at path `source`, or None."""
+def _map_result_to_argument(source: _Template | None, tool: ListedTool) -> _Template | None:
+    """Convert `$.result.json.title` to `$.arguments.title`. None if the tool has no such non-list parameter."""
     if isinstance(source, list):
-        argument = _find_echoed_argument(source[0], tool)
+        argument = _map_result_to_argument(source[0], tool)
         return [argument] if argument else None
     if not isinstance(source, str) or "[*]" in source:
         return None
@@ -319,7 +323,7 @@ def _iter_schema_fields(schema: Schema, path: str, parent_name: str = "") -> Ite
 
 def _iter_observed_fields(tool: ListedTool) -> Iterator[ResultField]:
     """Yield the result fields recorded by `serve --observe`."""
-    for path in tool.observed.answers:
+    for path in tool.observed.answers:  # the JSON paths seen in results, not the results themselves
         if path.startswith("$.result."):
             names = re.findall(r"[\w-]+", path.replace("[*]", ""))
             # The parent in `$.result.json.issue.id` is "issue". `$.result.json.id` has none.
