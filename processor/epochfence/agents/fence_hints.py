@@ -32,6 +32,7 @@ def describe_usage() -> str:
         "Call the tools themselves within `with fence.step(…):`, or in a fence.transaction(NAME), which commits when "
         "its block ends. List calls with fence.calls_of, and undo them with fence.undo or fence.rollback; each has a "
         "_blocking version. Tools cannot be added to an open fence: list them all when you open it. "
+        "To inject faults in a test, as with delay_next, use MemoryFence from epochfence.testing. "
         f"An agent takes an adapter: {suggest_adapter()}."
     )
 

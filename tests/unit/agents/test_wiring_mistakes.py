@@ -51,6 +51,7 @@ def fence():
         (lambda fence: fence.transaction("trip").commit(), AttributeError, "`async with` or `with`"),
         (lambda fence: fence.transaction(book), UsageError, "not a decorator"),
         (lambda fence: fence.commit(), AttributeError, "commits when its block ends"),
+        (lambda fence: fence.drop_next, AttributeError, "MemoryFence from epochfence.testing"),
         (lambda fence: fence.middleware, AttributeError, r"FenceMiddleware\(fence\)"),
         (lambda fence: fence.rollback_blocking(CONFIG), UsageError, r"str\(thread_id\)"),
         (lambda fence: fence.calls_of_blocking(uuid4()), UsageError, r"str\(thread_id\)"),
