@@ -185,6 +185,9 @@ class ToolConfig(_TomlTable):
         }
         for name, dependency in dependencies.items():
             if getattr(self, name) and getattr(self, dependency) is None:
+                if dependency == "undo" and self.undo_new:  # adding `undo` could delete an object that existed before
+                    fix = "Remove it: `undo_new` takes `undo_new_arguments`, and `undo_only_if` to limit it"
+                    raise ValueError(f"`{name}` needs `undo`, and does not apply to `undo_new`. {fix}")
                 example = format_example("tools.NAME", dependency)
                 raise ValueError(f"`{name}` needs `{dependency}`. Add `{dependency}`, or remove `{name}`. {example}")
         if uses_root(self.undo_arguments, "before") and self.before is None:

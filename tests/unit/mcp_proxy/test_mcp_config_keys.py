@@ -114,3 +114,11 @@ def test_a_malformed_path_gets_only_its_correction(run_check):
     [warning] = [line for line in result.output.splitlines() if "[tools.add]:" in line]
     assert warning.endswith('"$.arguments.id"')
     assert result.exit_code == 1
+
+
+@pytest.mark.parametrize("line", ['undo_covers = ["id"]', 'undo_arguments = { id = "$.arguments.id" }'])
+def test_a_table_that_only_undoes_new_objects_is_not_told_to_add_an_undo(line):
+    table = '[tools.add]\nbefore = "get"\nbefore_absent = "none"\nundo_new = "drop"\n'
+    errors = get_errors(f'{NAME}command = ["kv"]\n{table}{line}')
+    assert "does not apply to `undo_new`" in errors
+    assert "Add `undo`" not in errors
