@@ -310,6 +310,30 @@ def test_a_worker_leaves_if_its_consumer_thread_ends_during_the_last_commit(sand
         assert "]@1 is not a decision" in worker.said()
 
 
+LATE_REBALANCE = """
+import asyncio, contextlib, os, signal
+from faust.transport.drivers.aiokafka import ConsumerRebalanceListener as Listener
+from examples.faust_planner import app
+
+async def call_back_late(listener, partitions, call_back=Listener.{callback}):
+    app.consumer.close()  # as Faust does when a rebalance starts during a shutdown
+    os.kill(os.getpid(), signal.SIGTERM)
+    with contextlib.suppress(asyncio.CancelledError):  # as wait_for does if the response arrives at that moment
+        await asyncio.Future()
+    await asyncio.sleep(0.5)  # the fault's delay, in which the app starts to join this thread
+    await call_back(listener, partitions)
+
+Listener.{callback} = call_back_late
+"""
+
+
+@pytest.mark.parametrize("callback", ["on_partitions_revoked", "on_partitions_assigned"])
+def test_a_worker_exits_if_a_rebalance_reaches_it_while_its_consumer_stops(sandbox, tmp_path, callback):
+    (tmp_path / "late.py").write_text(LATE_REBALANCE.format(callback=callback))
+    with FaustWorker(sandbox, "late", tmp_path) as worker:
+        assert worker.wait_exit() == 0
+
+
 def test_a_decision_of_another_version_is_read_with_the_schema_from_the_topic(sandbox: Sandbox, tmp_path: Path) -> None:
     newer = load_schema("decision")
     newer = {**newer, "fields": [*newer["fields"], {"name": "mood", "type": "string", "default": "", "doc": "New."}]}

@@ -124,6 +124,16 @@ class _ReadCommittedThread(driver.AIOKafkaConsumerThread):
         finally:
             commit_task.cancel()
 
+    async def _gather_remaining_tasks(self) -> None:
+        """Cancel this thread's last tasks until they end. Faust cancels once, which Python 3.11's `wait_for` can lose.
+
+        A rebalance that survives would wait forever for the app's loop, which by now blocks until this thread exits.
+        """
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait([asyncio.gather(*tasks, return_exceptions=True)], timeout=_CRASH_POLL_S)
+
 
 def _shorten_timeouts(client: Any) -> None:
     """Make an aiokafka client time out on an unresponsive broker as quickly as epochfence's other clients.
