@@ -4,12 +4,14 @@
 that it is waiting on an empty queue. A false positive only slows the test down.
 """
 
+import gc
 import sys
 import threading
 from types import FrameType
 
 _QUEUE_VARIABLE_BY_FUNCTION = {("queue", "get"): "self", ("concurrent.futures.thread", "_worker"): "work_queue"}
 """Maps each (module, function) in which a worker waits for jobs to the local variable that holds its queue."""
+_GC_SWITCH_LOCK = threading.RLock()
 
 
 class BusyThreads:
@@ -23,11 +25,23 @@ class BusyThreads:
         watched = [thread for thread in threading.enumerate() if self._is_watched(thread)]
         if not watched:
             return []
-        frames = sys._current_frames()
+        frames = read_current_frames()
         return [thread for thread in watched if not _is_idle(frames.get(thread.ident or 0))]
 
     def _is_watched(self, thread: threading.Thread) -> bool:
         return thread not in self.ignored and not _is_internal(thread)
+
+
+def read_current_frames() -> dict[int, FrameType]:
+    """Return each thread's frame. A garbage collection within that call deadlocks Python 3.11 (cpython#106883)."""
+    with _GC_SWITCH_LOCK:
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return sys._current_frames()
+        finally:
+            if was_enabled:
+                gc.enable()
 
 
 def _is_internal(thread: threading.Thread) -> bool:

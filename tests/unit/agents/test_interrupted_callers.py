@@ -1,7 +1,6 @@
 """A signal's handler raises in a thread that waits for a plain tool, as Ctrl-C and Celery's soft time limit do."""
 
 import signal
-import sys
 import threading
 from contextlib import suppress
 
@@ -9,6 +8,7 @@ import pytest
 
 from epochfence.agents import Fence, fenced
 from epochfence.testing import MemoryCluster
+from epochfence.testing.busy_threads import read_current_frames
 from tests.support.waiting import until
 
 
@@ -17,7 +17,7 @@ class SoftTimeLimitError(Exception):
 
 
 def is_caller_waiting():
-    return sys._current_frames()[threading.main_thread().ident].f_code is threading.Condition.wait.__code__
+    return read_current_frames()[threading.main_thread().ident].f_code is threading.Condition.wait.__code__
 
 
 @pytest.mark.parametrize("interruption", [KeyboardInterrupt, SoftTimeLimitError])
