@@ -10,6 +10,7 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.broker import find_cluster
 from epochfence.cli._options import BootstrapServers, Prefix
+from epochfence.cli._streams import notify
 from epochfence.errors import UsageError
 from epochfence.log.kafka.acls_by_role import ROLES
 from epochfence.log.kafka.first_connection import open_admin
@@ -222,9 +223,9 @@ def acls(
     grants = build_grants(parse_principals(parse_roles(role or ()), principal or ()), settings.topic_prefix)
     _warn_of_unused_options("--format", output_format, strimzi_cluster, command_config)
     if apply and command_config:
-        _warn("--apply ignores --command-config: it logs in with [kafka] in the settings file")
+        notify("--apply ignores --command-config: it logs in with [kafka] in the settings file")
     if as_json and output_format is AclFormat.STRIMZI:
-        _warn("--json overrides --format: give one of them")
+        notify("--json overrides --format: give one of them")
     _warn_of_suspect_principals({grant.principal for grant in grants})
     if apply:
         if output_format is AclFormat.STRIMZI:
@@ -248,21 +249,17 @@ def acls(
 
 def _warn_of_unused_options(format_option: str, tool: str, strimzi_cluster: str, command_config: str | None) -> None:
     if strimzi_cluster != _DEFAULT_STRIMZI_CLUSTER and tool != "strimzi":
-        _warn(f"--strimzi-cluster is ignored without {format_option} strimzi")
+        notify(f"--strimzi-cluster is ignored without {format_option} strimzi")
     if command_config and not tool.startswith("kafka-"):
-        _warn(f"--command-config is ignored with {format_option} {tool}: remove it")
+        notify(f"--command-config is ignored with {format_option} {tool}: remove it")
     elif command_config and command_config.endswith(".toml"):
-        _warn("--command-config takes a Java properties file for Kafka's tools. For a settings file, use --config")
+        notify("--command-config takes a Java properties file for Kafka's tools. For a settings file, use --config")
 
 
 def _warn_of_suspect_principals(names: set[str]) -> None:
     for name in sorted(names):
         if ",User:" in name or name.partition(":")[0] in (*ROLES, "user"):
-            _warn(f"{name!r} is used as one literal principal: write --principal ROLE=User:NAME, once for each user")
-
-
-def _warn(message: str) -> None:
-    typer.echo(f"epochfence: {printable(message)}", err=True)
+            notify(f"{name!r} is used as one literal principal: write --principal ROLE=User:NAME, once for each user")
 
 
 def _connect(settings: Settings) -> tuple[AdminClient, str]:
