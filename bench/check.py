@@ -4,7 +4,7 @@ Events with Confluent's framing are compared with those in the default framing i
 It compares ratios of one run and the bytes of a closed call, never times. They are much the same on another machine,
 but with large bodies they depend on its speed of SHA-256. Rates and latencies feel every other program, so on a busy
 machine only CPU time and memory count. Noise comes and goes, and a regression stays: the guard fails only if a ratio is
-worse than its tolerance in every attempt. The counts of a turn have no noise, and are measured once.
+worse than its tolerance in every attempt. The counts of a turn have little noise, and are measured once.
 
     python -m bench.check            # `make bench-check`: some minutes
     python -m bench.check --write    # expect the medians of this run from now on

@@ -27,6 +27,8 @@ from epochfence.clients.ledgers import Ledgers
 from epochfence.engine.hot_path import get_hot_path_mode
 
 _SAMPLES = 5
+_WINDOWED_SAMPLES = 11
+"""The first two turns still have a long reply in their window, and a background timer can add work to any other."""
 _CALLS_OF_A_REPLY = 20
 _SEARCHES = ("_fetch_decision", "_fetch_tool_call", "_fetch_decisions_before", "_fetch_decisions_near")
 _DECISIONS_BETWEEN_TURNS = 100
@@ -37,7 +39,7 @@ _DECISIONS_UNTIL_OLD = 4_500
 Counts = dict[str, int]
 
 
-async def work_of(action: Callable[[], Awaitable[None]]) -> tuple[int, int]:
+async def work_of(action: Callable[[], Awaitable[None]], sample_count: int = _SAMPLES) -> tuple[int, int]:
     """The median socket writes and function calls of the event loop's thread. On a file, a write is a round trip."""
     samples: list[Counter[str]] = []
 
@@ -47,7 +49,7 @@ async def work_of(action: Callable[[], Awaitable[None]]) -> tuple[int, int]:
         elif event == "c_call" and getattr(function, "__qualname__", "") == "socket.send":
             samples[-1]["writes"] += frame.f_code.co_name != "_write_to_self"
 
-    for _ in range(_SAMPLES):
+    for _ in range(sample_count):
         samples.append(Counter())
         sys.setprofile(count)
         try:
@@ -67,7 +69,7 @@ async def round_trips(chat: LoopChat, calls: int) -> int:
 async def _work_of_turn(chat: LoopChat, earlier_calls: int) -> int:
     for _ in range(earlier_calls // _CALLS_OF_A_REPLY):
         await chat.turn(_CALLS_OF_A_REPLY)
-    _, function_calls = await work_of(lambda: chat.turn(1))
+    _, function_calls = await work_of(lambda: chat.turn(1), _WINDOWED_SAMPLES)
     return function_calls
 
 
