@@ -7,12 +7,15 @@ production code has no hook for it.
 
 from __future__ import annotations
 
+import ast
 import types
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib import import_module
 from pathlib import Path
+
+import pytest
 
 
 @dataclass(frozen=True)
@@ -35,24 +38,31 @@ def in_place(mutant: Mutant) -> Iterator[None]:
     path = Path(str(live.__file__))
     source = path.read_text("utf-8")
     assert source.count(mutant.old) == 1, f"{mutant.name}: its text is {source.count(mutant.old)} times in {path.name}"
+    edited_source = source.replace(mutant.old, mutant.new)
     edited = types.ModuleType(mutant.module)
     edited.__file__ = live.__file__
-    exec(compile(source.replace(mutant.old, mutant.new), str(path), "exec"), edited.__dict__)
-    theirs = dict(_functions(edited))
-    kept = [(function, function.__code__) for name, function in _functions(live) if name in theirs]
-    values = {name: getattr(live, name) for name in mutant.constants}
-    try:
+    exec(compile(edited_source, str(path), "exec"), edited.__dict__)
+    edited_functions = dict(_functions(edited))
+    with_new_signature = {name for name, _ in _parse_signatures(edited_source) - _parse_signatures(source)}
+    with pytest.MonkeyPatch.context() as patch:
         for name, function in _functions(live):
-            if name in theirs:
-                function.__code__ = theirs[name].__code__
+            if name not in edited_functions:
+                continue
+            attributes = ["__code__"]
+            # Other functions keep their defaults: a sentinel from the edited module would not be the live one.
+            if function.__name__ in with_new_signature:
+                attributes += ["__defaults__", "__kwdefaults__"]
+            for attribute in attributes:
+                patch.setattr(function, attribute, getattr(edited_functions[name], attribute))
         for name in mutant.constants:
-            setattr(live, name, getattr(edited, name))
+            patch.setattr(live, name, getattr(edited, name))
         yield
-    finally:
-        for function, code in kept:
-            function.__code__ = code
-        for name, value in values.items():
-            setattr(live, name, value)
+
+
+def _parse_signatures(source: str) -> set[tuple[str, str]]:
+    nodes = ast.walk(ast.parse(source))
+    functions = [node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    return {(function.name, ast.unparse(function.args)) for function in functions}
 
 
 def _functions(module: types.ModuleType) -> Iterator[tuple[str, types.FunctionType]]:

@@ -1,12 +1,13 @@
 """The engines with one thing wrong are edits of today's engine. What they do on a cluster is `make chaos-mutants`'s."""
 
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 from tests.support.chaos.mutants import BROKEN
-from tests.support.mutants.swap import Mutant
+from tests.support.mutants.swap import Mutant, in_place
 
 EDITS = [(name, edit) for name, broken in BROKEN.items() for edit in broken.edits]
 
@@ -26,3 +27,21 @@ def test_a_mutant_edits_each_module_only_once(name: str) -> None:
     """`in_place` starts from the file, so a second edit would discard the first."""
     modules = [edit.module for edit in BROKEN[name].edits]
     assert len(modules) == len(set(modules))
+
+
+def test_an_edit_of_a_default_argument_takes_effect_and_is_reverted(tmp_path, monkeypatch) -> None:
+    source = """
+UNSET = object()
+class Reader:
+    def read(self, limit=1, *, retries=2):
+        return limit, retries
+def is_unset(value=UNSET):
+    return value is UNSET
+"""
+    (tmp_path / "with_defaults.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    module = import_module("with_defaults")
+    with in_place(Mutant("", "with_defaults", "limit=1, *, retries=2", "limit=3, *, retries=4", "")):
+        assert module.Reader().read() == (3, 4)
+        assert module.is_unset()
+    assert module.Reader().read() == (1, 2)
