@@ -10,6 +10,7 @@ Exit code 1 if a mutant was not caught, or if the engine as it is does not pass 
 import argparse
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -155,7 +156,10 @@ def _wake(sleeper: RunningProcessor) -> None:
 
 def _goes_on(sandbox: Sandbox, heir: RunningProcessor, count: int) -> None:
     sandbox.send(builders.call(call_id="when all is over", occurred_at_ms=2**50))
-    _decides_what_it_can(sandbox, heir, count + 1)
+    # Count only sealed decisions. A duplicate from the zombie would end the wait early, and leave an event undecided.
+    until(lambda: sandbox.sealed() > count or heir.exit_code is not None, "the last event is decided", 60.0)
+    if heir.exit_code is None:
+        heir.stop()
 
 
 def backlog(sandbox: Sandbox, make: Make) -> None:
@@ -221,7 +225,11 @@ BROKEN = {
     ),
     "no-group": Broken(
         "a commit without the group's generation",
-        (_edit(_TRANSACTIONS, "                self._producer.send_offsets_to_transaction(offsets, group_metadata, self._get_timeout_s())\n", "                self._producer.flush(self._get_timeout_s())\n"),),
+        (
+            # The poll after the early offsets would notice the lost partitions, and abort before the fault can show.
+            _edit(_WORKER, "if is_drained and committer.can_send_offsets_early:", "if False:"),
+            _edit(_TRANSACTIONS, "                self._producer.send_offsets_to_transaction(offsets, group_metadata, self._get_timeout_s())\n", "                self._producer.flush(self._get_timeout_s())\n"),
+        ),
         zombie,
         {},
     ),
@@ -270,10 +278,16 @@ def act(broken: Broken, cluster: Cluster, mutant: str | None) -> Report:
         return check(cluster.bootstrap_servers, sandbox.prefix, merge_order=broken.merge_order)
 
 
+def count_findings(report: Report) -> Counter[str]:
+    """Void decisions count too. The seal makes them harmless, but only a delayed request excuses them, and none is."""
+    return report.kinds() + Counter(void=report.counts["void decisions"])
+
+
 def row(broken: Broken, sound: Report, mutated: Report) -> str:
     """One row of the table."""
-    found = ", ".join(f"{kind} {count}" for kind, count in mutated.kinds().most_common(4))
-    judged = "nothing" if sound.ok else f"**{len(sound.findings)} findings**"
+    found = ", ".join(f"{kind} {count}" for kind, count in count_findings(mutated).most_common(4))
+    unexpected = count_findings(sound).total()
+    judged = f"**{unexpected} findings**" if unexpected else "nothing"
     return f"| {broken.what} | {(broken.play.__doc__ or '').rstrip('.')} | {judged} | {found or '**nothing**'} |"
 
 
@@ -300,11 +314,11 @@ def main() -> int:
             broken = BROKEN[name]
             sound, mutated = act(broken, cluster, None), act(broken, cluster, name)
             rows[broken.what] = row(broken, sound, mutated)
-            good = good and sound.ok and not mutated.ok
+            good = good and not count_findings(sound) and bool(count_findings(mutated))
             print(rows[broken.what], flush=True)
             if options.write:
                 table.write_mutants(rows, [broken.what for broken in BROKEN.values()])
-            if not sound.ok:
+            if count_findings(sound):
                 print(sound)
     return 0 if good else 1
 
