@@ -346,6 +346,36 @@ def test_a_late_call_that_is_accepted_but_ignored_does_not_pass(tmp_path: Path, 
     assert "undo-late-effect" not in acted.build_report().passed
 
 
+DELETE_BY_NAME = '[tools.create_note]\nundo = "delete_note"\nundo_arguments = { path = "$.arguments.path" }\n'
+
+
+@pytest.mark.parametrize(
+    ("read_arguments", "message", "calls"),
+    [
+        ({}, "The probe changed nothing", 0),
+        ({"folder": "typo"}, "not undone", 1),
+        ({"folder": "notes"}, "not undone", 1),
+    ],
+    ids=["invalid read", "read of the wrong folder", "working read"],
+)
+def test_an_existing_object_survives_if_no_read_saw_it_appear(tmp_path: Path, read_arguments, message, calls) -> None:
+    store = Store(tmp_path, "blind", "overwrites", tools=DELETE_BY_NAME)
+    arguments, reads = {"path": "old", "content": STORE["old"]}, [ToolRequest("browse", read_arguments)]
+    acted = probe.McpProbe(store.config, "create_note", arguments, lambda _: None, reads)
+    with pytest.raises(EpochfenceError, match=message):
+        asyncio.run(acted.run_unfenced())
+    assert store.state == STORE
+    assert len(acted.open_calls) == calls
+
+
+def test_a_read_may_fail_until_the_call_creates_its_object(tmp_path: Path) -> None:
+    store, reads = Store(tmp_path, tools=DELETE_BY_NAME), [ToolRequest("read_note", {"path": "new"})]
+    acted = probe.McpProbe(store.config, "create_note", {"path": "new"}, lambda _: None, reads)
+    asyncio.run(acted.run_unfenced())
+    assert acted.is_proven
+    assert store.state == STORE
+
+
 def test_a_read_that_deletes_is_never_sent(tmp_path: Path) -> None:
     store, reads = Store(tmp_path), [ToolRequest("delete", {"key": "old"})]
     acted = probe.McpProbe(store.config, "put", {"key": "new", "value": "v"}, lambda _: None, reads)

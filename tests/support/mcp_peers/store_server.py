@@ -9,6 +9,7 @@
 - `tags`: it has tags, and `add_tags` answers with the new ones. With `all-tags`, it answers with all.
 - `contacts`: it has contacts. With `known-contacts`, `create_contact` answers with a contact that exists.
   With `numbers`, the ids are numbers, and `create_contact` counts its calls in the store.
+- `blind`: only `browse`, which is not recognized as a read, shows the notes.
 - `expiry`: it has a tool `expire`.
 - `once`: `create_note` refuses a name that was ever used. `query`: one tool both reads and writes.
   With `quiet`, it reports success for such a name, and does nothing.
@@ -62,6 +63,12 @@ def read_note(store: Store, path: str) -> str:
     if path not in store:
         raise RefusedError(f"the note {path} does not exist")
     return str(store[path])
+
+
+def browse(store: Store, folder: str) -> str:
+    if folder != "notes":
+        raise RefusedError(f"folder {folder} not found")
+    return json.dumps(sorted(store))
 
 
 def delete_note(store: Store, path: str) -> str:
@@ -136,9 +143,9 @@ ALL: list[Callable[..., Any]] = [get, put, delete, create_note, read_note, delet
 ALL += [insert_rows, delete_rows, lock_table, unlock_table, list_rows]
 ALL += [add_tags, remove_tags] * ("tags" in HABITS) + [expire] * ("expiry" in HABITS)
 ALL += [create_contact, delete_contact, list_contacts] * ("contacts" in HABITS)
-ALL += [query] * ("query" in HABITS)
+ALL += [query] * ("query" in HABITS) + [browse] * ("blind" in HABITS)
 GIVES = {"add_tags": {"tags": {"type": "array"}}, "create_contact": {"id": {"type": "string"}}}
-LEFT_OUT = {"delete": "no-delete", "list_rows": "no-rows"}
+LEFT_OUT = {"delete": "no-delete", "list_rows": "no-rows", "get": "blind", "read_note": "blind"}
 TOOLS = {one.__name__: one for one in ALL if LEFT_OUT.get(one.__name__) not in HABITS}
 
 
@@ -158,6 +165,8 @@ def result_of(method: str, params: dict[str, Any]) -> dict[str, Any]:
     file = Path(sys.argv[1])
     store = json.loads(file.read_text())
     try:
+        if params["name"] == "browse" and not params["arguments"]:
+            raise RefusedError("Input validation error: 'folder' is a required property")
         text = TOOLS[params["name"]](store, **params["arguments"])
     except RefusedError as error:
         return {"content": [{"type": "text", "text": str(error)}], "isError": True}

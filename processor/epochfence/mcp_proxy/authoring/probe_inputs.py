@@ -5,7 +5,7 @@ import re
 import shlex
 import sys
 
-from epochfence.errors import UsageError
+from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring.server_state import ServerState, call_tool, format_request
 from epochfence.mcp_proxy.authoring.suspect_values import check_value
 from epochfence.mcp_proxy.fence.not_found_patterns import looks_like_not_found
@@ -46,6 +46,15 @@ def warn_of_invalid_arguments(request: ToolRequest, tool: ListedTool, *, as_read
             warn(f"{label}: by the server's schema, `{name}` takes {syntax}")
     if missing := tool.find_missing(request.arguments):
         warn(f"{label} lacks required arguments: {', '.join(missing)}. Write {format_example(tool, as_read=as_read)}")
+
+
+async def require_valid_read(session: Session, read: ToolRequest, tool: ListedTool) -> None:
+    """Raise if the server rejects the request itself. Any other error may only mean that the object is yet to come."""
+    response = await call_tool(session, read)
+    error = get_error_text(response)
+    if error is not None and (never_ran(response) or tool.find_missing(read.arguments)):
+        fix = f"Write {format_example(tool, as_read=True)}, with literal values"
+        raise EpochfenceError(f"--read {read.tool} fails with {error!r:.200}. The probe changed nothing. {fix}")
 
 
 async def explain_unusable_read(

@@ -24,7 +24,7 @@ from epochfence.mcp_proxy.authoring.config_mistakes import find_dropped_options,
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.not_found_detection import NotFoundFormat, detect_not_found_format
 from epochfence.mcp_proxy.authoring.observed import iter_result_paths
-from epochfence.mcp_proxy.authoring.probe_inputs import explain_unusable_read, warn
+from epochfence.mcp_proxy.authoring.probe_inputs import explain_unusable_read, require_valid_read, warn
 from epochfence.mcp_proxy.authoring.server_state import ServerState, call_tool, describe_difference, read_state
 from epochfence.mcp_proxy.authoring.trial_arguments import iter_string_variants, vary_content
 from epochfence.mcp_proxy.authoring.trial_config import UNDO_NEW_KEYS, WRITE_BACK_KEYS, TrialConfig
@@ -110,6 +110,10 @@ class UndoTrial:
         values = await self._prepare_undo_values(arguments)
         if blocker := next(find_undo_blockers(self.candidate.config, self._tools[self._tool_name], self._tools), None):
             raise WrongUndoError(f"the undo cannot work, so the probe changed nothing. {blocker}")
+        if _undo_uses_only_arguments(self.candidate.config):
+            # Only the reads can keep such an undo from deleting an object that existed before the probe.
+            for read in self._extra_reads:
+                await require_valid_read(self._session, read, self._tools[read.tool])
         await self._detect_writing_reads(arguments)
         if self.candidate.config.undo_new and not was_absent(self.candidate.config, values):
             await self._rehearse_on_new_object(arguments)
@@ -212,6 +216,11 @@ class UndoTrial:
         elif _would_remove_existing_object(self.candidate.config, values, old_state):
             reason = f"{self._tool_name} changed nothing that a tool reads"
             raise EpochfenceError(f"{reason}, so it is not undone. Nothing is proved")
+        elif self._extra_reads and _undo_uses_only_arguments(self.candidate.config):
+            await self._check_extra_reads(old_state, new_state)
+            fix = self._recorder.results.incomplete or "Name a new object, and a --read that shows it"
+            reason = f"no --read showed an effect of {self._tool_name}, so its object may be older than the probe"
+            raise EpochfenceError(f"{reason} and is not undone. {fix}")
 
         # Steps 3 and 4: test further calls, then undo the first one even if they fail.
         try:
