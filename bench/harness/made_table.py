@@ -6,7 +6,7 @@ from confluent_kafka import Producer
 
 from bench.harness.stage import Stage
 from bench.harness.workload import random_bodies
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.kafka.options import OUTPUT_MESSAGE_MAX_BYTES, sender_config
 from epochfence.log.kafka.topic_metadata import connect_and_fetch_metadata
 from epochfence.log.running_hash import INITIAL_CHAIN
@@ -101,7 +101,7 @@ def _records(calls: int, now_ms: int, closed: bool, body_bytes: int) -> Iterator
         yield record
 
 
-def _checkpoint(facts: TopicFacts, now_ms: int) -> Checkpoint:
+def _checkpoint(facts: TopicLayout, now_ms: int) -> Checkpoint:
     parameters = Parameters()
     return Checkpoint(
         seq=1,

@@ -17,7 +17,7 @@ from bench.harness.registry import RegistryLookup
 from bench.harness.report import positive, table
 from bench.harness.workload import FENCED, LARGE, PARTITIONS, REGISTERED, SMALL, START_MS, Sent, records
 from epochfence.engine.task import PartitionTask, TaskState
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.partition import Partition
@@ -29,7 +29,7 @@ MIXES = {"small": SMALL, "large": LARGE, "fenced": FENCED, "registered": REGISTE
 PARAMETERS = Parameters()
 _BATCH = 1_000
 _BATCHES_IN_A_TRANSACTION = 10
-_FACTS = TopicFacts(
+_FACTS = TopicLayout(
     tuple(f"epochfence.{name}" for name in INPUT_TOPICS),
     tuple(f"id-of-{name}-topic-22" for name in INPUT_TOPICS),
     "epochfence.decisions",

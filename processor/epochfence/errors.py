@@ -46,7 +46,7 @@ class EpochfenceError(PortableError):
 _ErrorT = TypeVar("_ErrorT", bound=EpochfenceError)
 
 
-def mark_missing(missing: Missing | None, error: _ErrorT) -> _ErrorT:
+def tag_not_found(missing: Missing | None, error: _ErrorT) -> _ErrorT:
     """Record what was not found, so that the CLI can name the settings that chose where to look."""
     error.__not_found__ = missing
     return error

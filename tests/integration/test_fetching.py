@@ -13,7 +13,7 @@ from epochfence.engine.kafka.consumer_errors import PartitionFaultError
 from epochfence.engine.kafka.fetching import Fetcher
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.errors import ClusterError
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
@@ -53,7 +53,7 @@ class Fetching:
         self.consumer = kind(config)
         self.consumer.assign([TopicPartition(topic, 0, 0) for topic in topics])
         state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(topics))
-        facts = TopicFacts(topics, topics, "", "", "", 1)
+        facts = TopicLayout(topics, topics, "", "", "", 1)
         self.task = PartitionTask(0, facts, Parameters(), build_event_decoders(NoLookup()), state)
         self.fetcher = Fetcher(self.consumer, topics, config)
 

@@ -14,11 +14,11 @@ from epochfence.audit.export_source import ExportSource
 from epochfence.engine.closed_calls_on_disk import has_lingering_effect
 from epochfence.engine.fused.calls import TEMPLATES
 from epochfence.engine.fused.path import SUPPORTED_RULES_VERSIONS
-from epochfence.engine.fused.reading import AvroReader, UnusualError
+from epochfence.engine.fused.reading import AvroReader, NeedsSlowPathError
 from epochfence.engine.fused.rows import peek_closed_at_ms
 from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.finishing import DoubtResolution, classify_doubt_resolution
@@ -229,7 +229,7 @@ def test_a_length_outside_of_the_value_is_not_followed() -> None:
     for value in (b"\x01a", b"\x04a"):
         reader = AvroReader()
         reader.reset(value, 0)
-        with pytest.raises(UnusualError):
+        with pytest.raises(NeedsSlowPathError):
             reader.skip_bytes()
 
 
@@ -275,7 +275,7 @@ def test_the_vectors() -> None:
     for vector in (json.loads(path.read_text("utf-8")) for path in VECTORS):
         *topics, decisions = vector["topic_ids"]
         *ids, decisions_id = vector["topic_ids"].values()
-        facts = TopicFacts(tuple(topics), tuple(ids), decisions, decisions_id, "table", vector["partition_count"])
+        facts = TopicLayout(tuple(topics), tuple(ids), decisions, decisions_id, "table", vector["partition_count"])
         parameters = Parameters(**vector["parameters"])
         both = BothPaths(parameters._replace(rules_version=RULES_VERSION), number=vector["partition"], facts=facts)
         records = [record for transaction in vector["transactions"] for record in transaction["records"]]

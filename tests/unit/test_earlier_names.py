@@ -179,6 +179,13 @@ LEGACY_ALIASES = {
     "protocol.fold": "Answer",
     "protocol.ledgers": "Ledger Said",
     "protocol.partition": "Ended",
+    # Types that the public API returns. A pickle stores their names.
+    "agents.history.rules": "AskedCall",
+    "audit.report": "CallName Late NotFinal Noted Slow",
+    "audit.what_if": "Differing Judgement LoggedEnd",
+    "log.interface": "TopicFacts",
+    "protocol.conventions.finishing": "FinishedBy",
+    "protocol.conventions.ledgers.turns": "TurnReceipt",
 }
 
 

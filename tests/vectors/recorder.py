@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from epochfence.engine.closed_calls_in_memory import MemoryTable
 from epochfence.engine.task import PartitionTask, TaskState
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Event, Result
@@ -72,7 +72,7 @@ class Recorder:
     ) -> None:
         self.name, self.sentence, self.parameters = name, sentence, parameters or Parameters()
         self.number = partition
-        self.facts = TopicFacts(
+        self.facts = TopicLayout(
             tuple(PREFIX + topic for topic in INPUT_TOPICS),
             tuple(f"id-of-{topic}" for topic in INPUT_TOPICS),
             f"{PREFIX}decisions",

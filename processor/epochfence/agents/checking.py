@@ -28,7 +28,7 @@ from epochfence.errors import UsageError
 from epochfence.log.file.paths import is_file_address
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import get_block_kind, is_undo, to_undo_id
+from epochfence.protocol.conventions.relations import get_group_kind, is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response
 from epochfence.protocol.vocabulary import Verdict
@@ -201,7 +201,7 @@ def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) 
         if is_undo(call_id):
             undos.setdefault(call_id, CallView(call_id)).take(decision)
             continue
-        if decision.verdict is Verdict.OPEN and dispatch is not None and get_block_kind(call_id, dispatch.tool) is None:
+        if decision.verdict is Verdict.OPEN and dispatch is not None and get_group_kind(call_id, dispatch.tool) is None:
             ref = CallRef(call_id, dispatch.incarnation)
             mismatches = _find_mismatches(tools.get(dispatch.tool), call_id, dispatch)
             calls[call_id] = _StoredCall(ref, dispatch.tool, dispatch.runner, mismatches, CallView(call_id))

@@ -56,7 +56,7 @@ from epochfence.agents.history.pydantic_ai_history import (
     wrap_message,
 )
 from epochfence.agents.history.pydantic_ai_restoring import HistoryRestorer, find_tool_function, rebuild_result
-from epochfence.agents.history.rules import AskedCall
+from epochfence.agents.history.rules import ModelToolCall
 from epochfence.agents.history.turns import TurnIds, is_exclusive
 from epochfence.agents.identity.pydantic_ai_identity import build_identity, legacy_list_identities
 from epochfence.agents.restoring import BOOKMARK, History, Restore
@@ -142,7 +142,7 @@ class FenceCapability(AbstractCapability[Any]):
         if not unanswered:
             return False
         calls = await self._fence.calls_of(ctx.conversation_id)
-        calls_in_effect = [AskedCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.stands]
+        calls_in_effect = [ModelToolCall(call.tool_call_id, call.name, call.arguments) for call in calls if call.stands]
         return any(matching.is_same_call(call, logged) for call in unanswered for logged in calls_in_effect)
 
     async def wrap_tool_execute(

@@ -35,7 +35,7 @@ from epochfence.agents.history.rewinding import (
     fetch_end_bookmark,
     find_last_retained_call,
 )
-from epochfence.agents.history.rules import AskedCall, Message
+from epochfence.agents.history.rules import Message, ModelToolCall
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turn_reader import HistoryResults, TurnReader
 from epochfence.agents.history.turns import Turn
@@ -106,7 +106,7 @@ class History:
     said: Sequence[str] = ()
     tool_call_ids: Collection[str] = ()
     tools: Collection[str] | None = None
-    unanswered: Sequence[AskedCall] = ()
+    unanswered: Sequence[ModelToolCall] = ()
     keeps_ids: bool = True
     successes: Collection[str] = ()
     turn: Turn | None = None
@@ -151,7 +151,7 @@ class Restored:
             all_lines.append(_RECALL_HINT)
         return replace(self, note=history_rules.build_notice(all_lines))
 
-    def for_each(self, unanswered: Sequence[AskedCall]) -> list[tuple[AskedCall, MissedCall | None]]:
+    def for_each(self, unanswered: Sequence[ModelToolCall]) -> list[tuple[ModelToolCall, MissedCall | None]]:
         """Pair each unanswered call with its match in `in_place`, or with None if it needs a placeholder."""
         calls: list[MissedCall | None] = [None] * len(unanswered)
         for call in self.in_place:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, Protocol
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.audit.verification.findings import ChainHead
 from epochfence.errors import LogError, UsageError
-from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, SearchableHistory, TopicFacts
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, SearchableHistory, TopicLayout
 from epochfence.log.sealed_range import SealedRange
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event
@@ -46,7 +46,7 @@ class Archive(Protocol):
         """The prefix of every topic."""
 
     @property
-    def facts(self) -> TopicFacts:
+    def facts(self) -> TopicLayout:
         """The topics' names, ids and partition count."""
 
     @property
@@ -64,7 +64,7 @@ class Archive(Protocol):
 LogSource = Archive  # `Archive` is the released name and must stay. Internal code uses `LogSource`.
 
 
-def default_extents(topic_metadata: TopicFacts) -> Mapping[int, Extent]:
+def default_extents(topic_metadata: TopicLayout) -> Mapping[int, Extent]:
     return dict.fromkeys(range(topic_metadata.partition_count), Extent())
 
 

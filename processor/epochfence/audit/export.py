@@ -34,7 +34,7 @@ from epochfence.audit.export_manifest import (
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
 from epochfence.audit.verification.table import is_table_truncated
 from epochfence.errors import LogError, UsageError
-from epochfence.log.interface import Bounds, LogRecord, TopicFacts
+from epochfence.log.interface import Bounds, LogRecord, TopicLayout
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS, topic_name
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.seal import SealHead
@@ -97,7 +97,7 @@ def export(
     return manifest
 
 
-def _get_topic_ids(topic_metadata: TopicFacts) -> dict[str, str]:
+def _get_topic_ids(topic_metadata: TopicLayout) -> dict[str, str]:
     input_ids = dict(zip(INPUT_TOPICS, topic_metadata.input_topic_ids, strict=True))
     return {**input_ids, DECISIONS: topic_metadata.decisions_topic_id}
 

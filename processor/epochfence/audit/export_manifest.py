@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from epochfence.audit.archive import Extent
 from epochfence.audit.verification.findings import ChainHead
 from epochfence.errors import UsageError
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.running_hash import INITIAL_CHAIN
 from epochfence.log.topics import CALL_TOPICS, DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
 from epochfence.protocol.decisions import Chain, Checkpoint, InputPosition
@@ -119,9 +119,9 @@ class Manifest(_ManifestPart):
     partitions: list[ExportedPartition]
     files: list[ExportedFile]
 
-    def facts(self) -> TopicFacts:
+    def facts(self) -> TopicLayout:
         """Return the names, ids and partition count of the exported topics."""
-        return TopicFacts(
+        return TopicLayout(
             input_topics=tuple(self.prefix + topic for topic in INPUT_TOPICS),
             input_topic_ids=tuple(self.topic_ids[topic] for topic in INPUT_TOPICS),
             decisions_topic=self.prefix + DECISIONS,
@@ -159,7 +159,7 @@ def get_file_path(topic: str, partition: int) -> Path:
     return Path(topic) / f"{partition}.avro"
 
 
-def is_valid_checkpoint(checkpoint: Checkpoint, topic_metadata: TopicFacts) -> bool:
+def is_valid_checkpoint(checkpoint: Checkpoint, topic_metadata: TopicLayout) -> bool:
     """Whether the checkpoint is well-formed enough for a manifest. `audit verify` reports those that are not."""
     seq_and_offsets = (checkpoint.seq, *(position.next_offset for position in checkpoint.inputs))
     return (

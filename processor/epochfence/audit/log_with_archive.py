@@ -17,7 +17,7 @@ from epochfence.audit.segmented_archive import (
     SegmentedArchive,
 )
 from epochfence.log.file.history import FileHistory
-from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicFacts
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicLayout
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.wire.codec import OutputDecoder
 
@@ -47,7 +47,7 @@ class LogWithArchive:
 
 
 class _JoinedHistory(Generic[LiveHistoryT]):
-    def __init__(self, archived: ArchivedHistory, live: LiveHistoryT, topic_metadata: TopicFacts) -> None:
+    def __init__(self, archived: ArchivedHistory, live: LiveHistoryT, topic_metadata: TopicLayout) -> None:
         self._archived = archived
         self._topic_metadata = topic_metadata
         self._live: LiveHistoryT = live

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.finishing import parse_finished_by
+from epochfence.protocol.conventions.finishing import parse_result_source
 from epochfence.protocol.conventions.relations import UNDO_PREFIX, is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status, Verdict
@@ -147,7 +147,7 @@ class CallIndex:
         if decision.committed_outcome is Outcome.SUCCESS:
             if decision.verdict is not Verdict.COMMIT:
                 return  # the call had already succeeded, and a duplicate or late event must not count it again
-            was_in_doubt = parse_finished_by(decision) is not None
+            was_in_doubt = parse_result_source(decision) is not None
             if not was_in_doubt:
                 self._add_ordinary_success(decision)
                 return

@@ -127,7 +127,7 @@ def _round_duration(duration_ms: int) -> int:
 # ---- the report -------------------------------------------------------------------------------------------------
 
 
-class CallName(NamedTuple):
+class ReportedCallId(NamedTuple):
     """Identifies a call. `incarnation` distinguishes reuses of a call_id. None means not seen in the range."""
 
     partition: int
@@ -136,19 +136,19 @@ class CallName(NamedTuple):
     tool: str | None = None
 
 
-class Noted(NamedTuple):
+class CallProblem(NamedTuple):
     """How many `times` a problem occurred for one call, with the seq and broker timestamp of the last occurrence."""
 
-    call: CallName
+    call: ReportedCallId
     times: int
     seq: int
     timestamp_ms: int
 
 
-class Late(NamedTuple):
+class LateCall(NamedTuple):
     """A call with late results. `times` counts them, and `seq` numbers the decision on the last one."""
 
-    call: CallName
+    call: ReportedCallId
     times: int
     seq: int
     latest_ms: int | None
@@ -158,7 +158,7 @@ class Late(NamedTuple):
 class WaitingCall(NamedTuple):
     """A call that is waiting for a result or an operator at the end of the range."""
 
-    call: CallName
+    call: ReportedCallId
     status: Status | None
     live_epoch: int
     since_ms: int
@@ -169,7 +169,7 @@ class WaitingCall(NamedTuple):
     """Whether the wait may have begun before the range. If so, `since_ms` is the call's first decision in it."""
 
 
-class NotFinal(NamedTuple):
+class SuccessesAfterUndo(NamedTuple):
     """Counts the calls that succeeded after their undo, although the tool declares that its undo rules this out."""
 
     tool: str | None
@@ -178,10 +178,10 @@ class NotFinal(NamedTuple):
     """The clients that ran those undos, as far as the log still shows them."""
 
 
-class Slow(NamedTuple):
+class SlowCall(NamedTuple):
     """A call that was opened and committed in the range."""
 
-    call: CallName
+    call: ReportedCallId
     open_to_commit_ms: int
     epochs: int
     """How many epochs the call needed."""
@@ -195,7 +195,7 @@ class LateResults:
     lateness: Distribution = field(default_factory=Distribution)
     unmeasured: int = 0
     """Results whose delay is unknown, because the next epoch started before the range."""
-    calls: list[Late] = field(default_factory=list)
+    calls: list[LateCall] = field(default_factory=list)
     """Longest delay first."""
 
     @property
@@ -222,7 +222,7 @@ class GhostWrites:
     """Those that the real processor rejected."""
     accepted: int = 0
     """Those that the real processor accepted, because they belonged to the call's current epoch."""
-    calls: list[Noted] = field(default_factory=list)
+    calls: list[CallProblem] = field(default_factory=list)
 
     @property
     def count(self) -> int:
@@ -268,14 +268,14 @@ class Report:
     epochs_per_call: Counter[int] = field(default_factory=Counter)
     """The number of calls by their last epoch."""
     late_results: LateResults = field(default_factory=LateResults)
-    orphaned_effects: list[Noted] = field(default_factory=list)
+    orphaned_effects: list[CallProblem] = field(default_factory=list)
     unsettled: list[WaitingCall] = field(default_factory=list)
     """Calls whose orphaned effect awaits its automatic undo (`orphans=COMPENSATE`)."""
     escalated: list[WaitingCall] = field(default_factory=list)
     """Calls that have used up their epochs, and await an operator."""
-    double_compensations: list[Noted] = field(default_factory=list)
+    double_compensations: list[CallProblem] = field(default_factory=list)
     open_to_commit: Distribution = field(default_factory=Distribution)
-    slowest: list[Slow] = field(default_factory=list)
+    slowest: list[SlowCall] = field(default_factory=list)
     """The slowest first."""
     ghost_writes: GhostWrites = field(default_factory=GhostWrites)
     undone_since: int = 0
@@ -284,7 +284,7 @@ class Report:
     """Calls whose orphaned effect is undone only if an operator requests it (`orphans=REPORT`)."""
     flagged: list[WaitingCall] = field(default_factory=list)
     """Calls whose orphaned effect must be undone by hand, because protocol version 1 discarded their arguments."""
-    not_final: list[NotFinal] = field(default_factory=list)
+    not_final: list[SuccessesAfterUndo] = field(default_factory=list)
     """The tool with the most calls first."""
     outcomes: dict[str, Counter[State]] = field(default_factory=dict)
     """Per tool, the number of calls that started or changed in the range, by user-facing state, such as "done"."""
@@ -331,9 +331,9 @@ class Report:
         """The number of calls in `escalated_before` for each tool."""
         return Counter(summary.tool for summary in self.escalated_before)
 
-    def named(self, most: int) -> Iterator[CallName]:
+    def named(self, most: int) -> Iterator[ReportedCallId]:
         """Yield the first `most` calls of every list, without repeating a call_id."""
-        lists: tuple[Iterable[Noted | Late | WaitingCall | Slow], ...] = (
+        lists: tuple[Iterable[CallProblem | LateCall | WaitingCall | SlowCall], ...] = (
             self.unsettled,
             self.escalated,
             self.reported,
@@ -409,7 +409,7 @@ class Report:
         }
 
 
-def count_occurrences(entries: Iterable[Noted]) -> int:
+def count_occurrences(entries: Iterable[CallProblem]) -> int:
     return sum(call.times for call in entries)
 
 
@@ -439,5 +439,13 @@ def _counter_to_json(counts: Counter[Any]) -> dict[str, int]:
     return {str(name): counts[name] for name in sorted(counts)}
 
 
-def _calls_to_json(rows: Iterable[Noted | Late | WaitingCall | Slow]) -> list[dict[str, Any]]:
+def _calls_to_json(rows: Iterable[CallProblem | LateCall | WaitingCall | SlowCall]) -> list[dict[str, Any]]:
     return [{**row.call._asdict(), **{k: v for k, v in row._asdict().items() if k != "call"}} for row in rows]
+
+
+# For programs and pickles of the releases up to 0.7.0.
+CallName = ReportedCallId
+Late = LateCall
+NotFinal = SuccessesAfterUndo
+Noted = CallProblem
+Slow = SlowCall

@@ -27,7 +27,15 @@ from epochfence.audit.export_reading import get_live_log
 from epochfence.audit.live_sources import FileSource
 from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.outcome_counts import CallIndex
-from epochfence.audit.report import CallName, Late, Noted, NotFinal, Report, Slow, WaitingCall
+from epochfence.audit.report import (
+    CallProblem,
+    LateCall,
+    Report,
+    ReportedCallId,
+    SlowCall,
+    SuccessesAfterUndo,
+    WaitingCall,
+)
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_ledger_decision
@@ -116,10 +124,10 @@ class _PartitionTally:
         self._calls: dict[str, CallInRange] = {}
         self._unfenced_client = LastWriter()
         self._repeated_undos = RepeatedUndoDetector()
-        self._orphans: dict[_CallKey, Noted] = {}
-        self._double_compensations: dict[_CallKey, Noted] = {}
-        self._ghost_writes: dict[_CallKey, Noted] = {}
-        self._late_results: dict[_CallKey, Late] = {}
+        self._orphans: dict[_CallKey, CallProblem] = {}
+        self._double_compensations: dict[_CallKey, CallProblem] = {}
+        self._ghost_writes: dict[_CallKey, CallProblem] = {}
+        self._late_results: dict[_CallKey, LateCall] = {}
         self.non_final_undos: list[tuple[str | None, int | None]] = []
         """(tool, offset of the undo's result) for each call that succeeded after an undo meant to rule that out."""
 
@@ -141,7 +149,7 @@ class _PartitionTally:
     def _record_problems(self, logged: Decided, tracked: CallInRange | None) -> None:
         report = self._report
         decision = logged.decision
-        name = CallName(self.partition, decision.call_id) if tracked is None else self._to_call_name(tracked.view)
+        name = ReportedCallId(self.partition, decision.call_id) if tracked is None else self._to_call_name(tracked.view)
         if decision.orphaned_effect:
             _record_occurrence(self._orphans, name, logged)
         if self._repeated_undos.observe(decision):
@@ -169,8 +177,8 @@ class _PartitionTally:
         report.ghost_writes.calls += self._ghost_writes.values()
         report.late_results.calls += self._late_results.values()
 
-    def _to_call_name(self, view: CallView) -> CallName:
-        return CallName(self.partition, view.call_id, view.incarnation, view.tool or None)
+    def _to_call_name(self, view: CallView) -> ReportedCallId:
+        return ReportedCallId(self.partition, view.call_id, view.incarnation, view.tool or None)
 
     def _update_call(self, logged: Decided) -> CallInRange:
         decision = logged.decision
@@ -206,7 +214,7 @@ class _PartitionTally:
     def _count_commit(self, view: CallView, open_to_commit_ms: int) -> None:
         self._report.open_to_commit.add(open_to_commit_ms)
         slowest = self._report.slowest
-        slowest.append(Slow(self._to_call_name(view), open_to_commit_ms, view.live_epoch))
+        slowest.append(SlowCall(self._to_call_name(view), open_to_commit_ms, view.live_epoch))
         # Trim only occasionally, to amortize the cost.
         if len(slowest) > 100 * _MAX_SLOWEST_CALLS:
             slowest[:] = heapq.nlargest(_MAX_SLOWEST_CALLS, slowest, key=lambda entry: entry.open_to_commit_ms)
@@ -218,7 +226,7 @@ class _PartitionTally:
             name = self._to_call_name(call.view)
             calls.append(WaitingCall(name, call.view.status, call.view.live_epoch, since_ms, for_ms, may_predate_range))
 
-    def _record_late_result(self, name: CallName, tracked: CallInRange | None, decision: Decision) -> None:
+    def _record_late_result(self, name: ReportedCallId, tracked: CallInRange | None, decision: Decision) -> None:
         late = self._report.late_results
         if decision.outcome is not None:
             late.by_outcome[decision.outcome] += 1
@@ -234,16 +242,18 @@ class _PartitionTally:
             delay_ms = decision.input.timestamp_ms - next_epoch_ms
             late.lateness.add(delay_ms)
             longest_ms = delay_ms if longest_ms is None else max(longest_ms, delay_ms)
-        self._late_results[key] = Late(name, 1 if previous is None else previous.times + 1, decision.seq, longest_ms)
+        self._late_results[key] = LateCall(
+            name, 1 if previous is None else previous.times + 1, decision.seq, longest_ms
+        )
 
 
-def _record_occurrence(entries: dict[_CallKey, Noted], name: CallName, logged: Decided) -> None:
+def _record_occurrence(entries: dict[_CallKey, CallProblem], name: ReportedCallId, logged: Decided) -> None:
     key = name.call_id, name.incarnation
     count = entries[key].times + 1 if key in entries else 1
-    entries[key] = Noted(name, count, logged.decision.seq, logged.timestamp_ms)
+    entries[key] = CallProblem(name, count, logged.decision.seq, logged.timestamp_ms)
 
 
-def _summarize_non_final_undos(log: LogSource, tallies: Iterable[_PartitionTally]) -> list[NotFinal]:
+def _summarize_non_final_undos(log: LogSource, tallies: Iterable[_PartitionTally]) -> list[SuccessesAfterUndo]:
     """Count, per tool, the calls that succeeded after their undo, and name the clients that ran those undos."""
     count_by_tool = Counter[str | None]()
     sources_by_tool = dict[str | None, set[str]]()
@@ -255,7 +265,10 @@ def _summarize_non_final_undos(log: LogSource, tallies: Iterable[_PartitionTally
             sources = sources_by_tool.setdefault(tool, set())
             if offset in source_by_offset:
                 sources.add(source_by_offset[offset])
-    return [NotFinal(tool, count, tuple(sorted(sources_by_tool[tool]))) for tool, count in count_by_tool.most_common()]
+    return [
+        SuccessesAfterUndo(tool, count, tuple(sorted(sources_by_tool[tool])))
+        for tool, count in count_by_tool.most_common()
+    ]
 
 
 def _read_compensation_sources(log: LogSource, partition: int, offsets: Sequence[int]) -> dict[int | None, str]:

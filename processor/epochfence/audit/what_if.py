@@ -40,7 +40,13 @@ from epochfence.protocol.vocabulary import (
     Status,
     Verdict,
 )
-from epochfence.replay.input_matching import FoldInput, InputCursors, InputMatcher, InputStatus, describe_unknown_schema
+from epochfence.replay.input_matching import (
+    InputCursors,
+    InputMatcher,
+    InputStatus,
+    ReplayInput,
+    describe_unknown_schema,
+)
 from epochfence.wire.codec import build_event_decoders
 from epochfence.wire.routing import partition_for_key
 
@@ -181,7 +187,7 @@ MAX_DIFFERENCES_PER_CALL = 20
 """Further differences are counted but not stored."""
 
 
-class Judgement(NamedTuple):
+class ComparedFields(NamedTuple):
     """The fields of a decision that are compared. Sequence numbers and payloads are excluded."""
 
     verdict: Verdict
@@ -198,7 +204,7 @@ class Judgement(NamedTuple):
     dispatched_epoch: int | None
 
 
-class LoggedEnd(NamedTuple):
+class FinalState(NamedTuple):
     """The final state of a call, logged or computed."""
 
     status: Status
@@ -209,7 +215,7 @@ class LoggedEnd(NamedTuple):
     unsettled: bool
 
 
-class Differing(NamedTuple):
+class DecisionDifference(NamedTuple):
     """An event that is decided differently. `computed` is None if it was dropped."""
 
     seq: int
@@ -219,8 +225,8 @@ class Differing(NamedTuple):
     epoch: int | None
     said: Outcome | Cause | None
     """The outcome of a result or undo, or the cause of a timeout."""
-    logged: Judgement
-    computed: Judgement | None
+    logged: ComparedFields
+    computed: ComparedFields | None
 
 
 @dataclass
@@ -231,10 +237,10 @@ class CallDifference:
     call_id: str
     first_seq: int
     count: int = 0
-    differing: list[Differing] = field(default_factory=list)
+    differing: list[DecisionDifference] = field(default_factory=list)
     """The first MAX_DIFFERENCES_PER_CALL of its `count` differences."""
-    logged_end: LoggedEnd | None = None
-    computed_end: LoggedEnd | None = None
+    logged_end: FinalState | None = None
+    computed_end: FinalState | None = None
     """None if the call has no record."""
 
     @property
@@ -387,7 +393,7 @@ class _PartitionComparison:
         """Skipped calls whose state is now wrong. Removed from both replays at the end of the current transaction."""
         self._starts_mid_log = False
         self._unseen_positions = {position for position in change.positions if position.partition == partition}
-        self._postponed_event: tuple[Decision, FoldInput] | None = None
+        self._postponed_event: tuple[Decision, ReplayInput] | None = None
         self._early_decision: Decision | None = None
 
     def run(self) -> None:
@@ -449,7 +455,7 @@ class _PartitionComparison:
                 partition.calls.pop(call_id, None)
         self._calls_missing_input = set()
 
-    def _find_input(self, decision: Decision) -> FoldInput | None:
+    def _find_input(self, decision: Decision) -> ReplayInput | None:
         """Return the decision's decoded input record, or None if it was deleted or erased, or its schema is lost."""
         if decision.reason is Reason.REPAIRED:
             # This decision only records that an operator skipped deleted inputs.
@@ -487,7 +493,7 @@ class _PartitionComparison:
             return
         self._replay_both(decision, decoded, position)
 
-    def _replay_both(self, decision: Decision, decoded: FoldInput, position: Position) -> None:
+    def _replay_both(self, decision: Decision, decoded: ReplayInput, position: Position) -> None:
         move = self._change.move
         if move is not None and position == move.before:
             self._replay_moved_event(move.what)
@@ -513,7 +519,7 @@ class _PartitionComparison:
             raise self._build_mismatch_error(decision, f"call_seq {decision.call_seq} of a call that never opened")
         self._skipped_calls.add(decision.call_id)
 
-    def _replay_unchanged(self, decision: Decision, decoded: FoldInput) -> None:
+    def _replay_unchanged(self, decision: Decision, decoded: ReplayInput) -> None:
         self._logged_state.seq = decision.seq - 1
         replayed = decoded.replay(self._logged_state, decision)
         if replayed != decision:
@@ -524,7 +530,7 @@ class _PartitionComparison:
         self._result.calls += decision.call_seq == 1
         _add_to_totals(self._result.logged, decision)
 
-    def _replay_with_change(self, decoded: FoldInput, logged: Decision | None) -> Decision:
+    def _replay_with_change(self, decoded: ReplayInput, logged: Decision | None) -> Decision:
         """Replay the event with the change. `logged` is None for an event moved ahead of its logged decision."""
         event = decoded.event
         record = decoded.record
@@ -576,15 +582,19 @@ class _PartitionComparison:
         )
 
 
-def _build_difference(logged: Decision, logged_fields: Judgement, computed_fields: Judgement | None) -> Differing:
+def _build_difference(
+    logged: Decision, logged_fields: ComparedFields, computed_fields: ComparedFields | None
+) -> DecisionDifference:
     position = Position(logged.input.topic, logged.input.partition, logged.input.offset)
     outcome_or_cause = logged.outcome or logged.cause
-    return Differing(logged.seq, position, logged.event, logged.epoch, outcome_or_cause, logged_fields, computed_fields)
+    return DecisionDifference(
+        logged.seq, position, logged.event, logged.epoch, outcome_or_cause, logged_fields, computed_fields
+    )
 
 
-def _to_compared_fields(decision: Decision) -> Judgement:
+def _to_compared_fields(decision: Decision) -> ComparedFields:
     dispatch = decision.dispatch
-    return Judgement(
+    return ComparedFields(
         decision.verdict,
         decision.reason,
         decision.live_epoch,
@@ -599,10 +609,10 @@ def _to_compared_fields(decision: Decision) -> Judgement:
     )
 
 
-def _to_final_state(record: CallRecord | None) -> LoggedEnd | None:
+def _to_final_state(record: CallRecord | None) -> FinalState | None:
     if record is None:
         return None
-    return LoggedEnd(
+    return FinalState(
         record.status,
         record.live_epoch,
         record.committed_epoch,
@@ -620,3 +630,9 @@ def _add_to_totals(totals: Totals, decision: Decision) -> None:
         totals["orphaned effects"] += 1
     if decision.reason is Reason.DOUBLE_COMPENSATION:
         totals["double compensations"] += 1
+
+
+# For programs and pickles of the releases up to 0.7.0.
+Differing = DecisionDifference
+Judgement = ComparedFields
+LoggedEnd = FinalState

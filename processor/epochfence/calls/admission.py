@@ -25,7 +25,7 @@ from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import NO_WAIT, BusyError, FreeResource, ResourceWait
 from epochfence.clients.outcomes import Escalated
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.ledgers import to_label
+from epochfence.protocol.conventions.ledgers import fit_into_label
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.system.bulkhead import ThreadSlot
 
@@ -177,7 +177,7 @@ class Admission:
         # If the conversation has moved here while its call is open elsewhere, that process may have crashed.
         tool_call = await self._call_log.fetch_tool_call(call_id, call.token.incarnation)
         conversation = self._request.conversation
-        return conversation is not None and tool_call.labels.get(CONVERSATION_LABEL) == to_label(conversation)
+        return conversation is not None and tool_call.labels.get(CONVERSATION_LABEL) == fit_into_label(conversation)
 
     async def _wait_until_settled(self, call_id: str, deadline_s: float) -> None:
         execution = self._open_calls.executions.get(call_id)

@@ -23,7 +23,7 @@ from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, 
 from epochfence.calls.log_info import LogInfo
 from epochfence.calls.typed_ledger import LedgerRecord as LedgerRecord  # re-exported for old imports
 from epochfence.calls.typed_ledger import TypedLedger
-from epochfence.clients.call_state import CallHistory
+from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.ledgers import Ledgers
 from epochfence.clients.outcomes import (
@@ -78,16 +78,16 @@ class CallLog:
 
     async def fetch_state(self, call_id: str, *, with_reason: bool = False) -> CallState | None:
         """Return the state, or None if unopened or expired. `with_reason` may search the log for an abort's reason."""
-        with CallHistory(self.connection, call_id, with_reason=with_reason) as history:
+        with CallSubscription(self.connection, call_id, with_reason=with_reason) as history:
             return await self._query_state(history, call_id)
 
     async def read_error_detail(self, call_id: str) -> str:
         """Return the stored message of the error that aborted the call. This may require searching the log."""
-        with CallHistory(self.connection, call_id, with_reason=False) as history:
+        with CallSubscription(self.connection, call_id, with_reason=False) as history:
             await self._query_state(history, call_id)
             return await history.read_error_detail()
 
-    async def _query_state(self, history: CallHistory, call_id: str) -> CallState | None:
+    async def _query_state(self, history: CallSubscription, call_id: str) -> CallState | None:
         try:
             query = build_state_query(call_id, self.source, self.connection.now_ms())
             return require_known(await history.submit(query, self.answer_timeout_ms))
@@ -102,7 +102,7 @@ class CallLog:
                 logged = await self.connection.decision(partition, seq)
                 if logged.decision.call_id != call_id or logged.decision.status is None:
                     return None
-                with CallHistory(self.connection, call_id, with_reason=False) as history:
+                with CallSubscription(self.connection, call_id, with_reason=False) as history:
                     return require_known(await history.resolve_state(logged))
         except LogError:
             return None
@@ -127,14 +127,14 @@ class CallLog:
         self, call_id: str, until_s: float = math.inf, *, with_reason: bool = False
     ) -> AsyncGenerator[CallState | None, None]:
         """Yield the current state, then the state after each new decision, until `until_s` (event loop time)."""
-        with CallHistory(self.connection, call_id, with_reason=with_reason) as history:
+        with CallSubscription(self.connection, call_id, with_reason=with_reason) as history:
             yield await self._query_state(history, call_id)
             async with aclosing(self.watch_changes(history, until_s)) as changes:
                 async for state in changes:
                     yield state
 
     async def watch_changes(
-        self, history: CallHistory, until_s: float = math.inf
+        self, history: CallSubscription, until_s: float = math.inf
     ) -> AsyncGenerator[CallState | None, None]:
         """Yield the state after each new decision, except state queries ("questions") and those without a state."""
         while logged := await (history.next() if until_s == math.inf else wait_for_decision(history, until_s)):

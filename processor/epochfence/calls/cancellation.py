@@ -12,7 +12,7 @@ from contextlib import aclosing
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, is_settled, require_known, to_call_ref
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
-from epochfence.clients.call_state import CallHistory
+from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Running
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import ClusterError
@@ -42,7 +42,7 @@ async def _cancel_live_epoch(call_log: CallLog, state: Compensating) -> CallStat
     """Send a cancellation. Its decision wakes everyone waiting for the result, and shows users the abort."""
     now_ms = call_log.connection.now_ms()
     event = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, Cause.CANCELLED, call_log.source, now_ms)
-    with CallHistory(call_log.connection, state.call_id, with_reason=False) as history:
+    with CallSubscription(call_log.connection, state.call_id, with_reason=False) as history:
         return require_known(await history.submit(event, call_log.answer_timeout_ms))
 
 

@@ -30,7 +30,7 @@ from epochfence.protocol.conventions.ledgers import CallRequested, InterimReport
 from epochfence.protocol.conventions.relations import PARENT_LABEL
 
 
-def count_seen_entries(bookmark: str | None, head: LedgerHead) -> int:
+def bookmark_to_position(bookmark: str | None, head: LedgerHead) -> int:
     return Bookmark.parse(bookmark, head).seen_count
 
 
@@ -75,7 +75,7 @@ async def fetch_calls(
 
 async def fetch_call_ids_before(call_log: CallLog, agent: str, conversation: str, bookmark: str) -> set[str]:
     head, records = await _read_opening_requests(call_log, agent, conversation, feature_name="a receipt")
-    seen_count = count_seen_entries(bookmark, head)
+    seen_count = bookmark_to_position(bookmark, head)
     return {record.entry.call_id for record in records if record.number <= seen_count}
 
 

@@ -362,7 +362,7 @@ def _is_reported_as_lost(scan: _ConversationScan, interim: _InterimRecord, lost_
 async def _is_shared_by_other_conversation(scan: _ConversationScan, state: Committed) -> bool:
     """Whether another conversation opened the call, and this one used the same business key (say, an order id)."""
     labels = (await scan.call_log.fetch_tool_call(state.call_id, state.incarnation)).labels
-    return KEY_LABEL in labels and labels.get(CONVERSATION_LABEL) != ledgers.to_label(scan.conversation)
+    return KEY_LABEL in labels and labels.get(CONVERSATION_LABEL) != ledgers.fit_into_label(scan.conversation)
 
 
 async def _collect_outcome(

@@ -26,7 +26,7 @@ from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.call_state import to_decision_metadata
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.finishing import parse_finished_by
+from epochfence.protocol.conventions.finishing import parse_result_source
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.vocabulary import Action, Reason, Verdict
@@ -204,7 +204,7 @@ class OpenCalls:
         tool = self.tools.get(decision.tool or "")
         if tool is None or decision.incarnation is None:
             return None
-        recovers_forward = parse_finished_by(decision) is not None
+        recovers_forward = parse_result_source(decision) is not None
         if tool.undo is None and not recovers_forward:
             return None
         token = FenceToken(decision.incarnation, decision.live_epoch)

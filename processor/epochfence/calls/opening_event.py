@@ -10,7 +10,7 @@ from epochfence.clients import tracing
 from epochfence.clients.start_rights import new_opening_id
 from epochfence.protocol.conventions import relations
 from epochfence.protocol.conventions.finishing import FinishLabel
-from epochfence.protocol.conventions.ledgers import to_label
+from epochfence.protocol.conventions.ledgers import fit_into_label
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 
@@ -66,13 +66,13 @@ def _choose_idempotency_key(call_id: str, identity: Identity) -> str:
 def _build_labels(request: Request, identity: Identity, run_number: int, lineage: Lineage | None) -> dict[str, str]:
     labels = {**request.labels, **tracing.get_span_labels()}
     if request.conversation is not None:
-        labels[relations.CONVERSATION_LABEL] = to_label(request.conversation)
+        labels[relations.CONVERSATION_LABEL] = fit_into_label(request.conversation)
     if request.outer is not None:
         labels[relations.PARENT_LABEL] = request.outer.lineage.call_id
     if request.resources:
-        labels[relations.CLAIMS_LABEL] = str(len(request.resources))
+        labels[relations.LOCK_COUNT_LABEL] = str(len(request.resources))
     if lineage is not None:
-        labels[relations.RESUMED_FROM_LABEL] = to_label(str(lineage))
+        labels[relations.RESUMED_FROM_LABEL] = fit_into_label(str(lineage))
     if identity.is_key:
         labels[relations.KEY_LABEL] = identity.first_id
         labels[relations.KEY_RUN_LABEL] = str(run_number)

@@ -19,7 +19,7 @@ from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.calls.tools import Tool
-from epochfence.clients.call_state import CallHistory
+from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.planner_call import CallDriver, RunningTools
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
@@ -105,7 +105,7 @@ class Services:
         """Start a task that shutdown waits for. Its exception is left to whoever awaits it."""
         return self.running_tools.spawn(coroutine)
 
-    def create_driver(self, history: CallHistory) -> CallDriver:
+    def create_driver(self, history: CallSubscription) -> CallDriver:
         log = self.call_log
         return CallDriver(log.connection, history, log.source, log.answer_timeout_ms, self.running_tools)
 

@@ -21,7 +21,7 @@ from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Kept
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL, PARENT_LABEL, RESUMED_FROM_LABEL, to_undo_id
+from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL, PARENT_LABEL, RESUMED_FROM_LABEL, to_undo_id
 
 RESOURCE_CHANGED_REASON = "a later call has changed the resource"
 PARENT_EFFECT_REASON = "its outer call has the same resource, and the effect of that call stays"
@@ -133,7 +133,7 @@ async def fetch_own_and_ancestor_resources(call_log: CallLog, call: CallRef) -> 
         while call not in visited:
             visited.add(call)
             labels = (await call_log.fetch_tool_call(*call)).labels
-            if CLAIMS_LABEL in labels:
+            if LOCK_COUNT_LABEL in labels:
                 names.update(await fetch_claim_positions(call_log, call))
             parent = await call_log.fetch_state(labels[PARENT_LABEL]) if PARENT_LABEL in labels else None
             if parent is None or isinstance(parent, Cancelled):

@@ -21,7 +21,7 @@ from epochfence.calls.opening_event import build_opening_event
 from epochfence.calls.registration import Registration
 from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.run_sequence import RunSequence
-from epochfence.clients.call_state import CallHistory
+from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.outcomes import Cancelled, Escalated, Kept, Running
 from epochfence.clients.planner_call import CallDriver
 from epochfence.clients.round_trip import CallConflictError
@@ -100,7 +100,7 @@ class RunOpener:
         self._admission = admission  # holds the request back while conflicting calls are unfinished
         self._registration = registration  # lists the call in its conversation
         self._wait = wait
-        self.subscription: CallHistory | None = None
+        self.subscription: CallSubscription | None = None
         self._supervised_call_id: str | None = None
 
     async def open(self) -> OpenResponse:
@@ -207,12 +207,12 @@ class RunOpener:
         finally:
             self._wait.is_blocked = False
 
-    def subscribe(self, call_id: str, *, supervise: bool = True) -> CallHistory:
+    def subscribe(self, call_id: str, *, supervise: bool = True) -> CallSubscription:
         """Subscribe to a run's state. With `supervise`, this request enforces its timeout, and crash recovery won't."""
         if supervise:
             self._services.open_calls.add_local_task(call_id)
             self._supervised_call_id = call_id
-        self.subscription = CallHistory(self._call_log.connection, call_id)
+        self.subscription = CallSubscription(self._call_log.connection, call_id)
         return self.subscription
 
     def unsubscribe(self) -> None:

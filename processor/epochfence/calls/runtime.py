@@ -329,7 +329,7 @@ class Calls:
         entries_seen = 0
         if bookmark is not None:
             head = await self.log.ledger(ledgers.conversation(conversation)).require_head("a rollback")
-            entries_seen = conversation_calls.count_seen_entries(bookmark, head)
+            entries_seen = conversation_calls.bookmark_to_position(bookmark, head)
         entry_range = await select_after_call(self.log, self._services.agent, conversation, after, entries_seen, asking)
         return await self._rollbacks.run(entry_range)
 

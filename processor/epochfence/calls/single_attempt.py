@@ -32,7 +32,7 @@ from epochfence.calls.run_state import ExecutionContext, ExecutionEvent, Executi
 from epochfence.calls.takeover import Takeover
 from epochfence.clients import tracing
 from epochfence.clients.attempt_verdict import classify_attempt, may_appear_later
-from epochfence.clients.call_state import CallHistory
+from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Committed, Failed, Running
@@ -40,7 +40,7 @@ from epochfence.clients.round_trip import build_state_query, cancel_and_wait
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import Attempts
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL
+from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL
 from epochfence.protocol.events import ToolCall
 
 
@@ -58,7 +58,7 @@ class SingleAttempt:
         prerequisites: Prerequisites,
         tool_call: ToolCall,
         execution: ToolExecution,
-        history: CallHistory,
+        history: CallSubscription,
         open_state: Running,
     ) -> None:
         self._services = services
@@ -74,7 +74,7 @@ class SingleAttempt:
         self._takeover: Takeover | None = None
         self._attempt_ledger: AttemptLedger | None = None
         """The attempt count and the lease, which all processes share through the log. None rules out a takeover."""
-        locks_resources = CLAIMS_LABEL in tool_call.labels  # only attempt 1 takes locks and reads the old value
+        locks_resources = LOCK_COUNT_LABEL in tool_call.labels  # only attempt 1 takes locks and reads the old value
         if execution.tool.idempotent and not locks_resources:
             duration_ms = lease_duration_ms(execution.tool.timeout_ms, finishes=False)
             first_attempt = Attempts(lease_until_ms=services.get_opened_ms(execution.call_id) + duration_ms)

@@ -23,7 +23,7 @@ async def has_later_effect(log: CallLog, failed: OpenedState, identity: Identity
     if not identity.step or conversation is None:
         return False
     failed_call = await log.fetch_tool_call(failed.call_id, failed.incarnation)
-    label = ledgers.to_label(conversation)
+    label = ledgers.fit_into_label(conversation)
     if failed_call.labels.get(CONVERSATION_LABEL, label) != label:
         return False  # the step only repeated another conversation's keyed call
     ledger = log.ledger(ledgers.conversation(conversation))

@@ -15,7 +15,7 @@ from rich.text import Text
 
 from epochfence.audit.outcome_counts import Group
 from epochfence.audit.render.report_sections import ReportSections, build_report_sections
-from epochfence.audit.render.sections import CallList, CellKind, Column, CountTable, Figure
+from epochfence.audit.render.sections import CallList, CellKind, Column, CountTable, Metric
 from epochfence.audit.report import Buckets, Report
 from epochfence.audit.time_ranges import format_duration
 from epochfence.cli._line_printer import (
@@ -121,7 +121,7 @@ def _render_cause_groups(groups: Sequence[Group], source_options: str) -> Iterat
         yield from ("`epochfence audit find --tool TOOL --outcome WORD` lists such calls.", "")
 
 
-def _build_statistics_table(figures: Iterable[Figure]) -> Table:
+def _build_statistics_table(figures: Iterable[Metric]) -> Table:
     table = _create_table(Column("", CellKind.TEXT), Column("count"), Column("", CellKind.TEXT))
     for figure in figures:
         table.add_row(figure.name, Text(f"{figure.number:,}", "bold red" if figure.is_alert else ""), figure.meaning)

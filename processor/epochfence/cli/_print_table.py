@@ -21,7 +21,7 @@ from epochfence.cli._streams import notify, print_json_line
 from epochfence.cli._styles import STATE_STYLES, STATE_WIDTH, STATUS_STYLES, UNSETTLED_STYLE
 from epochfence.clients.reading.epoch_table import LocatedCall, StatusKey, TablePartition, to_status_key
 from epochfence.operations.table_listing import UndoStates, get_outcome
-from epochfence.protocol.conventions.relations import get_block_kind, is_undo
+from epochfence.protocol.conventions.relations import get_group_kind, is_undo
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.stories import State
@@ -105,7 +105,7 @@ def print_terminal_table(printer: LinePrinter, partitions: Iterable[TablePartiti
 
 def _is_internal_call(record: CallRecord) -> bool:
     """Whether this is an undo, transaction or rollback, which only acts on other calls."""
-    return is_undo(record.call_id) or get_block_kind(record.call_id, record.tool) is not None
+    return is_undo(record.call_id) or get_group_kind(record.call_id, record.tool) is not None
 
 
 def render_calls(records: Iterable[CallRecord], undos: UndoStates | None = None) -> Iterator[Text]:

@@ -17,7 +17,7 @@ from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix
 from epochfence.cli._print_table import STATUSES, encode_call_json, print_call, print_piped_table, print_terminal_table
 from epochfence.cli._streams import notify, print_json_line
 from epochfence.cli._unknown_call import suggest_search
-from epochfence.errors import EpochfenceError, UsageError, mark_missing
+from epochfence.errors import EpochfenceError, UsageError, tag_not_found
 from epochfence.logger import configure_logs
 from epochfence.operations.table_listing import TableFilter, TableListing
 from epochfence.protocol.records import CallRecord
@@ -84,7 +84,7 @@ def table(
             f"there is no call {call_id!r} in {settings.topic_prefix}epoch-table, which omits expired calls. "
             + suggest_search(call_id, format_current_options(bootstrap_servers, prefix))
         )
-        raise mark_missing("call", EpochfenceError(message))
+        raise tag_not_found("call", EpochfenceError(message))
     if as_json:
         print_json_line(encode_call_json(call, undo_states))
     else:

@@ -1,8 +1,8 @@
 """Tell a client what state its call is in, from the decisions that the processor writes to the log.
 
 The processor responds to each event with one decision. That has the call's status, but does not repeat earlier details.
-If a client repeats a booking that succeeded an hour ago, the result is only in the old decision. `CallHistory.submit`
-sends an event and waits for its decision, and `resolve_state` then fetches what is missing:
+If a client repeats a booking that succeeded an hour ago, the result is only in the old decision.
+`CallSubscription.submit` sends an event and waits for its decision, and `resolve_state` then fetches what is missing:
 
     Status         Meaning                      Returned as                 May need an earlier decision for
     INFLIGHT       the tool may run             Permit                      the timeout and idempotency key
@@ -76,7 +76,7 @@ def to_decision_metadata(record: CommittedDecision) -> DecisionMetadata:
     return DecisionMetadata(event.event_id, record.timestamp_ms - event.timestamp_ms, record.decision.dispatch)
 
 
-class CallHistory:
+class CallSubscription:
     """Subscribes to one call's new decisions, fetches older ones on demand, and caches both.
 
     Use `with`, or call `close`. `with_reason=False` saves a log search: the abort reason is then "unknown" unless it is
@@ -88,7 +88,7 @@ class CallHistory:
         self._watch = connection.watch(call_id)
         self._cache = DecisionCache(connection, call_id, with_reason=with_reason)
 
-    def __enter__(self) -> "CallHistory":
+    def __enter__(self) -> "CallSubscription":
         return self
 
     def __exit__(self, *exc_info: object) -> None:

@@ -35,7 +35,7 @@ from confluent_kafka import KafkaError, TopicCollection
 from confluent_kafka.admin import AdminClient
 
 from epochfence.clients.faust_consumer import has_committed_consumer, install_consumer
-from epochfence.errors import ClusterError, UsageError, extra, mark_missing
+from epochfence.errors import ClusterError, UsageError, extra, tag_not_found
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, format_describe_acl, wait_for_response
@@ -152,7 +152,7 @@ class _FencedTopic(faust.Topic):
         futures = admin.describe_topics(TopicCollection([topic]), request_timeout=RESPONSE_TIMEOUT_S)
         if failed_with(futures[topic], KafkaError.UNKNOWN_TOPIC_OR_PART):
             message = f"topics are missing: {topic}. `epochfence topics apply` creates them"
-            raise mark_missing("topic", UsageError(message))
+            raise tag_not_found("topic", UsageError(message))
         description = wait_for_response(f"describe {topic}", futures[topic], format_describe_acl(topic))
         counts = [len(description.partitions)]
         bootstrap = self._get_bootstrap_servers()

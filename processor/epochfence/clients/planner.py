@@ -17,7 +17,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from epochfence.clients.bodies import Body, as_bytes, as_payload, validate_tool_functions
 from epochfence.clients.call_ids import mint
-from epochfence.clients.call_state import CallHistory
+from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.connections.interface import Connection, get_owner_loop, require_write_access
 from epochfence.clients.function_runner import LoopBoundFunction, ToolFunction
 from epochfence.clients.misuse import (
@@ -406,11 +406,11 @@ class Planner:
         state = await driver.open(call, function, idempotent=idempotent)
         return await driver.wait_for_outcome(state) if isinstance(state, Permit) else state
 
-    def _watch(self, call_id: str) -> CallHistory:
+    def _watch(self, call_id: str) -> CallSubscription:
         """Subscribe to a call's decisions. The caller must close the returned history."""
-        return CallHistory(self._connection, call_id)
+        return CallSubscription(self._connection, call_id)
 
-    def _create_driver(self, history: CallHistory) -> CallDriver:
+    def _create_driver(self, history: CallSubscription) -> CallDriver:
         return CallDriver(self._connection, history, self.name, self._decision_timeout_ms, self._tools)
 
     # ---- building and submitting events ------------------------------------------------------------------------------

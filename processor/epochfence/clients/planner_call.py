@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from enum import Enum, auto
 from typing import Any
 
-from epochfence.clients.call_state import CallHistory, DecisionMetadata
+from epochfence.clients.call_state import CallSubscription, DecisionMetadata
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator_check import MissingCompensatorCheck
 from epochfence.clients.connections.interface import Connection, Watch
@@ -109,7 +109,7 @@ async def claim_unused_start_right(connection: Connection, call_id: str, source:
     Returns None if the call is past its first epoch, another planner has the right, or `timeout_ms` elapses.
     """
     query = build_state_query(call_id, source, connection.now_ms(), new_start_claim_id())
-    with CallHistory(connection, call_id) as history:
+    with CallSubscription(connection, call_id) as history:
         state = await history.submit(query, timeout_ms)
         if not isinstance(state, Permit) or state.epoch != 1:
             return None
@@ -200,7 +200,7 @@ class RunningTools:
         query = build_state_query(run.call_id, self._source, self._connection.now_ms())
         remaining_ms = max(round((run.deadline_s - loop.time()) * 1000), 1)
         try:
-            with CallHistory(self._connection, run.call_id, with_reason=False) as history:
+            with CallSubscription(self._connection, run.call_id, with_reason=False) as history:
                 state = await history.submit(query, remaining_ms)
         except EpochfenceError:
             return False
@@ -230,7 +230,12 @@ class CallDriver:
     """Drives one call to its outcome. `history` must be watching before the call is opened."""
 
     def __init__(
-        self, connection: Connection, history: CallHistory, source: str, answer_timeout_ms: int, tools: RunningTools
+        self,
+        connection: Connection,
+        history: CallSubscription,
+        source: str,
+        answer_timeout_ms: int,
+        tools: RunningTools,
     ) -> None:
         self._connection = connection
         self._history = history

@@ -12,7 +12,7 @@ from typing import Any
 from epochfence.clients import cluster_retries
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.outcomes import PermitOrOutcome
-from epochfence.errors import ClusterError, EpochfenceError, Missing, UsageError, get_missing, mark_missing
+from epochfence.errors import ClusterError, EpochfenceError, Missing, UsageError, get_missing, tag_not_found
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions import reason_codes
 from epochfence.protocol.conventions.state_queries import build_state_query_event
@@ -95,7 +95,7 @@ async def submit_event(
             "doctor` shows it, and `epochfence run` starts one"
         ) from None
     except ClusterError as error:
-        raise mark_missing(get_missing(error), UnansweredError(str(error))) from None
+        raise tag_not_found(get_missing(error), UnansweredError(str(error))) from None
 
 
 def is_decision_for(decision: Decision, event: Event) -> bool:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from confluent_kafka import KafkaError, KafkaException, Message
 
 from epochfence.clients.connections.interface import Acknowledged as Acknowledged
-from epochfence.errors import ClusterError, EpochfenceError, UsageError, get_missing, mark_missing
+from epochfence.errors import ClusterError, EpochfenceError, UsageError, get_missing, tag_not_found
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.log.kafka.input_topics import InputTopics, OutgoingRecord
@@ -311,4 +311,4 @@ class JsonLinesSender:
 def _build_line_error(number: int, error: EpochfenceError, progress: str) -> EpochfenceError:
     # The reason may repeat a name from the line, which may contain control characters.
     message = f"line {number} (counted from 0): {printable(str(error))}. {progress}"
-    return mark_missing(get_missing(error), type(error)(message))
+    return tag_not_found(get_missing(error), type(error)(message))

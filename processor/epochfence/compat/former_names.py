@@ -71,6 +71,7 @@ FORMER_NAMES = {
     "audit.verification.undo_order": """UndoCalls=UndoCallCollector early_undos=find_premature_undos
         second_undos=find_duplicate_undos""",
     "audit.what_if": "LIMIT=CAVEAT",
+    "clients.call_state": "CallHistory=CallSubscription",
     "stories.states": "state_named=parse_state taken_back=state_after_rollback",
     "calls.lifecycle": "Ended=CallResult Outcome=RunOutcome",
     "calls.open_calls": "as_target=hash_target target_of=compute_target",
@@ -250,12 +251,13 @@ FORMER_NAMES = {
     "operations.watch_receivers": """Command=CommandReceiver RECEIVER_S=RECEIVER_TIMEOUT_S
         Webhook=WebhookReceiver alarm_json=encode_alert_json alarm_text=format_alert_text alarm_type=get_alert_type""",
     "protocol.conventions.relations": """ORDER=ORDER_LABEL OWN_LABELS=RESERVED_LABELS
-        block_of=get_block_kind conversation_of=get_conversation order_of=parse_undo_order outer_of=get_parent_id
+        block_of=get_group_kind conversation_of=get_conversation order_of=parse_undo_order outer_of=get_parent_id
         undo_id=to_undo_id undone_by=get_undo_target""",
     "protocol.conventions.reason_codes": """DETAIL_CHARACTERS=MAX_DETAIL_CHARS Remark=EventReason
         bounded=sanitize_detail event_id=build_event_id remark_of=parse_event_reason""",
     "replay.sealed_runs": "logged_decision=decode_logged_decision",
-    "replay.input_matching": "Answered=InputMatch Inputs=InputCursors unknown_schema=describe_unknown_schema",
+    "replay.input_matching": """Answered=InputMatch Inputs=InputCursors unknown_schema=describe_unknown_schema
+        FoldInput=ReplayInput""",
     "simulation.exploration_report": """ALWAYS=SAFETY_PROPERTIES NEED_HOSTILE=HOSTILE_ONLY_ROWS
         WITH_HOSTILE=UNCONDITIONAL_PROPERTY_COUNT diagram=render_diagram is_good=has_passed report=format_report
         trace_lines=to_trace_lines""",

@@ -386,7 +386,7 @@ RENAMED_IN_PLACE = {
     "audit.verification.findings": {"Claim": "ProofClaim", "Difference": "FieldDifference"},
     "audit.verification.table": {"Table": "TableChecker"},
     "audit.escalated_calls": {"Waiting": "EscalatedCalls"},
-    "audit.what_if": {"End": "LoggedEnd"},
+    "audit.what_if": {"End": "FinalState"},
     "calls.call_log": {"Said": "LedgerRecord"},
     "calls.admission": {"Waiting": "Admission"},
     "calls.finishing.duplicate_calls": {"EqualCalls": "DuplicateDetector"},
@@ -453,7 +453,7 @@ RENAMED_IN_PLACE = {
     "operations.publishing.publisher": {"Options": "PublisherOptions"},
     "operations.repair": {"Gap": "DeletedInputs"},
     "protocol.conventions.ledgers": {"UndoTurn": "UndoLeaseEntry"},
-    "replay.input_matching": {"InputRecord": "FoldInput"},
+    "replay.input_matching": {"InputRecord": "ReplayInput"},
     "simulation.policies": {"CompensationRun": "SimulatedUndo", "Execution": "SimulatedToolRun"},
     "simulation.seal_model": {
         "Checkpoint": "ModelCheckpoint",

@@ -10,7 +10,7 @@ An offset shift persists to the end of the partition, so it is enough to sample 
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from epochfence.log.interface import Bounds, LiveHistory, PartitionHistory, TopicFacts
+from epochfence.log.interface import Bounds, LiveHistory, PartitionHistory, TopicLayout
 from epochfence.protocol.events import ToolCall
 from epochfence.wire.codec import EventDecoder
 
@@ -23,7 +23,7 @@ class _Reply(NamedTuple):
 
 
 def find_copy_evidence(
-    history: PartitionHistory, topic_metadata: TopicFacts, decoders: tuple[EventDecoder, ...]
+    history: PartitionHistory, topic_metadata: TopicLayout, decoders: tuple[EventDecoder, ...]
 ) -> str | None:
     """Describe a call that matches none of its replies, or return None. For a partition without decisions."""
     replies_by_key: dict[bytes | None, list[_Reply]] = {}

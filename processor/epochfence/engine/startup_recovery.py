@@ -27,7 +27,7 @@ from epochfence.engine.table_topic import LoadedTable, ProgressCallback, TableTo
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import TIMEOUTS_INDEX, read_cut_checkpoints
-from epochfence.log.interface import Bounds, PartitionHistory, TopicFacts
+from epochfence.log.interface import Bounds, PartitionHistory, TopicLayout
 from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
 from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters
@@ -80,7 +80,7 @@ class Recovery:
         self,
         partition_id: int,
         history: PartitionHistory,
-        topic_metadata: TopicFacts,
+        topic_metadata: TopicLayout,
         parameters: Parameters,
         decoders: tuple[EventDecoder, ...],
         output_decoder: OutputDecoder,

@@ -19,12 +19,12 @@ from epochfence.engine.closed_calls_on_disk import write_to_store
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import reconstruct_ledger_record
-from epochfence.log.interface import Bounds, PartitionHistory, TopicFacts
+from epochfence.log.interface import Bounds, PartitionHistory, TopicLayout
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.ledgers import parse_ledger_response, to_table_key
 from epochfence.protocol.vocabulary import Reason
-from epochfence.replay.input_matching import FoldInput, InputCursors, InputMatcher, InputStatus
+from epochfence.replay.input_matching import InputCursors, InputMatcher, InputStatus, ReplayInput
 from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.text.formatting import pluralize
 from epochfence.wire.codec import EventDecoder, OutputDecoder
@@ -50,7 +50,7 @@ class TableReplayer:
         self,
         partition_id: int,
         history: PartitionHistory,
-        topic_metadata: TopicFacts,
+        topic_metadata: TopicLayout,
         decoders: tuple[EventDecoder, ...],
         output_decoder: OutputDecoder,
         state: TaskState,
@@ -123,7 +123,7 @@ class TableReplayer:
         record = fold_input.record
         self._state.chain.add_input(logged.input.topic.encode(), record.offset, record.key, record.value)
 
-    def _restore_row_or_skip(self, logged: Decision, fold_input: FoldInput, archive_end: int) -> bool:
+    def _restore_row_or_skip(self, logged: Decision, fold_input: ReplayInput, archive_end: int) -> bool:
         """Restore the decision's row if archiving has lost it. Return True if the decision must be skipped instead.
 
         - A call from the archived part has expired since, so all of its decisions are skipped.
@@ -158,7 +158,7 @@ class TableReplayer:
             if getattr(replayed, name) != getattr(logged, name):
                 raise self._divergence_error(logged, f"{name} differs: the fold gives another decision than the log")
 
-    def _read_input(self, logged: Decision) -> FoldInput:
+    def _read_input(self, logged: Decision) -> ReplayInput:
         """Read the decision's input record, which must be the next one in its topic."""
         source = logged.input
         input_status, fold_input, gap = self._matcher.match(logged)

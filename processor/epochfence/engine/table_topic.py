@@ -16,7 +16,7 @@ from epochfence.engine.fused.rows import peek_closed_at_ms
 from epochfence.engine.hot_path import is_compiled
 from epochfence.engine.table_writing import KeyValueRow
 from epochfence.errors import LogError, TableFaultError
-from epochfence.log.interface import KeyValueBatch, LogRecord, PartitionHistory, TopicFacts, iter_search_starts
+from epochfence.log.interface import KeyValueBatch, LogRecord, PartitionHistory, TopicLayout, iter_search_starts
 from epochfence.logger import Logger
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
@@ -53,7 +53,7 @@ class TableTopic:
         self,
         partition: int,
         history: PartitionHistory,
-        topic_metadata: TopicFacts,
+        topic_metadata: TopicLayout,
         output_decoder: OutputDecoder,
         on_progress: ProgressCallback,
     ) -> None:

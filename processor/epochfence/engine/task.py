@@ -37,7 +37,7 @@ from epochfence.engine.table_writing import (
 )
 from epochfence.engine.timeout_gate import TIMEOUTS_INDEX, TimeoutGate
 from epochfence.errors import ClusterError
-from epochfence.log.interface import Sink, SnapshotSink, TopicFacts, max_decision_bytes
+from epochfence.log.interface import Sink, SnapshotSink, TopicLayout, max_decision_bytes
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.finishing import DoubtResolution, classify_doubt_resolution
@@ -109,7 +109,7 @@ class PartitionTask:
     def __init__(
         self,
         partition_id: int,
-        topic_metadata: TopicFacts,
+        topic_metadata: TopicLayout,
         parameters: Parameters,
         decoders: tuple[EventDecoder, ...],
         state: TaskState,

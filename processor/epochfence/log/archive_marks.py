@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from itertools import count
 
-from epochfence.log.interface import PartitionHistory, TopicFacts
+from epochfence.log.interface import PartitionHistory, TopicLayout
 from epochfence.protocol.conventions.ledgers import KEY_PREFIX, RESOURCE_PREFIX
 from epochfence.protocol.conventions.state_queries import build_state_query_event
 from epochfence.protocol.decisions import Checkpoint, Decision
@@ -78,7 +78,7 @@ def is_archive_query(decision: Decision) -> bool:
 
 
 def read_cut_checkpoints(
-    history: PartitionHistory, topic_metadata: TopicFacts, decode_timeout: EventDecoder, output_decoder: OutputDecoder
+    history: PartitionHistory, topic_metadata: TopicLayout, decode_timeout: EventDecoder, output_decoder: OutputDecoder
 ) -> Iterator[Checkpoint]:
     """Yield the cuts named by a partition's archive queries, skipping those that belong to another log."""
     topic = topic_metadata.input_topics[TIMEOUTS_INDEX]

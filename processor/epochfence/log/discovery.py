@@ -2,7 +2,7 @@
 
 from functools import cache
 
-from epochfence.errors import ClusterError, UsageError, mark_missing
+from epochfence.errors import ClusterError, UsageError, tag_not_found
 from epochfence.log.file.paths import default_log_path, is_file_address, resolve_log_path, to_file_address
 from epochfence.log.local_broker import BrokerDirectory, RunningBroker
 from epochfence.logger import Logger
@@ -29,7 +29,7 @@ def find_cluster(settings: Settings) -> str:
             f"the log is {settings.log}, but this needs a Kafka cluster. Remove --log, EPOCHFENCE_LOG or the log "
             f"setting, and {SET_CLUSTER_HINT}"
         )
-        raise mark_missing("kafka_log", UsageError(message))
+        raise tag_not_found("kafka_log", UsageError(message))
     if settings.bootstrap_servers:
         return settings.bootstrap_servers
     broker = BrokerDirectory().status()

@@ -160,7 +160,7 @@ class SnapshotSink(Protocol):
         """Append to `decisions`, with a snapshot in the header."""
 
 
-class TopicFacts(NamedTuple):
+class TopicLayout(NamedTuple):
     """Topic names and ids, and the partition count used for routing. A topic may have extra, unused partitions."""
 
     input_topics: tuple[str, ...]
@@ -191,3 +191,7 @@ class Span(NamedTuple):
 
     start: int
     end: int
+
+
+# For programs and pickles of the releases up to 0.7.0.
+TopicFacts = TopicLayout

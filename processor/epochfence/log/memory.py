@@ -2,15 +2,15 @@
 
 from collections.abc import Iterator
 
-from epochfence.log.interface import Bounds, LogRecord, TopicFacts, with_snapshot
+from epochfence.log.interface import Bounds, LogRecord, TopicLayout, with_snapshot
 from epochfence.wire.schemas import INPUT_TOPICS
 
 
-def build_memory_metadata(prefix: str, partition_count: int) -> TopicFacts:
+def build_memory_metadata(prefix: str, partition_count: int) -> TopicLayout:
     inputs = tuple(prefix + topic for topic in INPUT_TOPICS)
     input_ids = tuple(f"id of {name}" for name in inputs)
     decisions = f"{prefix}decisions"
-    return TopicFacts(inputs, input_ids, decisions, f"id of {decisions}", f"{prefix}epoch-table", partition_count)
+    return TopicLayout(inputs, input_ids, decisions, f"id of {decisions}", f"{prefix}epoch-table", partition_count)
 
 
 class MemoryLog:
@@ -19,7 +19,7 @@ class MemoryLog:
     As in Kafka, transaction markers and aborted records use up offsets but are invisible to readers.
     """
 
-    def __init__(self, topic_metadata: TopicFacts) -> None:
+    def __init__(self, topic_metadata: TopicLayout) -> None:
         names = (*topic_metadata.input_topics, topic_metadata.decisions_topic, topic_metadata.table_topic)
         self._decisions_topic = topic_metadata.decisions_topic
         self._table_topic = topic_metadata.table_topic

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import ROLLBACK, get_block_kind, get_undo_target, is_undo
+from epochfence.protocol.conventions.relations import ROLLBACK, get_group_kind, get_undo_target, is_undo
 from epochfence.protocol.ledgers import LEDGER_PREFIX, shorten_ledger_name, to_ledger_state, to_table_key
 from epochfence.protocol.records import CallRecord
 
@@ -32,7 +32,7 @@ def get_dependency_keys(open_call: CallRecord) -> list[str]:
         return []
     if is_undo(open_call.call_id):
         return [_get_undo_target(open_call)]
-    if get_block_kind(open_call.call_id, open_call.tool) == ROLLBACK:
+    if get_group_kind(open_call.call_id, open_call.tool) == ROLLBACK:
         return [_to_table_key(ledgers.conversation(_parse_conversation_id(open_call)).name)]
     call_ref = CallRef(open_call.call_id, open_call.incarnation)
     return [_to_table_key(ledgers.tool_start(call_ref).name), _to_table_key(ledgers.nested_calls(str(call_ref)).name)]

@@ -24,7 +24,7 @@ from epochfence.engine.process.assignment import parse_group_position, split_tab
 from epochfence.engine.startup_recovery import GapError, Recovery, RecoveryResult, TableRewrite
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError, TableFaultError, UsageError
-from epochfence.log.interface import PartitionHistory, Sink, TopicFacts
+from epochfence.log.interface import PartitionHistory, Sink, TopicLayout
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.group_requests import fetch_committed_offsets
@@ -99,7 +99,7 @@ class RepairPlan:
 class RepairPlanner:
     def __init__(
         self,
-        topic_metadata: TopicFacts,
+        topic_metadata: TopicLayout,
         parameters: Parameters,
         decoders: tuple[EventDecoder, ...],
         output_decoder: OutputDecoder,
@@ -215,7 +215,7 @@ def require_repairable(plans: Iterable[RepairPlan]) -> None:
         raise LogError("; ".join(f"partition {plan.partition} {plan.describe()[0]}" for plan in unrepairable))
 
 
-def select_partitions(topic_metadata: TopicFacts, partition: int | None) -> Iterable[int]:
+def select_partitions(topic_metadata: TopicLayout, partition: int | None) -> Iterable[int]:
     """Return `[partition]`, or all partitions for None. Raises UsageError if it is out of range."""
     count = topic_metadata.partition_count
     if partition is not None and not 0 <= partition < count:

@@ -12,7 +12,7 @@ from functools import cache
 from itertools import chain
 from typing import NamedTuple
 
-from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicFacts
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicLayout
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.partition import Partition
@@ -134,7 +134,7 @@ class InputStatus(Enum):
     WRONG_TOPIC_PARTITION = auto()
 
 
-class FoldInput(NamedTuple):
+class ReplayInput(NamedTuple):
     topic_index: int
     record: LogRecord
     event: Event | None
@@ -157,7 +157,7 @@ class InputMatch(NamedTuple):
     """A decision's input record. `fold_input` is set only if `status` is FOUND."""
 
     status: InputStatus
-    fold_input: FoldInput | None = None
+    fold_input: ReplayInput | None = None
     skipped: SkippedRecords | None = None
     """Records before it that have no decision."""
 
@@ -168,7 +168,7 @@ class InputMatcher:
     def __init__(
         self,
         partition_id: int,
-        topic_metadata: TopicFacts,
+        topic_metadata: TopicLayout,
         inputs: InputCursors,
         decoders: Sequence[EventDecoder],
         *,
@@ -206,19 +206,19 @@ class InputMatcher:
         is_input = position.topic in topics and position.partition == self._partition_id
         return topics.index(position.topic) if is_input else None
 
-    def fetch_input(self, topic: str, offset: int) -> FoldInput | None:
+    def fetch_input(self, topic: str, offset: int) -> ReplayInput | None:
         """Read and decode one record without moving the cursors."""
         topic_index = self._topic_metadata.input_topics.index(topic)
         record = self.inputs.fetch_record(topic_index, offset)
         return None if record is None else self._decode_input(topic_index, record, logged=None)
 
-    def _decode_input(self, topic_index: int, record: LogRecord, logged: Decision | None) -> FoldInput:
+    def _decode_input(self, topic_index: int, record: LogRecord, logged: Decision | None) -> ReplayInput:
         event = self._decoders[topic_index](record.key, record.value)
         if logged is not None and logged.reason is Reason.UNDECODABLE and not self._should_recheck(record, logged):
             event = None
         call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
         is_routed_correctly = is_in_partition(self._partition_id, record.key, self._topic_metadata.partition_count)
-        return FoldInput(topic_index, record, event, call_id, is_routed_correctly)
+        return ReplayInput(topic_index, record, event, call_id, is_routed_correctly)
 
     def _should_recheck(self, record: LogRecord, decision: Decision) -> bool:
         topic_index = self._topic_metadata.input_topics.index(decision.input.topic)

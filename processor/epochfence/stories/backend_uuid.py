@@ -5,7 +5,7 @@ received it. It is derived from the idempotency key and reveals nothing beyond t
 """
 
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
-from epochfence.protocol.conventions.relations import TRANSACTION, get_block_kind, is_undo
+from epochfence.protocol.conventions.relations import TRANSACTION, get_group_kind, is_undo
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.bodies import is_proxied
 from epochfence.stories.call_view import CallView
@@ -22,7 +22,7 @@ def get_backend_uuid(view: CallView) -> str | None:
         has_default_key = view.idempotency_key == f"{view.call_id}@{view.incarnation}"
         if has_default_key or short_tool_name(view.tool) == TRANSACTION:
             return None
-    elif get_block_kind(view.call_id, view.tool) is not None or _never_started(view):
+    elif get_group_kind(view.call_id, view.tool) is not None or _never_started(view):
         return None
     return derive_call_uuid(view.idempotency_key)
 

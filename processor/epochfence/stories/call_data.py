@@ -22,7 +22,7 @@ from typing import Any, ClassVar, Self
 
 from epochfence.protocol.conventions import relations
 from epochfence.protocol.conventions.failed_undos import UndoFailure
-from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.finishing import ResultSource
 from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status
@@ -131,7 +131,7 @@ class CallData:
     @property
     def has_tool(self) -> bool:
         """False for an undo, a transaction and a rollback, which are logged as calls but only act on other calls."""
-        return not relations.is_undo(self.call_id) and relations.get_block_kind(self.call_id, self.tool) is None
+        return not relations.is_undo(self.call_id) and relations.get_group_kind(self.call_id, self.tool) is None
 
     @property
     def is_answered(self) -> bool:
@@ -153,7 +153,7 @@ class CallData:
 
     is_finishing: bool = False
     """Whether the call uses forward recovery."""
-    answer_source: FinishedBy | None = None
+    answer_source: ResultSource | None = None
     """Where the success came from: a late result, a retry, or a lookup in the backend."""
     is_resent: bool = False
     """Whether the successful attempt was sent because a lookup had found no effect."""
@@ -168,11 +168,11 @@ class CallData:
         return self.state is State.RUNNING and self.status is not Status.INFLIGHT and self.is_finishing
 
     @property
-    def finished_by(self) -> FinishedBy | None:
+    def finished_by(self) -> ResultSource | None:
         """How forward recovery obtained the result. None if it has not, or if the tool returned in time."""
         if not self.is_finished:
             return None
-        return self.answer_source or FinishedBy.LATE_ANSWER
+        return self.answer_source or ResultSource.LATE_ANSWER
 
     # ---- the undo ----------------------------------------------------------------------------------------------------
 

@@ -148,7 +148,7 @@ class CallView(CallData):
             self.did_not_start = parse_no_effect_reason(payload).kind is NoEffectKind.NOT_STARTED
         else:
             # If the agent recovered this success after a timeout, e.g. by retrying, the decision says how.
-            self.answer_source = finishing.parse_finished_by(decision)
+            self.answer_source = finishing.parse_result_source(decision)
             self.is_resent = finishing.is_resent(decision)
             self.is_finished |= self.answer_source is not None and decision.verdict is Verdict.COMMIT
 

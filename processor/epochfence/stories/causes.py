@@ -11,7 +11,7 @@ such as `undo-failed-RuntimeError.5d41c0`, appends a digest of the message to se
 import re
 from hashlib import sha256
 
-from epochfence.protocol.conventions.relations import ROLLBACK, get_block_kind
+from epochfence.protocol.conventions.relations import ROLLBACK, get_group_kind
 from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.call_data import AbortCause
@@ -109,7 +109,7 @@ def _summarize_forward_recovery(view: CallView) -> str:
 
 
 def _summarize_abort(view: CallView) -> str:
-    if is_rolled_back_success(view) or get_block_kind(view.call_id, view.tool) == ROLLBACK:
+    if is_rolled_back_success(view) or get_group_kind(view.call_id, view.tool) == ROLLBACK:
         return _TEXT_BY_ABORT_CAUSE[AbortCause.ROLLBACK]
     if view.given_up_by == AbortCause.ERROR:
         return view.tool_error or "error"

@@ -12,8 +12,8 @@ stays) or NEEDS_A_PERSON. With *forward recovery*, the agent ("the fence" in the
 instead of undoing the call. If that succeeds, the call ends as DONE or KEPT.
 """
 
-from epochfence.protocol.conventions.finishing import FinishedBy
-from epochfence.protocol.conventions.relations import ROLLBACK, get_block_kind, is_undo
+from epochfence.protocol.conventions.finishing import ResultSource
+from epochfence.protocol.conventions.relations import ROLLBACK, get_group_kind, is_undo
 from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.call_data import AbortCause
@@ -32,9 +32,9 @@ _TEXT_BY_BLOCK_STATE = {  # a block is a transaction or rollback, which only gro
     State.NEEDS_A_PERSON: "The effect of one of its calls may stand.",
 }
 _TEXT_BY_RESULT_SOURCE = {
-    FinishedBy.LATE_ANSWER: "its late answer",
-    FinishedBy.ANOTHER_TRY: "another try",
-    FinishedBy.LOOKUP: "the answer that its lookup found",
+    ResultSource.LATE_ANSWER: "its late answer",
+    ResultSource.ANOTHER_TRY: "another try",
+    ResultSource.LOOKUP: "the answer that its lookup found",
 }
 
 
@@ -81,7 +81,7 @@ def _format_elapsed(view: CallView, at_ms: int | None) -> str:
 def _describe_tool(view: CallView) -> str:
     if is_rolled_back_success(view):
         return "succeeded, and its undo was asked for later."
-    if get_block_kind(view.call_id, view.tool) == ROLLBACK:
+    if get_group_kind(view.call_id, view.tool) == ROLLBACK:
         return "was asked for."
     if view.state is State.RUNNING and not view.is_under_way:
         return "is running."
@@ -192,7 +192,7 @@ def _describe_operator_resolution(view: CallView) -> str:
 
 
 def _describe_inferred_effect(view: CallView) -> str:
-    if view.state is not State.DONE and get_block_kind(view.call_id, view.tool) is not None:
+    if view.state is not State.DONE and get_group_kind(view.call_id, view.tool) is not None:
         return _TEXT_BY_BLOCK_STATE.get(view.state, "")
     if view.tool_outcome is Outcome.FAILURE and view.state not in (State.FAILED, State.RUNNING):
         return "By this answer, there is nothing to undo."

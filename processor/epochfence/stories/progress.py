@@ -8,7 +8,7 @@ Times are those of the decisions, because deadlines and backoffs start when an e
 
 from dataclasses import dataclass
 
-from epochfence.protocol.conventions.finishing import opens_with_forward_recovery, parse_finished_by
+from epochfence.protocol.conventions.finishing import opens_with_forward_recovery, parse_result_source
 from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Status, Verdict
@@ -63,7 +63,7 @@ class CallProgress:
 
     def _apply_result(self, decision: Decision, at_ms: int) -> None:
         self.last_result_at_ms = at_ms
-        self.recovers_forward |= parse_finished_by(decision) is not None
+        self.recovers_forward |= parse_result_source(decision) is not None
         is_late = decision.verdict is Verdict.REJECT and decision.epoch == 1  # epoch 1 is the tool's first dispatch
         had_no_effect = decision.outcome is Outcome.FAILURE
         self.has_failed_late = is_late and had_no_effect and not _has_late_effect_to_undo(decision)

@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping
 
 from epochfence.protocol.conventions import relations
-from epochfence.protocol.conventions.relations import TRANSACTION, get_block_kind
+from epochfence.protocol.conventions.relations import TRANSACTION, get_group_kind
 from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.bodies import get_call_arguments
@@ -60,7 +60,7 @@ def format_headline(view: CallView) -> str:
 def format_call_summary(view: CallView) -> str:
     """Return the full summary, which may include an argument that identifies the call's subject."""
     arguments = get_call_arguments(view)
-    if get_block_kind(view.call_id, view.tool) == TRANSACTION and isinstance(arguments, dict) and "name" in arguments:
+    if get_group_kind(view.call_id, view.tool) == TRANSACTION and isinstance(arguments, dict) and "name" in arguments:
         name = printable(str(arguments["name"])[:_MAX_NAME_LENGTH])
         return f"{_format_tool_name(view)} {name} {describe_history(view)}"
     if subject := find_subject(view):

@@ -11,7 +11,7 @@ from epochfence.engine import snapshots
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.engine.watchdog import Watchdog, build_watchdog_timeout
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.log.interface import Bounds, TopicFacts
+from epochfence.log.interface import Bounds, TopicLayout
 from epochfence.log.memory import MemoryLog
 from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
 from epochfence.log.snapshots import OpenWork, fetch_snapshot_work, find_newest_snapshot
@@ -32,7 +32,7 @@ class MemoryPartition:
     def __init__(
         self,
         index: int,
-        topic_metadata: TopicFacts,
+        topic_metadata: TopicLayout,
         parameters: Parameters,
         grace_ms: int | None,
         snapshot_interval: int = snapshots.SNAPSHOT_INTERVAL,

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from epochfence.engine.closed_calls_in_memory import MemoryTable
 from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.task import CommitResult, PartitionTask, TaskState
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import Parameters
@@ -41,7 +41,7 @@ class Side:
     """A task, and the Sink that keeps what it has written since the last comparison."""
 
     def __init__(
-        self, number: int, facts: TopicFacts, parameters: Parameters, lookup: SchemaLookup, on_disk: bool, fused: bool
+        self, number: int, facts: TopicLayout, parameters: Parameters, lookup: SchemaLookup, on_disk: bool, fused: bool
     ) -> None:
         self.partition = Partition(parameters)
         self.disk = MemoryStore()
@@ -65,7 +65,7 @@ class BothPaths:
         parameters: Parameters,
         *,
         number: int = 0,
-        facts: TopicFacts = FACTS,
+        facts: TopicLayout = FACTS,
         lookup: SchemaLookup | None = None,
         on_disk: bool = False,
     ) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from epochfence.engine.startup_recovery import Recovery, RecoveryResult
 from epochfence.engine.task import PartitionTask, TaskState
-from epochfence.log.interface import Bounds, TopicFacts
+from epochfence.log.interface import Bounds, TopicLayout
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.partition import Partition
@@ -32,7 +32,7 @@ class ShortenedLog(MemoryLog):
         return Bounds(self.earliest if topic in self.shortened else 0, self.end_offsets[topic])
 
 
-def decided_log(facts: TopicFacts = FACTS) -> ShortenedLog:
+def decided_log(facts: TopicLayout = FACTS) -> ShortenedLog:
     """A call, its timeout and its late result, decided in one transaction."""
     log = ShortenedLog()
     task = PartitionTask(
@@ -56,6 +56,6 @@ def decided_log(facts: TopicFacts = FACTS) -> ShortenedLog:
     return log
 
 
-def start(log: MemoryLog, facts: TopicFacts = FACTS, group: tuple[int, ...] = NO_GROUP) -> RecoveryResult:
+def start(log: MemoryLog, facts: TopicLayout = FACTS, group: tuple[int, ...] = NO_GROUP) -> RecoveryResult:
     decoders, outputs = build_event_decoders(NoLookup()), OutputDecoder(NoLookup())
     return Recovery(0, log, facts, Parameters(), decoders, outputs, group).run()

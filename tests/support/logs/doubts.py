@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.start_rights import new_opening_id
-from epochfence.protocol.conventions.finishing import FinishedBy, format_finished_reason, format_kept_reason
+from epochfence.protocol.conventions.finishing import ResultSource, format_finished_reason, format_kept_reason
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import FINISH_LABEL, to_undo_id
 from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
@@ -60,13 +60,13 @@ def escalated(archive, call_id, *, finishes=False):
 def staged() -> MemoryArchive:
     archive = MemoryArchive()
     Doubt(archive, "in time").succeeds()
-    Doubt(archive, "finished").succeeds(FinishedBy.ANOTHER_TRY)
+    Doubt(archive, "finished").succeeds(ResultSource.ANOTHER_TRY)
     Doubt(archive, "under way").times_out()
     Doubt(archive, "rolled back under way").times_out().times_out(2, Cause.CANCELLED)
-    Doubt(archive, "kept by the fence").times_out().succeeds(FinishedBy.LOOKUP).fence_keeps(3)
-    Doubt(archive, "kept and taken back").times_out().succeeds(FinishedBy.LATE_ANSWER).fence_keeps(3)
+    Doubt(archive, "kept by the fence").times_out().succeeds(ResultSource.LOOKUP).fence_keeps(3)
+    Doubt(archive, "kept and taken back").times_out().succeeds(ResultSource.LATE_ANSWER).fence_keeps(3)
     Doubt(archive, to_undo_id("kept and taken back"), finishes=False).times_out(1, Cause.CANCELLED).ok(2)
-    late = escalated(archive, "kept after its alarm", finishes=True).succeeds(FinishedBy.LATE_ANSWER)
+    late = escalated(archive, "kept after its alarm", finishes=True).succeeds(ResultSource.LATE_ANSWER)
     late.times_out(2, Cause.OPERATOR, ReasonCode.LATE_RESULT).fence_keeps(3)
     escalated(archive, "kept by a person").person_keeps(2)
     escalated(archive, "closed by a person").ok(2, f"{ReasonCode.UNDONE_BY_HAND}\noperator ada")

@@ -11,7 +11,7 @@ from epochfence.clients.round_trip import build_state_query
 from epochfence.engine.startup_recovery import Recovery
 from epochfence.engine.table_writing import encode_table_rows
 from epochfence.engine.task import PartitionTask, TaskState
-from epochfence.log.interface import Bounds, LogRecord, TopicFacts
+from epochfence.log.interface import Bounds, LogRecord, TopicLayout
 from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
@@ -51,7 +51,9 @@ class MemoryArchive:
         self, parameters: Parameters | None = None, lookup: SchemaLookup | None = None, partition_count: int = 1
     ) -> None:
         self.prefix = PREFIX
-        self.facts = TopicFacts(NAMES, tuple(f"id-{name}" for name in NAMES), DECISIONS, "id-d", TABLE, partition_count)
+        self.facts = TopicLayout(
+            NAMES, tuple(f"id-{name}" for name in NAMES), DECISIONS, "id-d", TABLE, partition_count
+        )
         self.partitions: Mapping[int, Extent] = default_extents(self.facts)
         self.lookup: SchemaLookup = lookup or NoLookup()
         self.topics: dict[str, list[LogRecord]] = {name: [] for name in (*NAMES, DECISIONS, TABLE)}

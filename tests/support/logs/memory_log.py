@@ -3,13 +3,13 @@
 import json
 
 from epochfence.log import memory
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.wire.codec import get_frame
 from epochfence.wire.schemas import INPUT_TOPICS, load_schema
 from tests.support.independent.log import Log, Record
 
 PREFIX = "m."
-FACTS = TopicFacts(
+FACTS = TopicLayout(
     tuple(PREFIX + topic for topic in INPUT_TOPICS),
     tuple(f"id-of-{topic}" for topic in INPUT_TOPICS),
     PREFIX + "decisions",

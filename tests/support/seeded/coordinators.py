@@ -17,7 +17,7 @@ from typing import NamedTuple, Protocol
 
 from epochfence.engine.process.assignment import GroupPosition
 from epochfence.errors import ClusterError, FencedError
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from tests.support.seeded.chance import Chance
 from tests.support.seeded.log import Place, SeededLog
 
@@ -192,7 +192,7 @@ class Write(NamedTuple):
 class Transaction:
     """A Sink: what a producer of this epoch writes. What is `queued` is still in its memory."""
 
-    def __init__(self, facts: TopicFacts, slot: str, producer_epoch: int) -> None:
+    def __init__(self, facts: TopicLayout, slot: str, producer_epoch: int) -> None:
         self.slot, self.producer_epoch = slot, producer_epoch
         self.queued: list[Write] = []
         self.added: dict[Place, None] = {}

@@ -7,7 +7,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
-from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, TopicFacts
+from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, TopicLayout
 from epochfence.log.sealed_records import SealFilter
 from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, OutputDecoder
 from tests.support.independent.log import Record
@@ -37,7 +37,7 @@ class SeededLog:
     `broker_of`: of each topic the broker that leads this partition of it; the broker's clock is what it stamps.
     """
 
-    def __init__(self, number: int, facts: TopicFacts, broker_of: dict[str, int]) -> None:
+    def __init__(self, number: int, facts: TopicLayout, broker_of: dict[str, int]) -> None:
         self.number = number
         self.broker_of = broker_of
         self.decisions: list[CommittedDecision] = []

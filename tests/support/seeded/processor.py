@@ -17,7 +17,7 @@ from epochfence.engine.task import PartitionTask
 from epochfence.engine.timeout_gate import REPLY_INPUTS, InputEnd
 from epochfence.engine.watchdog import Watchdog, build_watchdog_timeout, has_open_epoch
 from epochfence.errors import ClusterError, FencedError
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
 from epochfence.wire.codec import NoLookup, OutputDecoder, build_event_decoders
@@ -45,7 +45,7 @@ class CrashedError(Exception):
 class Room(Protocol):
     """What a life sees of the cluster."""
 
-    facts: TopicFacts
+    facts: TopicLayout
     chance: Chance
     reachable: bool
     logs: list[SeededLog]

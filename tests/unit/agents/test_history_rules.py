@@ -6,7 +6,7 @@ import pytest
 
 from epochfence.agents.history import matching, notice_lines
 from epochfence.agents.history.ordering import arrange_messages, find_unanswered_calls, needs_bridge
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.rules import Message, MessageKind, ModelToolCall
 
 BRIDGE = Message(MessageKind.BRIDGE, "bridge")
 NOTE = Message(MessageKind.NOTE, "note", note="taken back")
@@ -16,7 +16,7 @@ REPLY = Message(MessageKind.MODEL, "reply")
 
 
 def asks(*ids):
-    return Message(MessageKind.MODEL, "asks", [AskedCall(one, "book", {}) for one in ids])
+    return Message(MessageKind.MODEL, "asks", [ModelToolCall(one, "book", {}) for one in ids])
 
 
 def answer(tool_call_id):
@@ -106,6 +106,6 @@ def test_a_note_shows_no_id_that_is_a_text():
 
 
 def test_a_lost_call_with_a_reused_id_does_not_answer_another_call():
-    asked = AskedCall("call_0", "book", {"seat": 1, "card": "4111"})
-    logged = [AskedCall("call_0", "book", {"seat": seat}) for seat in (1, 2)]
+    asked = ModelToolCall("call_0", "book", {"seat": 1, "card": "4111"})
+    logged = [ModelToolCall("call_0", "book", {"seat": seat}) for seat in (1, 2)]
     assert [matching.is_same_call(asked, one) for one in logged] == [True, False]

@@ -10,7 +10,15 @@ from typing import Any
 
 import pytest
 
-from epochfence.audit.report import BUCKET_WIDTHS_MS, MAX_BUCKETS, Buckets, Distribution, NotFinal, Report, WaitingCall
+from epochfence.audit.report import (
+    BUCKET_WIDTHS_MS,
+    MAX_BUCKETS,
+    Buckets,
+    Distribution,
+    Report,
+    SuccessesAfterUndo,
+    WaitingCall,
+)
 from epochfence.audit.report_builder import make_report
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds, fetch_offset_for_time
 from epochfence.errors import LogError, UsageError
@@ -214,7 +222,7 @@ def test_a_success_after_an_ok_that_was_declared_final_may_stand_until_it_is_com
     report = make_report(archive)
     assert report.may_stand_by_tool == {"charge": 3}
     assert [one.call.call_id for one in report.reported] == ["c0", "c1", "c2"]
-    assert report.not_final == [NotFinal("charge", 3, ("pay-0", "pay-1"))]
+    assert report.not_final == [SuccessesAfterUndo("charge", 3, ("pay-0", "pay-1"))]
     assert (report.undone_since, report.unsettled, report.escalated, report.flagged) == (0, [], [], [])
     told = report.to_json()
     assert json.loads(json.dumps(told)) == told
@@ -254,9 +262,11 @@ def test_under_rules_1_it_may_stand_too_though_nothing_can_be_sent_for_it(argume
 
 def test_a_compensator_is_unknown_where_its_word_was_deleted_or_lies_before_the_range() -> None:
     archive = late_charges(1)
-    assert make_report(archive, within=TimeRange(since_ms=archive.now_ms)).not_final == [NotFinal("charge", 1, ())]
+    assert make_report(archive, within=TimeRange(since_ms=archive.now_ms)).not_final == [
+        SuccessesAfterUndo("charge", 1, ())
+    ]
     archive.topics["m.compensations"].clear()
-    assert make_report(archive).not_final == [NotFinal("charge", 1, ())]
+    assert make_report(archive).not_final == [SuccessesAfterUndo("charge", 1, ())]
 
 
 def test_a_report_of_nothing() -> None:

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
+from epochfence.calls.finishing.deliveries import DeliveryTracker, TrackedOutcome
 from epochfence.protocol.events import Timeout
 from tests.support.logs.scripted_calls import (
     FAILS,
@@ -22,7 +22,7 @@ CLIENTS = "conversation/~clients/"
 
 
 def delivery_of(call_id, account="ada", **fields):
-    return Delivery(call_id, "book", now(), "digest", account, account, timeout_ms=10_000, **fields)
+    return TrackedOutcome(call_id, "book", now(), "digest", account, account, timeout_ms=10_000, **fields)
 
 
 @asynccontextmanager

@@ -12,7 +12,7 @@ from epochfence.calls.monitoring.measurement import RECORDERS
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Escalated, Failed
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.finishing import is_resent, parse_finished_by
+from epochfence.protocol.conventions.finishing import is_resent, parse_result_source
 from tests.support.logs.scripted_calls import (
     FAILS,
     HANGS,
@@ -60,7 +60,7 @@ async def test_the_log_says_how_a_call_was_finished(fleet, options, reply, ends)
     fleet.tool.replies = [reply]
     assert type(await (await fleet.replica(**options)).book("a")) is Committed
     decisions = [committed.decision for committed in fleet.cluster.decisions()]
-    assert [(parse_finished_by(one), is_resent(one)) for one in decisions if parse_finished_by(one)] == ends
+    assert [(parse_result_source(one), is_resent(one)) for one in decisions if parse_result_source(one)] == ends
 
 
 @pytest.mark.parametrize("asker", ["attempt", "caller", "repetition", "recovery"])

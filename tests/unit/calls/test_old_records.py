@@ -8,7 +8,7 @@ import pytest
 from epochfence.calls import Key
 from epochfence.calls.rollback import NotUndoneReason
 from epochfence.calls.rollback.plan_loader import PlanLoader
-from epochfence.calls.rollback.plan_types import CallListing, MissingCall, RollbackScope, ScopeKind
+from epochfence.calls.rollback.plan_types import MissingCall, RollbackCandidate, RollbackScope, ScopeKind
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.relations import to_undo_id
 from tests.support.logs.raw_ledgers import raw_ledger
@@ -49,7 +49,7 @@ async def test_a_noted_success_whose_decision_is_archived_is_forgotten_and_not_a
     await pass_time(replica, 120)
     assert await planner_of(replica, success).pointers.fetch_state("a") == success
     replica.connection.decision = AsyncMock(side_effect=LogError("deleted"))
-    assert await planner_of(replica, success).read_call(CallListing("a")) is MissingCall.EXPIRED
+    assert await planner_of(replica, success).read_call(RollbackCandidate("a")) is MissingCall.EXPIRED
 
 
 @scenario(retention_ms=60_000)
@@ -59,9 +59,9 @@ async def test_an_open_undo_names_its_forgotten_success_until_its_opening_is_del
     fleet.undo.replies = [HANGS]
     await replica.calls.undo("a", wait=False)
     await pass_time(replica, 100)
-    assert (await planner_of(replica).read_call(CallListing("a"))).state == success
+    assert (await planner_of(replica).read_call(RollbackCandidate("a"))).state == success
     delete_opening(replica, to_undo_id("a"))
-    assert await planner_of(replica).read_call(CallListing("a")) is MissingCall.EXPIRED
+    assert await planner_of(replica).read_call(RollbackCandidate("a")) is MissingCall.EXPIRED
 
 
 @scenario(retention_ms=60_000)
@@ -82,4 +82,4 @@ async def test_a_noted_key_is_forgotten_once_its_holds_may_be(fleet, seconds, is
     replica = await fleet.replica()
     success = await replica.book("a", identity=Key("a"))
     await pass_time(replica, 7 * DAY_S + seconds)
-    assert (await planner_of(replica, success).read_call(CallListing("a")) is MissingCall.EXPIRED) == is_forgotten
+    assert (await planner_of(replica, success).read_call(RollbackCandidate("a")) is MissingCall.EXPIRED) == is_forgotten

@@ -7,7 +7,7 @@ import pytest
 from epochfence.calls import Key
 from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.rollback.plan_loader import PlanLoader
-from epochfence.calls.rollback.plan_types import CallListing, MissingCall, RollbackScope, ScopeKind
+from epochfence.calls.rollback.plan_types import MissingCall, RollbackCandidate, RollbackScope, ScopeKind
 from epochfence.calls.rollback.pointers import PointerStore
 from tests.support.logs.raw_ledgers import raw_ledger
 from tests.support.logs.scripted_calls import HANGS, REFUSES, Reply, scenario
@@ -16,7 +16,7 @@ DAY_S = 86_400
 
 
 async def plan(replica, *call_ids):
-    scope = RollbackScope(ScopeKind.CONVERSATION, "rollback/1", list(map(CallListing, call_ids)))
+    scope = RollbackScope(ScopeKind.CONVERSATION, "rollback/1", list(map(RollbackCandidate, call_ids)))
     planning = PlanLoader(replica.calls.log, scope, is_preview=False)
     await planning.load_steps()
     await planning.retention.renew(planning.inputs)

@@ -6,11 +6,11 @@ import pytest
 
 from epochfence.calls.rollback.plan import build_plan, find_retained_shared_calls
 from epochfence.calls.rollback.plan_types import (
-    CallListing,
     LoadedCall,
     MissingCall,
     PendingIO,
     PlanInputs,
+    RollbackCandidate,
     RollbackScope,
     ScopeKind,
     UndoStep,
@@ -19,9 +19,9 @@ from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.calls.rollback.rollbacks import build_reused_id_steps
 from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_limits_s, find_possibly_older_calls
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Kept
-from epochfence.protocol.conventions.holds import OPENER, Holder, HoldRelease, HoldState
+from epochfence.protocol.conventions.holds import ORIGINAL_CALLER, Holder, HoldRelease, HoldState
 from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL, KEY_LABEL, PARENT_LABEL, RESUMED_FROM_LABEL
+from epochfence.protocol.conventions.relations import KEY_LABEL, LOCK_COUNT_LABEL, PARENT_LABEL, RESUMED_FROM_LABEL
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 
@@ -35,7 +35,12 @@ PART_OF_K = Blocker(NotUndoneReason.PART_OF_KEYED_CALL, "k")
 
 def call(call_id, state=DONE, *, has_undo=True, at_ms=0, **labels):
     """A call with the nested_ledger_id `call_id@1`."""
-    names = {"key": KEY_LABEL, "outer": PARENT_LABEL, "nested_ledger_id": RESUMED_FROM_LABEL, "claims": CLAIMS_LABEL}
+    names = {
+        "key": KEY_LABEL,
+        "outer": PARENT_LABEL,
+        "nested_ledger_id": RESUMED_FROM_LABEL,
+        "claims": LOCK_COUNT_LABEL,
+    }
     terms = 1, Policy.COMPENSATE, Orphans.COMPENSATE, 8 if has_undo else 2
     labels = {names[name]: value for name, value in labels.items()}
     opening = ToolCall("", call_id, "book", b"", "", *terms, "", "", at_ms, labels)
@@ -54,13 +59,13 @@ def facts_of(*calls, **facts):
 
 def entries(**times_ms):
     return [
-        CallListing(call_id, "book", at_ms, entry_number=number)
+        RollbackCandidate(call_id, "book", at_ms, entry_number=number)
         for number, (call_id, at_ms) in enumerate(times_ms.items(), 1)
     ]
 
 
 def repetition(call_id):
-    return CallListing(call_id, was_opened_here=lambda _: False)
+    return RollbackCandidate(call_id, was_opened_here=lambda _: False)
 
 
 def rollback(**times_ms):
@@ -68,10 +73,10 @@ def rollback(**times_ms):
 
 
 def one_call(call_id):
-    return RollbackScope(ScopeKind.ONE_CALL, selected=[CallListing(call_id)])
+    return RollbackScope(ScopeKind.ONE_CALL, selected=[RollbackCandidate(call_id)])
 
 
-def released(holder=OPENER, group="rollback", **fields):
+def released(holder=ORIGINAL_CALLER, group="rollback", **fields):
     return HoldState(set(), last_release=HoldRelease(holder, group, is_last=True), **fields)
 
 
@@ -102,7 +107,7 @@ def test_an_inner_call_is_placed_by_its_time_but_always_goes_before_its_outer_ca
         (rollback(o=1, i=2), (1, 2, "rollback")),
         (rollback(i=1, o=2), (1, 1, "rollback")),
         (rollback(o=1), (1, 1, "o@1")),
-        (rollback()._replace(selected=[CallListing("o"), repetition("i")]), (1, 1, "o@1")),
+        (rollback()._replace(selected=[RollbackCandidate("o"), repetition("i")]), (1, 1, "o@1")),
         (one_call("o"), (1, 1, "o@1")),
         (RollbackScope(ScopeKind.NESTED_CALLS, "o@1"), (1, 1, "o@1")),
     ],
@@ -180,22 +185,26 @@ def test_a_keyed_call_keeps_the_calls_within_it_while_it_stands(scope, facts, ex
 @pytest.mark.parametrize(
     ("scope", "facts", "pending"),
     [
-        (rollback(i=1), {"calls": {"k": None}}, PendingIO(calls={"k": CallListing("k")})),
+        (rollback(i=1), {"calls": {"k": None}}, PendingIO(calls={"k": RollbackCandidate("k")})),
         (rollback(i=1), {"has_undo_started": {"k@1": None}}, PendingIO(ledgers_to_read={"k@1": None})),
         (
             rollback(k=1, i=2),
             {"calls": {"k": None}},
-            PendingIO(calls={"k": CallListing("k", "book", 1, entry_number=1)}),
+            PendingIO(calls={"k": RollbackCandidate("k", "book", 1, entry_number=1)}),
         ),
         (
             rollback(i=1, k=2),
             {"calls": {"k": None}},
-            PendingIO(calls={"k": CallListing("k", "book", 2, entry_number=2)}),
+            PendingIO(calls={"k": RollbackCandidate("k", "book", 2, entry_number=2)}),
         ),
-        (rollback()._replace(requester_ids=["tool"]), {}, PendingIO(calls={"tool": CallListing("tool")})),
+        (rollback()._replace(requester_ids=["tool"]), {}, PendingIO(calls={"tool": RollbackCandidate("tool")})),
         (rollback(), {"must_read_last_released": True}, PendingIO(needs_last_released=True)),
         (one_call("k"), {"holds": {"k": HoldState()}}, PendingIO(override_call_id="k")),
-        (rollback(k=1), {"holds": {"k": HoldState({OPENER, HOLDER})}}, PendingIO(releases={"k": [OPENER]})),
+        (
+            rollback(k=1),
+            {"holds": {"k": HoldState({ORIGINAL_CALLER, HOLDER})}},
+            PendingIO(releases={"k": [ORIGINAL_CALLER]}),
+        ),
     ],
 )
 def test_no_call_goes_before_its_facts_are_read(scope, facts, pending):
@@ -238,9 +247,9 @@ def test_a_holder_keeps_a_call_unless_its_undo_has_begun(has_undo_started, obsta
         (rollback(a=1, h=3), DONE, released(), "hka"),
         (rollback(h=3), DONE, released(HOLDER, "other"), "hk"),
         (one_call("h"), DONE, released(HOLDER, "other"), "kh"),
-        (rollback(h=3), DONE, released(OPENER, "other"), "h"),
+        (rollback(h=3), DONE, released(ORIGINAL_CALLER, "other"), "h"),
         (rollback(h=3), DONE, HoldState({HOLDER}, is_undo_forced=True), "h"),
-        (rollback(h=3), DONE, HoldState({OPENER, Holder("unread")}), "h"),
+        (rollback(h=3), DONE, HoldState({ORIGINAL_CALLER, Holder("unread")}), "h"),
         (rollback(h=3), KEPT, HoldState({HOLDER}), "h"),
         (rollback(h=3), ASKED, HoldState({HOLDER}), "h"),
         (RollbackScope(ScopeKind.NESTED_CALLS, "h@1"), DONE, released(HOLDER, "h@1"), "k"),
@@ -256,7 +265,7 @@ def test_a_repeated_call_goes_only_with_the_plan_of_its_last_release(scope, stat
 @pytest.mark.parametrize(
     ("found", "holds", "reasons"),
     [
-        (call("k", key="k"), HoldState({OPENER, HOLDER}), ["HELD_BY_OPENER"]),
+        (call("k", key="k"), HoldState({ORIGINAL_CALLER, HOLDER}), ["HELD_BY_OPENER"]),
         (call("k", key="k"), HoldState({HOLDER}), ["HELD"]),
         (call("k", key="k"), HoldState(is_undo_forced=True), []),
         (call("k", key="k", has_undo=False), None, ["NO_UNDO"]),
@@ -273,7 +282,7 @@ def test_a_repeated_call_that_stays_is_reported_once(found, holds, reasons):
 
 def test_replaced_calls_are_reported_once_and_newest_first():
     scope = rollback()._replace(expired_with_reused_id=entries(a=1, b=2, c=3))
-    steps = build_reused_id_steps(scope, [step_of(call("a")), UndoStep(CallListing("b"), None, FORGOTTEN)])
+    steps = build_reused_id_steps(scope, [step_of(call("a")), UndoStep(RollbackCandidate("b"), None, FORGOTTEN)])
     assert [(step.call_id, step.blocker) for step in steps] == [("c", FORGOTTEN), ("a", FORGOTTEN)]
 
 
@@ -282,7 +291,7 @@ CLAIM = ClaimPosition(None)
 
 
 def step_of(found, within=None, obstacle=None):
-    return UndoStep(CallListing(found.call.call_id), found, obstacle, within)
+    return UndoStep(RollbackCandidate(found.call.call_id), found, obstacle, within)
 
 
 @pytest.mark.parametrize(

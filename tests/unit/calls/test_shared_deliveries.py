@@ -7,12 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
+from epochfence.calls.finishing.deliveries import DeliveryTracker, TrackedOutcome
 from tests.support.logs.scripted_calls import FAILS, HANGS, REFUSES, Reply, about, now, scenario
 
 
 def delivery_of(call_id, digest="equal", account="ada", **fields):
-    return Delivery(call_id, "book", now(), digest, account, account, timeout_ms=10_000, **fields)
+    return TrackedOutcome(call_id, "book", now(), digest, account, account, timeout_ms=10_000, **fields)
 
 
 @asynccontextmanager

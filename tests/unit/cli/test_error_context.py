@@ -16,7 +16,7 @@ from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.cli._line_printer import fix_plurals
 from epochfence.cli._location_hints import explain_location
 from epochfence.cli.main import app
-from epochfence.errors import Missing, UsageError, get_missing, mark_missing
+from epochfence.errors import Missing, UsageError, get_missing, tag_not_found
 from epochfence.log.discovery import _warn_about_default_log
 from epochfence.log.kafka.admin_requests import no_response_error
 from epochfence.log.kafka.config_hints import add_config_hint
@@ -79,7 +79,7 @@ def test_whatever_is_missing_names_a_setting(missing: Missing) -> None:
 
 
 def test_what_is_missing_is_pickled_but_not_logged() -> None:
-    error = mark_missing("topic", UsageError("no topic"))
+    error = tag_not_found("topic", UsageError("no topic"))
     assert get_missing(pickle.loads(pickle.dumps(error))) == "topic"
     assert serialize_error(error, ()) == serialize_error(UsageError("no topic"), ())
 

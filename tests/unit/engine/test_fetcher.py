@@ -13,7 +13,7 @@ from epochfence.engine.process.owned_partitions import OwnedPartitions
 from epochfence.engine.process.worker import Worker
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.engine.timeout_gate import InputEnd
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
@@ -59,7 +59,7 @@ def test_the_end_after_a_damaged_batch_is_no_place_to_read_on_from(monkeypatch: 
     monkeypatch.setattr(fetching, "PROCESS_FREEZE_S", -1.0)  # it took long to find out
     inbox: Any = Inbox(Came(0, END), Came(0, KafkaError._BAD_MSG), Came(1), Came(2, END))
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
-    facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
+    facts = TopicLayout(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
     task = PartitionTask(0, facts, Parameters(), build_event_decoders(NoLookup()), state)
     Fetcher(inbox, INPUT_TOPICS, {}).fetch({0: task}, 0.0, lambda: False)
     assert inbox.sought == [0]
@@ -80,7 +80,7 @@ def test_hidden_answers_hold_up_the_merge_once_and_stay_known_through_a_failed_f
     monkeypatch.setattr(end_tracker, "_GRACE_S", -1.0)
     monkeypatch.setattr(fetching, "PROCESS_FREEZE_S", 1e9)
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
-    facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
+    facts = TopicLayout(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
     task = PartitionTask(0, facts, Parameters(), build_event_decoders(NoLookup()), state)
     task.merge.offer(INPUT_TOPICS.index("timeouts"), 2_000, 0, b"key", b"value")
     inbox: Any = Inbox(Came(0), Came(1, END))
@@ -98,7 +98,7 @@ def test_hidden_answers_hold_up_the_merge_once_and_stay_known_through_a_failed_f
 def test_a_task_that_is_set_aside_during_a_fetch_gets_none_of_its_records() -> None:
     """They are fetched again after the next assignment, and a kept task would decide them twice."""
     state = TaskState(Partition(Parameters()), RunningChain(), [0] * len(INPUT_TOPICS))
-    facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
+    facts = TopicLayout(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
     task = PartitionTask(0, facts, Parameters(), build_event_decoders(NoLookup()), state)
     worker: Any = Worker.__new__(Worker)
     worker._partitions, worker._halted = OwnedPartitions(), HaltedPartitions(None, None)
@@ -116,7 +116,7 @@ def test_a_task_that_is_set_aside_during_a_fetch_gets_none_of_its_records() -> N
 
 def test_undecided_records_are_those_that_wait_and_those_that_are_not_fetched_yet() -> None:
     state = TaskState(Partition(Parameters()), RunningChain(), [0, 2, 0, 1])
-    facts = TopicFacts(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
+    facts = TopicLayout(INPUT_TOPICS, INPUT_TOPICS, "", "", "", 1)
     task = PartitionTask(0, facts, Parameters(), build_event_decoders(NoLookup()), state)
     fetcher = Fetcher(Inbox(Came(0)), INPUT_TOPICS, {})
     fetcher.fetch({0: task}, 0.0, lambda: False)

@@ -13,7 +13,7 @@ from epochfence.errors import UsageError
 from epochfence.mcp_proxy.config import parse_config
 from epochfence.mcp_proxy.transport.account import Account
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.finishing import ResultSource
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import MemoryCluster
 from epochfence.text.secret_masking import find_secrets_in_command, find_secrets_in_text
@@ -66,7 +66,7 @@ async def test_a_retry_through_another_daemon_gets_the_answer_once(world, again_
         assert (await client.read("add", **SLOW))[0] == "entry 1"
         await asyncio.sleep(1)
         assert await world.client(first).read("add", **SLOW) == ["entry 2"]
-        assert (world.open_calls, finished(world)) == ([], [FinishedBy.LATE_ANSWER])
+        assert (world.open_calls, finished(world)) == ([], [ResultSource.LATE_ANSWER])
 
 
 @pytest.mark.parametrize("apart_s", [0, 2, 10])
@@ -138,7 +138,7 @@ async def test_the_core_reconciles_a_lost_answer_and_sends_nothing_again(world, 
         await asyncio.sleep(100)
         read += (await client.read("get", key="k"))[1:]
         assert (last_word in read[-1], server.calls.count("put"), world.open_calls) == (True, 1, [])
-        assert finished(world) == [FinishedBy.LOOKUP] * (lands_s < 100)
+        assert finished(world) == [ResultSource.LOOKUP] * (lands_s < 100)
 
 
 @scene

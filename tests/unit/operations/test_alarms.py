@@ -9,7 +9,7 @@ from epochfence.errors import UsageError
 from epochfence.operations import watch as alarms
 from epochfence.operations.watch import AlertDispatcher
 from epochfence.operations.watch_receivers import NotTakenError, encode_alert_json
-from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.finishing import ResultSource
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.vocabulary import Cause
@@ -40,7 +40,7 @@ def test_a_late_answer_that_the_fence_keeps_gives_an_all_clear_on_request(all_cl
     log, pager = MemoryArchive(), Pager()
     call, watching = escalated(log, "7", finishes=True), watcher(log, pager, all_clear=all_clear)
     watching.poll()
-    call.succeeds(FinishedBy.LATE_ANSWER).times_out(2, Cause.OPERATOR, ReasonCode.LATE_RESULT)
+    call.succeeds(ResultSource.LATE_ANSWER).times_out(2, Cause.OPERATOR, ReasonCode.LATE_RESULT)
     watching.poll()
     assert pager.got == [ALARM]
     call.fence_keeps(3)

@@ -13,7 +13,7 @@ from epochfence.engine.process.assignment import split_table_rewrite
 from epochfence.engine.startup_recovery import Recovery, RecoveryResult
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import LogError
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.operations.repair import DeletedInputs, RepairPlan, RepairPlanner
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision
@@ -71,7 +71,7 @@ def a_log() -> GappedLog:
 
 
 def plan_for(
-    log: GappedLog, facts: TopicFacts = FACTS, group: tuple[int, ...] = NO_GROUP, named_seq: int | None = None
+    log: GappedLog, facts: TopicLayout = FACTS, group: tuple[int, ...] = NO_GROUP, named_seq: int | None = None
 ) -> RepairPlan:
     return RepairPlanner(facts, Parameters(), build_event_decoders(NoLookup()), OUTPUTS).plan(0, log, group, named_seq)
 
@@ -368,7 +368,7 @@ def test_lost_decisions_are_not_passed_over_with_a_table_that_cannot_be_read() -
         ),
     ],
 )
-def test_other_topics_than_those_that_were_decided_are_never_accepted(facts: TopicFacts) -> None:
+def test_other_topics_than_those_that_were_decided_are_never_accepted(facts: TopicLayout) -> None:
     plan = plan_for(a_log(), facts)
     assert plan.unrepairable_reason is not None
     assert "another topic_prefix" in plan.unrepairable_reason or "into new topics" in plan.unrepairable_reason

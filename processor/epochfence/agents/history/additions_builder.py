@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from epochfence.agents.history import matching, notice_lines, restored_ids
 from epochfence.agents.history.missed_calls import Audience, Missed, MissedCall, PendingUpdate
-from epochfence.agents.history.rules import AskedCall
+from epochfence.agents.history.rules import ModelToolCall
 
 
 class _NoticeLine(NamedTuple):
@@ -35,7 +35,7 @@ class AdditionsBuilder:
     history_text: str
     history_ids: Collection[str]
     """All tool_call_ids in the history."""
-    unanswered_calls: list[AskedCall]
+    unanswered_calls: list[ModelToolCall]
     has_success: Callable[[MissedCall], bool]
     """Checks whether a call's successful result was restored under its original tool_call_id."""
     restorable_tools: Collection[str] | None
@@ -157,5 +157,5 @@ def _format_notice(call: MissedCall) -> str:
     return notice_lines.format_earlier_turn_line(call.note) if call.is_earlier else call.note
 
 
-def is_same_call(model_call: AskedCall, call: MissedCall) -> bool:
-    return matching.is_same_call(model_call, AskedCall(call.tool_call_id, call.name, call.arguments))
+def is_same_call(model_call: ModelToolCall, call: MissedCall) -> bool:
+    return matching.is_same_call(model_call, ModelToolCall(call.tool_call_id, call.name, call.arguments))

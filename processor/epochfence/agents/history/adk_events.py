@@ -15,7 +15,7 @@ from typing import Any
 from epochfence.agents.history import restored_ids
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.provider_messages import parse_arguments
-from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
+from epochfence.agents.history.rules import ContentReader, Message, MessageKind, ModelToolCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.agents.scope.adk_exclusive_runs import find_exclusive_run
@@ -62,7 +62,7 @@ def _list_results(events: Sequence[Event]) -> list[FunctionResponse]:
     return [result for result in results if result.response != {"error": history_rules.get_placeholder_result()}]
 
 
-def find_unanswered_calls(events: Sequence[Event], context: Context) -> list[AskedCall]:
+def find_unanswered_calls(events: Sequence[Event], context: Context) -> list[ModelToolCall]:
     """Return the calls without a result in the agent's last message, if the user has sent a message since.
 
     Otherwise the run is resuming, and ADK retries these calls itself. Long-running calls may still be pending.
@@ -76,7 +76,7 @@ def find_unanswered_calls(events: Sequence[Event], context: Context) -> list[Ask
         return []
     excluded_ids = {result.id for result in _list_results(later_events)} | set(event.long_running_tool_ids or ())
     calls = [call for call in event.get_function_calls() if call.id not in excluded_ids]
-    return [AskedCall(call.id or "", call.name or "", call.args or {}) for call in calls]
+    return [ModelToolCall(call.id or "", call.name or "", call.args or {}) for call in calls]
 
 
 def _find_last_model_message(events: Sequence[Event], context: Context) -> int | None:
@@ -193,7 +193,7 @@ def build_rewind_history(conversation: str, events: list[Event]) -> History:
     message_events = [event for event in events[max(bookmark_indexes, default=0) :] if event.content]
     messages: list[Message[Any]] = []
     for event in message_events:
-        calls = [AskedCall(call.id or "", call.name or "", arguments={}) for call in event.get_function_calls()]
+        calls = [ModelToolCall(call.id or "", call.name or "", arguments={}) for call in event.get_function_calls()]
         messages.append(Message(_classify_event(event), event, calls))
     # A rewind cuts just before a user message. Add a dummy one, so that trailing unanswered calls are retained.
     if messages and messages[-1].calls:

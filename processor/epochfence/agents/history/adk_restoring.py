@@ -28,7 +28,7 @@ from epochfence.agents.history.adk_events import (
     list_tagged_texts,
     to_message,
 )
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.rules import Message, MessageKind, ModelToolCall
 from epochfence.agents.restoring import Restored
 from epochfence.errors import extra
 
@@ -71,7 +71,7 @@ async def add_to_session_and_request(additions: Restored, context: Context, requ
 
 
 async def fill_in_results(
-    unanswered: Sequence[AskedCall], additions: Restored, context: Context, tools: Mapping[str, BaseTool]
+    unanswered: Sequence[ModelToolCall], additions: Restored, context: Context, tools: Mapping[str, BaseTool]
 ) -> None:
     """If the log has a result for any of the unanswered calls, store one for each: the real one or a placeholder."""
     logged_calls = additions.in_place

@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 from uuid import uuid4
 
 from epochfence.agents.history import restored_ids, rules
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.rules import Message, MessageKind, ModelToolCall
 from epochfence.errors import extra
 
 with extra("langchain"):
@@ -110,8 +110,10 @@ def _wrap_message(message: BaseMessage) -> WrappedMessage:
         return Message(MessageKind.ANSWER, message, answers=message.tool_call_id)
     text = message.content if isinstance(message.content, str) else ""
     if isinstance(message, AIMessage):
-        calls = [AskedCall(call["id"], call["name"], call["args"]) for call in message.tool_calls if call["id"]]
-        calls += [AskedCall(call["id"], call["name"] or "", {}) for call in message.invalid_tool_calls if call["id"]]
+        calls = [ModelToolCall(call["id"], call["name"], call["args"]) for call in message.tool_calls if call["id"]]
+        calls += [
+            ModelToolCall(call["id"], call["name"] or "", {}) for call in message.invalid_tool_calls if call["id"]
+        ]
         return Message(rules.classify_text(MessageKind.MODEL, text), message, calls)
     if not isinstance(message, HumanMessage):
         return Message(MessageKind.OTHER, message)

@@ -12,7 +12,7 @@ from itertools import groupby, pairwise
 from typing import NamedTuple
 
 from epochfence.agents.history.turn_digests import TurnDigests, digests_conflict
-from epochfence.protocol.conventions.ledgers import TurnReceipt
+from epochfence.protocol.conventions.ledgers import TurnFingerprint
 
 ToolCallKey = tuple[str, str]
 """(tool_call_id, tool name). Not unique, because models reuse ids."""
@@ -35,7 +35,7 @@ class LoggedConversation:
     """What the log knows about the conversation, oldest first."""
 
     calls: Sequence[LoggedModelCall]
-    receipts: Sequence[tuple[int, TurnReceipt]]
+    receipts: Sequence[tuple[int, TurnFingerprint]]
     """(position at which the turn ended, its receipt)."""
     effect_positions: Sequence[int]
     """Positions of the model's calls whose effects may still exist."""
@@ -51,7 +51,7 @@ class LoggedTurn:
     end: int
     turn_digest: str | None = None
     calls: Sequence[LoggedModelCall] = ()
-    receipt: TurnReceipt | None = None
+    receipt: TurnFingerprint | None = None
     next_turn: "LoggedTurn | None" = field(default=None, repr=False)
 
     @property

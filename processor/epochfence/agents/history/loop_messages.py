@@ -21,7 +21,7 @@ from epochfence.agents.history.provider_messages import (
     get_content,
     get_text,
 )
-from epochfence.agents.history.rules import AskedCall, Message, MessageKind
+from epochfence.agents.history.rules import Message, MessageKind, ModelToolCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import History, Restored
 
@@ -55,7 +55,7 @@ class LoopMessageWriter:
             added.append(build_text_item("user", additions.note))
         # 4. Calls that the messages have lost entirely.
         for missed in additions.calls:
-            added.append(message_format.build_call(AskedCall(missed.tool_call_id, missed.name, missed.arguments)))
+            added.append(message_format.build_call(ModelToolCall(missed.tool_call_id, missed.name, missed.arguments)))
             text = self._render_restored_result(missed, additions)
             added.append(message_format.build_result(missed.tool_call_id, text))
         messages = [*history.messages, *message_format.wrap_all(added)]

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from epochfence.agents.history.rules import AskedCall, without_notes
+from epochfence.agents.history.rules import ModelToolCall, without_notes
 
 _WORD = re.compile(r"\w+")
 _SHORT_VALUE_MAX_WORDS = 3
@@ -19,7 +19,7 @@ _BLOCK_TYPES = {"text", "input_text", "output_text"}  # the `type` values of a m
 _ESCAPES = re.compile(r"(?:\\u[0-9a-fA-F]{4}|\\[nrt])+")
 
 
-def is_same_call(requested: AskedCall, logged: AskedCall) -> bool:
+def is_same_call(requested: ModelToolCall, logged: ModelToolCall) -> bool:
     """Match a model's call to a logged one, which omits unlogged arguments and includes defaults."""
     if (requested.tool_call_id, requested.name) != (logged.tool_call_id, logged.name):
         return False

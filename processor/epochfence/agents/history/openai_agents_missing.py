@@ -14,7 +14,7 @@ from epochfence.agents import restoring
 from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.provider_messages import ResponsesFormat
-from epochfence.agents.history.rules import AskedCall
+from epochfence.agents.history.rules import ModelToolCall
 from epochfence.agents.restoring import Restored
 from epochfence.errors import extra
 
@@ -46,17 +46,17 @@ async def build_missing_items(data: CallModelData[Any], missing: Restored, full_
     if missing.note:
         added.append({"role": "user", "content": missing.note})
     for call in missing.calls:
-        tool_call = AskedCall(call.tool_call_id, call.name, call.arguments)
+        tool_call = ModelToolCall(call.tool_call_id, call.name, call.arguments)
         added.append(_build_call(tool_call).model_dump(exclude_unset=True))
         added.append(_build_output(tool_call, result_by_call_id[call.call_id]))
     return added
 
 
-def _build_call(tool_call: AskedCall) -> Any:
+def _build_call(tool_call: ModelToolCall) -> Any:
     return ResponseFunctionToolCall(**_FORMAT.build_call(tool_call))
 
 
-def _build_output(tool_call: AskedCall, result: Any) -> Item:
+def _build_output(tool_call: ModelToolCall, result: Any) -> Item:
     return ItemHelpers.tool_call_output_item(_build_call(tool_call), result)
 
 

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Generic
 
-from epochfence.agents.history.rules import CLOSING, OPENING, AskedCall, Item, Message, MessageKind
+from epochfence.agents.history.rules import CLOSING, OPENING, Item, Message, MessageKind, ModelToolCall
 
 _TextItemFactory = Callable[[str, str], Item]
 """Builds a framework message from a role ("user" or "assistant") and a text."""
@@ -104,7 +104,7 @@ class _Segment(Generic[Item]):
     bridge: Message[Item] | None = None
     inputs: list[Message[Item]] = field(default_factory=list)
     notices: list[Message[Item]] = field(default_factory=list)
-    unanswered: list[AskedCall] = field(default_factory=list)
+    unanswered: list[ModelToolCall] = field(default_factory=list)
     restored: _RestoredCalls[Item] = field(default_factory=_RestoredCalls)
     has_moved_result: bool = False
     """A result was stored out of order. No provider accepts that, so the model has not read this segment as stored."""
@@ -159,7 +159,7 @@ def arrange_messages(
     return request
 
 
-def find_unanswered_calls(messages: Iterable[Message[Item]]) -> list[AskedCall]:
+def find_unanswered_calls(messages: Iterable[Message[Item]]) -> list[ModelToolCall]:
     """Return the calls that have no result, oldest first."""
     return [call for segment in _split_into_segments(messages) for call in segment.unanswered]
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, ClassVar
 
 from epochfence.agents.history import restored_ids, rules
-from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
+from epochfence.agents.history.rules import ContentReader, Message, MessageKind, ModelToolCall
 
 _KIND_BY_ROLE = {"user": MessageKind.USER, "assistant": MessageKind.MODEL}
 
@@ -70,7 +70,7 @@ class MessageFormat(ABC):
         """Classify one item."""
 
     @abstractmethod
-    def build_call(self, tool_call: AskedCall) -> Any:
+    def build_call(self, tool_call: ModelToolCall) -> Any:
         """Build an assistant item that requests the call."""
 
     @abstractmethod
@@ -103,7 +103,7 @@ class ChatCompletionsFormat(MessageFormat):
         parsed = [_parse_function_call(call["id"], _as_mapping(call.get("function"))) for call in calls]
         return _wrap_message(item, parsed)
 
-    def build_call(self, tool_call: AskedCall) -> Any:
+    def build_call(self, tool_call: ModelToolCall) -> Any:
         function = {"name": tool_call.name, "arguments": json.dumps(tool_call.arguments)}
         call = {"id": tool_call.tool_call_id, "type": "function", "function": function}
         return {"role": "assistant", "content": None, "tool_calls": [call]}
@@ -128,7 +128,7 @@ class ResponsesFormat(MessageFormat):
             return Message(MessageKind.MODEL, item, is_part=True)
         return _wrap_message(item, calls=[], is_part=True)
 
-    def build_call(self, tool_call: AskedCall) -> Any:
+    def build_call(self, tool_call: ModelToolCall) -> Any:
         tool_call_id, name, arguments = tool_call
         return {"type": "function_call", "call_id": tool_call_id, "name": name, "arguments": json.dumps(arguments)}
 
@@ -160,9 +160,9 @@ class AnthropicFormat(MessageFormat):
         if _as_mapping(item).get("type") == "tool_result":
             return _wrap_result(item, _as_mapping(item)["tool_use_id"])
         uses = map(_as_mapping, _get_blocks(item, "tool_use"))
-        return _wrap_message(item, [AskedCall(use["id"], use["name"], use["input"]) for use in uses])
+        return _wrap_message(item, [ModelToolCall(use["id"], use["name"], use["input"]) for use in uses])
 
-    def build_call(self, tool_call: AskedCall) -> Any:
+    def build_call(self, tool_call: ModelToolCall) -> Any:
         tool_call_id, name, arguments = tool_call
         block = {"type": "tool_use", "id": tool_call_id, "name": name, "input": dict(arguments)}
         return {"role": "assistant", "content": [block]}
@@ -192,8 +192,10 @@ def _get_blocks(item: Any, block_type: str) -> list[Any]:
     return [block for block in content if _as_mapping(block).get("type") == block_type]
 
 
-def _parse_function_call(tool_call_id: str, function: Mapping[str, Any]) -> AskedCall:
-    return AskedCall(tool_call_id or "", function.get("name", ""), parse_arguments(function.get("arguments", "")) or {})
+def _parse_function_call(tool_call_id: str, function: Mapping[str, Any]) -> ModelToolCall:
+    return ModelToolCall(
+        tool_call_id or "", function.get("name", ""), parse_arguments(function.get("arguments", "")) or {}
+    )
 
 
 def _wrap_result(item: Any, tool_call_id: str) -> Message[Any]:
@@ -202,7 +204,7 @@ def _wrap_result(item: Any, tool_call_id: str) -> Message[Any]:
     return Message(kind, item, answers=tool_call_id or "")
 
 
-def _wrap_message(item: Any, calls: list[AskedCall], *, is_part: bool = False) -> Message[Any]:
+def _wrap_message(item: Any, calls: list[ModelToolCall], *, is_part: bool = False) -> Message[Any]:
     if calls and restored_ids.is_restored_id(calls[0].tool_call_id):
         return Message(restored_ids.classify_restored_id(calls[0].tool_call_id), item, calls)
     if calls:

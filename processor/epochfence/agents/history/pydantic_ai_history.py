@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, TypeGuard
 
 from epochfence.agents.history import rules as history_rules
-from epochfence.agents.history.rules import AskedCall, ContentReader, Message, MessageKind
+from epochfence.agents.history.rules import ContentReader, Message, MessageKind, ModelToolCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
@@ -95,7 +95,7 @@ def wrap_message(message: ModelMessage) -> list[Message[Any]]:
     """Convert a response, or each part of a request, to the framework-independent `Message`."""
     if isinstance(message, ModelResponse):
         kind = MessageKind.RESTORED if is_restored(message) else MessageKind.MODEL
-        calls = [AskedCall(call.tool_call_id, call.tool_name, {}) for call in message.tool_calls]
+        calls = [ModelToolCall(call.tool_call_id, call.tool_name, {}) for call in message.tool_calls]
         return [Message(kind, message, calls)]
     parts: list[Message[Any]] = []
     for part in message.parts:
@@ -123,13 +123,13 @@ def find_last_response_index(messages: Sequence[ModelMessage]) -> int:
     return max((index for index, message in enumerate(messages) if isinstance(message, ModelResponse)), default=0)
 
 
-def find_unanswered_calls(messages: Sequence[ModelMessage]) -> list[AskedCall]:
+def find_unanswered_calls(messages: Sequence[ModelMessage]) -> list[ModelToolCall]:
     """Return the last response's calls that have no result. The model has already seen placeholders for older ones."""
     calls = []
     for message in messages[find_last_response_index(messages) :]:
         for part in message.parts:
             if isinstance(part, ToolCallPart):
-                calls.append(AskedCall(part.tool_call_id, part.tool_name, part.args_as_dict()))
+                calls.append(ModelToolCall(part.tool_call_id, part.tool_name, part.args_as_dict()))
             elif is_result(part):
                 completed = next((call for call in calls if call.tool_call_id == part.tool_call_id), None)
                 calls = [call for call in calls if call is not completed]

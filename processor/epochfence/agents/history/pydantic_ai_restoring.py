@@ -27,7 +27,7 @@ from epochfence.agents.history.pydantic_ai_edits import (
     replace_message,
 )
 from epochfence.agents.history.pydantic_ai_history import find_last_response_index, to_list
-from epochfence.agents.history.rules import AskedCall
+from epochfence.agents.history.rules import ModelToolCall
 from epochfence.agents.restoring import Restored
 from epochfence.errors import extra
 
@@ -57,7 +57,7 @@ class HistoryRestorer:
     ctx: RunContext[Any]
     outgoing: ModelRequestContext
 
-    async def fill_in_results(self, unanswered: Sequence[AskedCall]) -> str | None:
+    async def fill_in_results(self, unanswered: Sequence[ModelToolCall]) -> str | None:
         """If a lost result was recovered, complete the last response's unanswered calls. Return the results' JSON."""
         if not self.additions.in_place:
             return None

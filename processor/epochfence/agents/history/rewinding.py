@@ -16,7 +16,7 @@ from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.rewind_position import RetainedHistory, find_history_end
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_states import parse_call_kind
-from epochfence.calls.conversation_calls import count_seen_entries, fetch_call_ids_before
+from epochfence.calls.conversation_calls import bookmark_to_position, fetch_call_ids_before
 from epochfence.calls.rollback import NotUndone
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.typed_ledger import LedgerRecord
@@ -52,13 +52,13 @@ async def fetch_end_bookmark(
     entries = await ledger.read_records(head)
     logged = LoggedConversation(
         calls=_collect_model_calls(entries, reader.agent),
-        receipts=[(count_seen_entries(receipt.end_bookmark, head), receipt) for receipt in receipts],
+        receipts=[(bookmark_to_position(receipt.end_bookmark, head), receipt) for receipt in receipts],
         # Calls whose effect may exist, and which a model requested.
         effect_positions=[call.number for call in calls if call.may_stand and call.request.path],
         has_declared_turns=any(isinstance(record.entry, TurnMark) and record.entry.is_declared for record in entries),
     )
     if bookmark is not None:
-        history = replace(history, bookmark_position=count_seen_entries(bookmark, head))
+        history = replace(history, bookmark_position=bookmark_to_position(bookmark, head))
     end = find_history_end(history, logged)
     if end is None:
         raise UsageError(_UNKNOWN_END_MESSAGE)

@@ -59,7 +59,7 @@ class MessageKind(Enum):
     NOTE = auto()
 
 
-class AskedCall(NamedTuple):
+class ModelToolCall(NamedTuple):
     """A tool call that the model requested."""
 
     tool_call_id: str
@@ -73,7 +73,7 @@ class Message(Generic[Item]):
 
     kind: MessageKind
     item: Item
-    calls: Sequence[AskedCall] = ()
+    calls: Sequence[ModelToolCall] = ()
     """For MODEL: the tool calls that require a result."""
     answers: str | None = None
     """For ANSWER: the tool_call_id that the result belongs to."""
@@ -137,3 +137,7 @@ def get_placeholder_result() -> str:
 
 def is_placeholder_result(text: str) -> bool:
     return text.startswith(_INTERRUPTED)
+
+
+# For programs and pickles of the releases up to 0.7.0.
+AskedCall = ModelToolCall

@@ -20,12 +20,12 @@ from epochfence.agents.history import text_turns
 from epochfence.agents.history.turn_digests import HistoryDigests
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.conversation_calls import count_seen_entries
+from epochfence.calls.conversation_calls import bookmark_to_position
 from epochfence.calls.conversations import LoggedCall
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, TurnReceipt
+from epochfence.protocol.conventions.ledgers import CallRequested, TurnFingerprint
 
 _READ_LIMIT = 32
 
@@ -51,7 +51,7 @@ class TextReceipts:
         """Like `_salted_digests`, without the cost of hashing the whole history."""
         return history_digests.without_older_turns().with_salt(self._conversation)
 
-    async def _read_newest_first(self, limit: int = _READ_LIMIT) -> list[TurnReceipt]:
+    async def _read_newest_first(self, limit: int = _READ_LIMIT) -> list[TurnFingerprint]:
         self._receipts_head = self._receipts_head or await self._receipts.fetch_head()
         if self._receipts_head is None:
             return []
@@ -99,7 +99,7 @@ class TextReceipts:
         if self._salted_digests is None:
             return 0
         receipt = text_turns.find_last_finished(self._salted_digests, await self._read_newest_first())
-        return 0 if receipt is None else count_seen_entries(receipt.end_bookmark, calls_head)
+        return 0 if receipt is None else bookmark_to_position(receipt.end_bookmark, calls_head)
 
     def is_from_earlier_turn(self, call: LoggedCall, finished_count: int, *, has_older_bookmark: bool) -> bool:
         """Return whether the call precedes the current turn. `finished_count` is from `count_finished_entries`.
@@ -119,8 +119,8 @@ class TextReceipts:
         """Return the requests whose turn has not finished since they were logged."""
         recent = await self._read_newest_first()
 
-        def parse_end(receipt: TurnReceipt) -> int:
-            return count_seen_entries(receipt.end_bookmark, calls_head)
+        def parse_end(receipt: TurnFingerprint) -> int:
+            return bookmark_to_position(receipt.end_bookmark, calls_head)
 
         # A turn's newest receipt wins. One without a bookmark covers no calls.
         end_by_turn = {receipt.turn_digest: parse_end(receipt) for receipt in reversed(recent) if receipt.bookmark}

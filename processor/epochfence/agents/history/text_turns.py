@@ -18,11 +18,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests, digests_conflict
-from epochfence.protocol.conventions.ledgers import TurnReceipt
+from epochfence.protocol.conventions.ledgers import TurnFingerprint
 from epochfence.protocol.conventions.request_metadata import RequestMetadata
 
 
-def find_matching_receipt(history: HistoryDigests, newest_first: Sequence[TurnReceipt]) -> TurnReceipt | None:
+def find_matching_receipt(history: HistoryDigests, newest_first: Sequence[TurnFingerprint]) -> TurnFingerprint | None:
     """Return the receipt of the latest answered turn in the history that has one.
 
     A wrong match would hide lost calls behind its bookmark, so reject a receipt that may be from another turn.
@@ -40,7 +40,7 @@ def find_matching_receipt(history: HistoryDigests, newest_first: Sequence[TurnRe
     return None
 
 
-def _list_candidates(turn: TurnDigests, receipts: Sequence[TurnReceipt]) -> list[TurnReceipt]:
+def _list_candidates(turn: TurnDigests, receipts: Sequence[TurnFingerprint]) -> list[TurnFingerprint]:
     """Return the best matches first. Dropping old messages changes `turn_digest`, so also try the id and text."""
     by_turn_digest = [receipt for receipt in receipts if _is_same_turn(receipt, turn)]
     by_id = [
@@ -50,11 +50,11 @@ def _list_candidates(turn: TurnDigests, receipts: Sequence[TurnReceipt]) -> list
     return by_turn_digest + by_id + by_text
 
 
-def _is_same_turn(receipt: TurnReceipt, turn: TurnDigests) -> bool:
+def _is_same_turn(receipt: TurnFingerprint, turn: TurnDigests) -> bool:
     return receipt.turn_digest == turn.turn_digest
 
 
-def _may_be_later_turn(receipt: TurnReceipt, turn: TurnDigests, history: HistoryDigests) -> bool:
+def _may_be_later_turn(receipt: TurnFingerprint, turn: TurnDigests, history: HistoryDigests) -> bool:
     """Return whether the receipt's turn seems to have started after `turn`, or after the whole saved history.
 
     Suppose the user says "Book another" twice, and the second turn is lost. Its receipt has the same text as the first
@@ -63,7 +63,7 @@ def _may_be_later_turn(receipt: TurnReceipt, turn: TurnDigests, history: History
     return receipt.previous_turn_digest in (history.last_replied.turn_digest, turn.turn_digest)
 
 
-def directly_follows(history: HistoryDigests, newest: TurnReceipt) -> bool:
+def directly_follows(history: HistoryDigests, newest: TurnFingerprint) -> bool:
     """Return whether the last answered turn has the newest receipt, so that older receipts need not be read."""
     return (
         bool(newest.reply_digest)
@@ -73,8 +73,8 @@ def directly_follows(history: HistoryDigests, newest: TurnReceipt) -> bool:
 
 
 def rewind_bookmark(
-    history: HistoryDigests, newest_first: Sequence[TurnReceipt], bookmark: str | None
-) -> TurnReceipt | None:
+    history: HistoryDigests, newest_first: Sequence[TurnFingerprint], bookmark: str | None
+) -> TurnFingerprint | None:
     """If the newest receipt is from an earlier attempt at the current turn, copy it with the history's `bookmark`.
 
     The original's bookmark covers calls that this history has lost. The caller appends the copy, so that later
@@ -85,7 +85,7 @@ def rewind_bookmark(
     return None
 
 
-def find_last_finished(history: HistoryDigests, newest_first: Sequence[TurnReceipt]) -> TurnReceipt | None:
+def find_last_finished(history: HistoryDigests, newest_first: Sequence[TurnFingerprint]) -> TurnFingerprint | None:
     """Return the newest receipt, skipping provably lost attempts at the current turn.
 
     Those attempts count as unfinished, so the retry takes over their calls instead of making them again.
@@ -98,14 +98,14 @@ def find_last_finished(history: HistoryDigests, newest_first: Sequence[TurnRecei
     return None
 
 
-def _count_lost_turns(last_saved: TurnDigests, newest_first: Sequence[TurnReceipt]) -> int:
+def _count_lost_turns(last_saved: TurnDigests, newest_first: Sequence[TurnFingerprint]) -> int:
     """Count the newest receipts whose turns are provably missing from a history that ends in `last_saved`.
 
     If the history ends in A, the receipts [C after A, B after A, A] prove that two turns were lost. A must also be
     distinguishable from B and C: if an application keeps only one turn, and each is "Next", "Done", the history looks
     the same whether or not the last turn was saved.
     """
-    maybe_lost: list[TurnReceipt] = []
+    maybe_lost: list[TurnFingerprint] = []
     for receipt in newest_first:
         is_receipt_of_last_saved = all(_is_better_match(last_saved, receipt, than=later) for later in maybe_lost)
         if maybe_lost and is_receipt_of_last_saved:  # reached A, having collected C and B
@@ -117,7 +117,7 @@ def _count_lost_turns(last_saved: TurnDigests, newest_first: Sequence[TurnReceip
     return 0
 
 
-def _is_better_match(turn: TurnDigests, receipt: TurnReceipt, *, than: TurnReceipt) -> bool:
+def _is_better_match(turn: TurnDigests, receipt: TurnFingerprint, *, than: TurnFingerprint) -> bool:
     """Return whether `receipt` has the turn's user text, and some digest of the turn fits `receipt` but not `than`."""
     digests = [
         (turn.text, receipt.text_digest, than.text_digest),

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from epochfence.agents.history.attachments import hash_attachments
 from epochfence.agents.history.rules import NOTICE_HEADER, ContentReader, Item, Message, MessageKind
-from epochfence.protocol.conventions.ledgers import TurnReceipt
+from epochfence.protocol.conventions.ledgers import TurnFingerprint
 from epochfence.protocol.conventions.request_metadata import build_digest_metadata
 
 
@@ -40,7 +40,7 @@ class TurnDigests(NamedTuple):
     message_id: str = ""
     """The framework's id of the user's message."""
 
-    def directly_precedes(self, receipt: TurnReceipt) -> bool:
+    def directly_precedes(self, receipt: TurnFingerprint) -> bool:
         """Return whether the receipt's turn started from a history whose last turn with a reply was this one."""
         return (receipt.previous_turn_digest, receipt.previous_reply_digest) == (self.turn_digest, self.reply)
 
@@ -78,9 +78,9 @@ class HistoryDigests:
         """Return the digests to log with each call of this turn."""
         return build_digest_metadata(self.current.turn_digest, self.current.message_id, self.current.attachments)
 
-    def to_receipt(self, bookmark: str | None) -> TurnReceipt:
+    def to_receipt(self, bookmark: str | None) -> TurnFingerprint:
         """Build the turn's receipt. `bookmark` is the log position that its last model request reflected."""
-        return TurnReceipt(
+        return TurnFingerprint(
             turn_digest=self.current.turn_digest,
             text_digest=self.current.text,
             previous_turn_digest=self.last_replied.turn_digest,

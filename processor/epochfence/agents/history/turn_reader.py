@@ -28,7 +28,7 @@ from epochfence.agents.history.turn_assignment import add_undos_to_report, assig
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.conversation_calls import attach_parent_undo, count_seen_entries, fetch_calls
+from epochfence.calls.conversation_calls import attach_parent_undo, bookmark_to_position, fetch_calls
 from epochfence.calls.conversation_updates import read_pending_records
 from epochfence.calls.conversations import LoggedCall
 from epochfence.calls.exclusive_runs import drop_superseded_requests
@@ -151,7 +151,7 @@ class TurnReader:
         if not any(_get_tool_call_id(record.entry) in self.results.tool_call_ids for record in new_records):
             return
         ledger = self._call_log.ledger(ledgers.conversation(self.conversation))
-        seen_count = count_seen_entries(bookmark, head)
+        seen_count = bookmark_to_position(bookmark, head)
         records = drop_superseded_requests(await ledger.read_records(head), self.reader.agent)
         for request in find_first_requests(records, self.reader.agent):
             if request.number <= seen_count:

@@ -20,13 +20,13 @@ from epochfence.audit.render.messages import (
     format_outstanding_effects,
     suggest_commands,
 )
-from epochfence.audit.render.sections import CallList, CallRow, CellKind, Column, CountTable, Figure
+from epochfence.audit.render.sections import CallList, CallRow, CellKind, Column, CountTable, Metric
 from epochfence.audit.report import (
+    CallProblem,
     Distribution,
-    Late,
-    Noted,
+    LateCall,
     Report,
-    Slow,
+    SlowCall,
     WaitingCall,
     count_occurrences,
     format_verdict,
@@ -34,7 +34,9 @@ from epochfence.audit.report import (
 from epochfence.audit.time_ranges import TimeRange, format_duration, format_timestamp
 from epochfence.stories.commands import SuggestedCommand
 
-CallEntryT = TypeVar("CallEntryT", Noted, Late, WaitingCall, Slow)  # `Noted` counts one problem of a call
+CallEntryT = TypeVar(
+    "CallEntryT", CallProblem, LateCall, WaitingCall, SlowCall
+)  # `CallProblem` counts one problem of a call
 
 _WAITING_COLUMNS = (Column("status", CellKind.TEXT), Column("epoch"), Column("since", CellKind.TIME), Column("for"))
 _PROBLEM_COLUMNS = (Column("times"), Column("last seq"), Column("decided", CellKind.TIME, is_wide=True))
@@ -50,7 +52,7 @@ class ReportSections(NamedTuple):
     tool_warnings: list[str]
     """A warning for each tool that succeeded after an undo that was meant to rule that out."""
     range: str
-    figures: list[Figure]
+    figures: list[Metric]
     counts: list[CountTable]
     lists: list[CallList]
 
@@ -113,13 +115,13 @@ def format_time_range(within: TimeRange) -> str:
     return f"{since} to {until}"
 
 
-def _build_figures(report: Report) -> Iterator[Figure]:
+def _build_figures(report: Report) -> Iterator[Metric]:
     """Yield the key metrics, most urgent first."""
     yield _build_alert_figure("unsettled calls", len(report.unsettled), "a possible late effect is not undone yet")
     yield _build_alert_figure("escalated calls", len(report.escalated), "no epoch is left: a person must act")
     # A "final OK" is a successful undo, after which the tool was not expected to respond any more.
     operator_undos = len(report.reported) + len(report.flagged)
-    yield Figure(
+    yield Metric(
         "reported effects", operator_undos, "a success or error came after a final OK", is_alert=operator_undos > 0
     )
     repeats = count_occurrences(report.double_compensations)
@@ -134,18 +136,18 @@ def _build_figures(report: Report) -> Iterator[Figure]:
     meaning = _format_percentiles("rejected as stale", late.lateness, "max")
     if late.unmeasured:
         meaning += f"; {late.unmeasured:,} not measured, because their epoch ended before the range"
-    yield Figure("late results", late.count, meaning, tile="late results, all rejected")  # its label atop the HTML page
+    yield Metric("late results", late.count, meaning, tile="late results, all rejected")  # its label atop the HTML page
 
     # A simulation: the late successes that an agent ("planner") without fencing would have applied after the undo.
     ghosts = report.ghost_writes
     meaning = f"of a planner without epochs; {ghosts.rejected:,} rejected here, {ghosts.accepted:,} accepted"
-    yield Figure("ghost writes", ghosts.count, meaning, tile="ghost writes of a planner without epochs")
+    yield Metric("ghost writes", ghosts.count, meaning, tile="ghost writes of a planner without epochs")
     meaning = _format_percentiles("calls", report.open_to_commit, "max")
-    yield Figure("open to commit", report.open_to_commit.count, meaning)
+    yield Metric("open to commit", report.open_to_commit.count, meaning)
 
 
-def _build_alert_figure(name: str, count: int, meaning: str) -> Figure:
-    return Figure(name, count, meaning, is_alert=count > 0, tile=name)
+def _build_alert_figure(name: str, count: int, meaning: str) -> Metric:
+    return Metric(name, count, meaning, is_alert=count > 0, tile=name)
 
 
 def _format_percentiles(label: str, distribution: Distribution, max_label: str = "at most") -> str:
@@ -230,14 +232,14 @@ def _format_waiting(call: WaitingCall) -> list[str]:
     return [str(call.status), str(call.live_epoch), since, duration]
 
 
-def _format_problem(call: Noted) -> list[str]:
+def _format_problem(call: CallProblem) -> list[str]:
     return [f"{call.times:,}", str(call.seq), format_timestamp(call.timestamp_ms)]
 
 
-def _format_late(call: Late) -> list[str]:
+def _format_late(call: LateCall) -> list[str]:
     max_delay = "not measured" if call.latest_ms is None else format_duration(call.latest_ms)
     return [f"{call.times:,}", str(call.seq), max_delay]
 
 
-def _format_slow(call: Slow) -> list[str]:
+def _format_slow(call: SlowCall) -> list[str]:
     return [str(call.epochs), format_duration(call.open_to_commit_ms)]

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from typing import Any, NamedTuple
 
-from epochfence.audit.report import CallName
+from epochfence.audit.report import ReportedCallId
 from epochfence.audit.time_ranges import format_timestamp
 from epochfence.stories.bodies import get_call_arguments, get_call_result
 from epochfence.stories.sentences import format_labels
@@ -32,7 +32,7 @@ class Column(NamedTuple):
 
 
 class CallRow(NamedTuple):
-    call: CallName
+    call: ReportedCallId
     cells: Sequence[str]
 
 
@@ -47,7 +47,7 @@ class CallList(NamedTuple):
     hide_if_empty: bool = False
 
 
-class Figure(NamedTuple):
+class Metric(NamedTuple):
     """A key metric of a report. `tile` labels its tile at the top of the HTML page; None means no tile."""
 
     name: str

@@ -10,7 +10,7 @@ from hashlib import sha256
 from epochfence.audit.archive import LogSource
 from epochfence.audit.erasure import is_marked_erased
 from epochfence.audit.verification.findings import FindingKind, PartitionFindings, describe_difference
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.replay.sealed_runs import LoggedDecision
@@ -20,7 +20,7 @@ from epochfence.wire.codec import OutputDecoder
 class CheckpointChecker:
     """Checks the checkpoints of one partition. `last` is the last decision of a transaction, which carries one."""
 
-    def __init__(self, metadata: TopicFacts, findings: PartitionFindings) -> None:
+    def __init__(self, metadata: TopicLayout, findings: PartitionFindings) -> None:
         self._metadata = metadata
         self._findings = findings
         self._reported_topics: set[str] = set()

@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Any, Literal, NamedTuple
 
 from epochfence.audit.verification.undo_order import UndoCall
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.protocol.decisions import Chain, Decision, Dispatch
 from epochfence.protocol.events import Input
 from epochfence.system.usage_hints import explain_attributes
@@ -362,7 +362,7 @@ def format_field_value(name: str, value: Any) -> str:
 class PartitionFindings:
     """Adds the findings of one partition to a proof."""
 
-    def __init__(self, proof: Proof, topic_metadata: TopicFacts, partition: int) -> None:
+    def __init__(self, proof: Proof, topic_metadata: TopicLayout, partition: int) -> None:
         self._proof = proof
         self._topic_metadata = topic_metadata
         self._partition = partition

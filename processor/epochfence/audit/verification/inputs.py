@@ -5,9 +5,9 @@ in offset order. The checkpoint at the end of each transaction stores the next o
 """
 
 from epochfence.audit.verification.findings import Finding, FindingKind, PartitionFindings, Proof, describe_difference
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.protocol.decisions import Decision
-from epochfence.replay.input_matching import FoldInput, InputMatcher, InputStatus, SkippedRecords
+from epochfence.replay.input_matching import InputMatcher, InputStatus, ReplayInput, SkippedRecords
 from epochfence.replay.sealed_runs import LoggedDecision
 
 
@@ -17,7 +17,7 @@ class InputChecker:
     def __init__(
         self,
         partition: int,
-        metadata: TopicFacts,
+        metadata: TopicLayout,
         matcher: InputMatcher,
         findings: PartitionFindings,
         proof: Proof,
@@ -29,7 +29,7 @@ class InputChecker:
         self._proof = proof
         self.deleted_count = 0
 
-    def find(self, logged: LoggedDecision, decision: Decision) -> tuple[FoldInput | None, bool]:
+    def find(self, logged: LoggedDecision, decision: Decision) -> tuple[ReplayInput | None, bool]:
         """Return the decision's input, and whether it is lost. One that was already consumed gives (None, False)."""
         ref = decision.input
         topic_index = self._matcher.find_topic_index(decision.input)

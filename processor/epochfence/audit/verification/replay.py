@@ -29,7 +29,7 @@ from epochfence.protocol.events import Event
 from epochfence.protocol.ledgers import is_ledger_decision, is_ledger_key, to_table_key
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Reason
-from epochfence.replay.input_matching import FoldInput, describe_unknown_schema
+from epochfence.replay.input_matching import ReplayInput, describe_unknown_schema
 from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.wire.schemas import INPUT_TOPICS
 
@@ -115,7 +115,7 @@ class ReplayChecker:
             self._findings.add(FindingKind.REFOLD, logged.offset, decision, "it contains more than a gap", *diff)
 
     def check_input(
-        self, logged: LoggedDecision, decision: Decision, matched_input: FoldInput | None, is_lost_or_erased: bool
+        self, logged: LoggedDecision, decision: Decision, matched_input: ReplayInput | None, is_lost_or_erased: bool
     ) -> Event | None:
         """Replay the decision's input if it is intact. Return its event, if available."""
         if is_lost_or_erased:
@@ -142,7 +142,7 @@ class ReplayChecker:
             if not can_replay:
                 self._calls.drop_ledger(to_table_key(decision.call_id))
 
-    def _replay_and_compare(self, logged: LoggedDecision, decision: Decision, matched_input: FoldInput) -> None:
+    def _replay_and_compare(self, logged: LoggedDecision, decision: Decision, matched_input: ReplayInput) -> None:
         """The caller has cleared `decision.decided_at_ms` and `decision.checkpoint`, which a replay does not set."""
         key = decision.call_id
         is_about_ledger = not decision.call_seq and is_ledger_decision(decision)

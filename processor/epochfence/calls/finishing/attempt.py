@@ -37,7 +37,7 @@ from epochfence.clients.function_runner import NoEffect, run_and_capture, warn_u
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
-from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.finishing import ResultSource
 from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
 
 _SHUTDOWN_REASON = "stopped: its planner was closed"
@@ -176,13 +176,13 @@ class RecoveryAttempt:
         execution = self._context.run
         execution.apply(ExecutionEvent.RETURNED)
         if self._is_found_by_lookup:
-            await self._call.send_success(result, FinishedBy.LOOKUP)
+            await self._call.send_success(result, ResultSource.LOOKUP)
         elif self._context.attempt > 1:
             is_resent = not self._is_earlier_attempt_in_doubt  # a lookup showed that the earlier requests were lost
-            await self._call.send_success(result, FinishedBy.ANOTHER_TRY, is_resent=is_resent)
+            await self._call.send_success(result, ResultSource.ANOTHER_TRY, is_resent=is_resent)
         elif execution.is_late:
             with tracing.span("late answer", execution.tool.name, call_id=execution.call_id):
-                await self._call.send_success(result, FinishedBy.LATE_ANSWER)
+                await self._call.send_success(result, ResultSource.LATE_ANSWER)
         else:
             await self._call.send_success(result, finished_by=None)
 

@@ -15,7 +15,8 @@ The entry types are borrowed from agent conversations. Here `InterimReported` me
 If A never wrote that entry, perhaps because it died, B finds the call with `reconcile_duplicates`.
 The ledger holds no outcomes: `watcher` reads those from each call's own state in the log.
 
-A `Delivery` is one call and its outcome. An *account* is the user as whom a client acts. Calls are matched by hashes:
+A `TrackedOutcome` is one call and its outcome. An *account* is the user as whom a client acts. Calls are matched by
+hashes:
 
     digest            of the request: equal for identical calls
     account_digest    of the client's credentials: if equal, it is certainly the same account
@@ -62,7 +63,7 @@ class _RemoteClient(Protocol):
 
 
 @dataclass(eq=False)
-class Delivery:
+class TrackedOutcome:
     call_id: str
     tool: str
     requested_at_s: float
@@ -101,8 +102,8 @@ class Delivery:
             self.outcome_ready.set_result(None)
 
 
-def _parse_delivery(call_id: str, tool: str, requested_at_s: float, stored: DeliveryView) -> Delivery:
-    return Delivery(
+def _parse_delivery(call_id: str, tool: str, requested_at_s: float, stored: DeliveryView) -> TrackedOutcome:
+    return TrackedOutcome(
         call_id,
         tool,
         requested_at_s,
@@ -119,10 +120,10 @@ class DeliveryTracker:
     """One replica's view of an agent's deliveries. If the log is too old for ledgers, it sees only its own."""
 
     def __init__(self) -> None:
-        self.undelivered: dict[str, Delivery] = {}
-        self._peer_calls: dict[str, Delivery] = {}
+        self.undelivered: dict[str, TrackedOutcome] = {}
+        self._peer_calls: dict[str, TrackedOutcome] = {}
         """Calls made through other replicas, whose clients are presumed to be connected."""
-        self._latest_peer_call_by_account: dict[str, Delivery] = {}
+        self._latest_peer_call_by_account: dict[str, TrackedOutcome] = {}
         self._replica_id = secrets.token_hex(4)
         self._ledger_incarnation: int | None = None
         self._read_position = 0
@@ -148,7 +149,7 @@ class DeliveryTracker:
 
     # ---- writing ----------------------------------------------------------------------------------------------------
 
-    async def record_request(self, delivery: Delivery) -> None:
+    async def record_request(self, delivery: TrackedOutcome) -> None:
         entry = CallRequested(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
         head = await self._ledger.append(entry, keep_ms=DELIVERY_RETENTION_S * 1000)
         await self._read_up_to(head)
@@ -162,7 +163,7 @@ class DeliveryTracker:
             if delivery.entry_number < self._read_position - _READ_WINDOW // 2:
                 self.mark_undelivered(delivery)
 
-    def mark_undelivered(self, delivery: Delivery) -> "asyncio.Task[None]":
+    def mark_undelivered(self, delivery: TrackedOutcome) -> "asyncio.Task[None]":
         """Record that no client has the call's outcome. Call this again whenever a stored field changes."""
         delivery.entry_number = self._read_position  # the new entry will land after this
         self._peer_calls.pop(delivery.call_id, None)
@@ -171,12 +172,12 @@ class DeliveryTracker:
         entry = InterimReported(delivery.call_id, delivery.tool, self._agent, metadata=metadata)
         return self._append_in_background(entry)
 
-    def save_if_undelivered(self, delivery: Delivery) -> None:
+    def save_if_undelivered(self, delivery: TrackedOutcome) -> None:
         """Share a changed field with the other replicas."""
         if delivery.call_id in self.undelivered:
             self.mark_undelivered(delivery)
 
-    def mark_received(self, delivery: Delivery) -> None:
+    def mark_received(self, delivery: TrackedOutcome) -> None:
         """Record that a client has the call's current outcome. A result that was delivered on time needs no entry."""
         delivery.was_reported_here = True
         if self.undelivered.pop(delivery.call_id, None) is not None or delivery.status is EffectStatus.UNKNOWN:
@@ -189,7 +190,7 @@ class DeliveryTracker:
         if newest is not None and newest.digest != digest and newest.call_id in self._peer_calls:
             newest.has_write_after = True
 
-    def _build_metadata(self, delivery: Delivery) -> dict[str, Any]:
+    def _build_metadata(self, delivery: TrackedOutcome) -> dict[str, Any]:
         requested_at_ms = self._call_log.now_ms() - round(delivery.age_s * 1000)
         return build_delivery_metadata(delivery, self._replica_id, requested_at_ms)
 
@@ -268,7 +269,7 @@ class DeliveryTracker:
         else:
             self._add_peer_call(entry.call_id, delivery)
 
-    def _add_peer_call(self, call_id: str, delivery: Delivery) -> None:
+    def _add_peer_call(self, call_id: str, delivery: TrackedOutcome) -> None:
         self.record_account_call(delivery.account_digest, delivery.digest)
         self._peer_calls[call_id] = self._latest_peer_call_by_account[delivery.account_digest] = delivery
         if len(self._peer_calls) > _READ_WINDOW:
@@ -276,7 +277,7 @@ class DeliveryTracker:
             if self._latest_peer_call_by_account.get(evicted.account_digest) is evicted:
                 del self._latest_peer_call_by_account[evicted.account_digest]
 
-    async def reconcile_duplicates(self, delivery: Delivery) -> Delivery | None:
+    async def reconcile_duplicates(self, delivery: TrackedOutcome) -> TrackedOutcome | None:
         """Update other replicas' earlier identical calls that may share the account. Return one that is still running.
 
         Only a later entry waits for an earlier one, so two calls never wait for each other. Newest first, by status:
@@ -326,21 +327,23 @@ class _OutcomeWatcher:
 
     call_log: CallLog  # set by the owner each time it connects
 
-    def __init__(self, undelivered_call_ids: Container[str], mark_undelivered: Callable[[Delivery], object]) -> None:
+    def __init__(
+        self, undelivered_call_ids: Container[str], mark_undelivered: Callable[[TrackedOutcome], object]
+    ) -> None:
         self._undelivered_call_ids = undelivered_call_ids
         self._mark_undelivered = mark_undelivered
-        self.tasks: dict[Delivery, asyncio.Task[None]] = {}
+        self.tasks: dict[TrackedOutcome, asyncio.Task[None]] = {}
 
-    async def read_outcome(self, delivery: Delivery) -> None:
+    async def read_outcome(self, delivery: TrackedOutcome) -> None:
         await self._update_status(delivery, await self.call_log.fetch_state(delivery.call_id))
 
-    def watch(self, delivery: Delivery) -> None:
+    def watch(self, delivery: TrackedOutcome) -> None:
         """Watch the call in the background until its outcome is known."""
         if delivery not in self.tasks and delivery.status in (EffectStatus.RUNNING, EffectStatus.UNKNOWN):
             self.tasks[delivery] = asyncio.create_task(retry(partial(self._watch, delivery)))
             self.tasks[delivery].add_done_callback(lambda _: self.tasks.pop(delivery))
 
-    async def _watch(self, delivery: Delivery) -> None:
+    async def _watch(self, delivery: TrackedOutcome) -> None:
         while delivery.age_s < DELIVERY_RETENTION_S - 1:
             overdue_in_s = await self._update_status(delivery, await self.call_log.fetch_state(delivery.call_id))
             expires_s = delivery.requested_at_s + DELIVERY_RETENTION_S
@@ -351,7 +354,7 @@ class _OutcomeWatcher:
                     if is_settled(state):  # neither the tool nor an undo has work left
                         return
 
-    async def _update_status(self, delivery: Delivery, state: CallState | None) -> float | None:
+    async def _update_status(self, delivery: TrackedOutcome, state: CallState | None) -> float | None:
         """Derive the status from the call's state. If it stays RUNNING, return the seconds until it is overdue."""
         if state is None or isinstance(state, Cancelled):  # no record, or cancelled before it opened
             self._handle_missing_call(delivery)
@@ -371,14 +374,16 @@ class _OutcomeWatcher:
             return await self._time_out_if_overdue(delivery, state, tool_call.occurred_at_ms)
         return None
 
-    def _handle_missing_call(self, delivery: Delivery) -> None:
+    def _handle_missing_call(self, delivery: TrackedOutcome) -> None:
         """An undelivered call was in the log once, so it has expired from there. Any other counts as never started."""
         delivery.arguments = delivery.arguments or b""
         if delivery.status is EffectStatus.RUNNING:
             has_expired = delivery.call_id in self._undelivered_call_ids
             delivery.set_outcome(EffectStatus.UNKNOWN if has_expired else EffectStatus.FAILED)
 
-    async def _time_out_if_overdue(self, delivery: Delivery, state: OpenedState, opened_at_ms: int) -> float | None:
+    async def _time_out_if_overdue(
+        self, delivery: TrackedOutcome, state: OpenedState, opened_at_ms: int
+    ) -> float | None:
         """Return the seconds that the call has left. If it has none, its replica may have died: set UNKNOWN."""
         remaining_ms = await fetch_time_to_succeed_ms(self.call_log, state, opened_at_ms, delivery.timeout_ms)
         if remaining_ms > 0:
@@ -387,7 +392,7 @@ class _OutcomeWatcher:
             delivery.set_outcome(EffectStatus.UNKNOWN)
         return None
 
-    def resolve(self, delivery: Delivery, status: EffectStatus, payload: bytes | None) -> None:
+    def resolve(self, delivery: TrackedOutcome, status: EffectStatus, payload: bytes | None) -> None:
         """Set the outcome. If this replica already reported a different one, the call becomes undelivered again."""
         needs_correction = delivery.status not in (EffectStatus.RUNNING, status) and delivery.was_reported_here
         delivery.set_outcome(status, payload or delivery.payload)

@@ -25,7 +25,7 @@ from epochfence.log.interface import TooLargeError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import AttemptOutcome
-from epochfence.protocol.conventions.finishing import FinishedBy, format_finished_reason
+from epochfence.protocol.conventions.finishing import ResultSource, format_finished_reason
 from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Decision
@@ -53,7 +53,7 @@ class OpenedCall:
     tool: Tool
     ref: CallRef
     ledger: AttemptLedger  # the call's attempts and outcome, which all processes share through the log
-    has_resources: bool
+    locks_resources: bool
 
     @property
     def options(self) -> RecoveryOptions:
@@ -61,11 +61,11 @@ class OpenedCall:
 
     async def read_start_record(self) -> StartEntry | None:
         """Read the locks and old state that a call with resources stores before it starts. None if it has not yet."""
-        if not self.has_resources:
+        if not self.locks_resources:
             return StartEntry({})
         return await self.call_log.ledger(ledgers.tool_start(self.ref)).fetch_newest_entry()
 
-    async def send_success(self, result: bytes, finished_by: FinishedBy | None, *, is_resent: bool = False) -> None:
+    async def send_success(self, result: bytes, finished_by: ResultSource | None, *, is_resent: bool = False) -> None:
         """Send the tool's result to the log. `finished_by` is None if it arrived on time.
 
         If the result is too large and the tool has no placeholder for it, the call is dropped.

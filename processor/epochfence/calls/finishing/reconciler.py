@@ -31,7 +31,7 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
-from epochfence.protocol.conventions.finishing import FinishedBy, format_kept_reason
+from epochfence.protocol.conventions.finishing import ResultSource, format_kept_reason
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.events import Compensation
@@ -135,7 +135,7 @@ class Reconciler:
                 raise UndoFailedError(error) from None
         else:
             if result is not None:
-                await self._call.send_success(result, FinishedBy.LOOKUP)
+                await self._call.send_success(result, ResultSource.LOOKUP)
 
     async def _report_kept(self, attempts: Attempts) -> None:
         """Report the compensation as OK, marked as "kept". The processor has no other way to end an aborted call.

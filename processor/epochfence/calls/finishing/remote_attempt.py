@@ -21,7 +21,7 @@ from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Escalated, Kept, Running
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions.attempts import Attempts
-from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.finishing import ResultSource
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.events import Timeout
@@ -48,9 +48,9 @@ async def report_late_outcome(call_log: CallLog, run: ToolExecution, tool_result
         await asyncio.wait([run.task])  # the attempt's own outcome is logged first
     ref = CallRef(run.call_id, run.incarnation)
     ledger = AttemptLedger(call_log, ref, Attempts())
-    call = OpenedCall(call_log, run.tool, ref, ledger, has_resources=bool(run.resources))
+    call = OpenedCall(call_log, run.tool, ref, ledger, locks_resources=bool(run.resources))
     if isinstance(outcome, bytes):
-        await call.send_success(outcome, FinishedBy.LATE_ANSWER)
+        await call.send_success(outcome, ResultSource.LATE_ANSWER)
     elif outcome is not None:
         await retry(partial(_close_as_refused, call, outcome))
 

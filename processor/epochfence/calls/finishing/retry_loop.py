@@ -39,15 +39,15 @@ from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.run_state import ExecutionContext, ExecutionEvent, ExecutionPhase, ToolExecution
-from epochfence.clients.call_state import CallHistory
+from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed, Running, UnderWay
 from epochfence.clients.round_trip import build_state_query, new_id
 from epochfence.clients.token import FenceToken
 from epochfence.protocol.conventions.attempts import AttemptOutcome
-from epochfence.protocol.conventions.finishing import FinishedBy
+from epochfence.protocol.conventions.finishing import ResultSource
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL
+from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 from epochfence.system.bulkhead import ThreadSlot
@@ -67,14 +67,14 @@ class RetryLoop:
         prerequisites: Prerequisites,
         opening_event: ToolCall,
         execution: ToolExecution,
-        history: CallHistory,
+        history: CallSubscription,
     ) -> None:
         ref = CallRef(execution.call_id, execution.incarnation)
         timeout_ms, _ = execution.tool.timeouts_of(opening_event.timeout_ms)
         initial = initial_attempts(services.get_opened_ms(execution.call_id), timeout_ms)
         ledger = AttemptLedger(services.call_log, ref, initial)
-        has_resources = CLAIMS_LABEL in opening_event.labels
-        call = OpenedCall(services.call_log, execution.tool, ref, ledger, has_resources)
+        locks_resources = LOCK_COUNT_LABEL in opening_event.labels
+        call = OpenedCall(services.call_log, execution.tool, ref, ledger, locks_resources)
         self._services = services
         self._call = call
         self._opening_event = opening_event
@@ -205,7 +205,7 @@ class RetryLoop:
         can_caller_wait = self.caller.can_wait_ms(attempts.retry_after_ms - self._call.call_log.now_ms())
         has_attempts_left = self._call.tool.has_attempt_after(attempts.started_count)
         is_parent_finished = self.execution.parent is not None and self.execution.parent.rejects_nested_calls
-        may_have_lost_locks = isinstance(state, Escalated) and self._call.has_resources
+        may_have_lost_locks = isinstance(state, Escalated) and self._call.locks_resources
         return can_caller_wait and has_attempts_left and not is_parent_finished and not may_have_lost_locks
 
     async def _run_lookup(self) -> None:
@@ -228,7 +228,7 @@ class RetryLoop:
         else:
             if result is not None:
                 self._observer.has_result = True
-                await self._call.send_success(result, FinishedBy.LOOKUP)
+                await self._call.send_success(result, ResultSource.LOOKUP)
 
     async def _abort_if_running(self, state: CallState) -> RunOutcome:
         """Abort the call in the log, citing the latest attempt's error if there is one, and return its new state."""

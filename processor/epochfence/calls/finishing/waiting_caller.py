@@ -15,7 +15,7 @@ from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, Services
 from epochfence.calls.run_state import ToolExecution
-from epochfence.clients.call_state import CallHistory
+from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.planner_call import poll_decision
 from epochfence.log.committed_decision import CommittedDecision
@@ -26,12 +26,12 @@ from epochfence.stories.progress import is_cancellation
 class CallObserver:
     """What the caller knows of the call: decisions arrive through `history`, and attempts are read on demand."""
 
-    def __init__(self, call: OpenedCall, history: CallHistory, open_calls: OpenCalls) -> None:
+    def __init__(self, call: OpenedCall, history: CallSubscription, open_calls: OpenCalls) -> None:
         self._call = call
         self._history = history
         self._open_calls = open_calls
         self.snapshot = AttemptSnapshot(call.ledger.initial, entry_count=0)
-        self.may_have_started = not call.has_resources  # a call that locks resources writes a start record first
+        self.may_have_started = not call.locks_resources  # a call that locks resources writes a start record first
         self.before_state: bytes | None = None  # the backend's old state, as read by the tool's `before` callback
         self.has_result = False
         self.is_cancelled = False

@@ -29,7 +29,7 @@ from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import get_block_kind, is_undo, to_undo_id
+from epochfence.protocol.conventions.relations import get_group_kind, is_undo, to_undo_id
 from epochfence.protocol.conventions.resolutions import Closer, parse_resolution
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Result
@@ -173,7 +173,7 @@ def _must_wait_for_final_undo(call: UnfinishedCall) -> bool:
     has_late_result = undo.evidence is not None
     if has_late_result or call.had_no_effect:
         return False  # a known outcome can end the wait early
-    is_transaction_or_rollback = get_block_kind(call.call_id, call.tool.name) is not None
+    is_transaction_or_rollback = get_group_kind(call.call_id, call.tool.name) is not None
     if is_transaction_or_rollback:
         return False  # it only groups other calls, and sends no request of its own
     finishes = call.tool.in_doubt == "finish"  # such a tool is retried, with a deadline for each attempt

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from epochfence.calls.open_calls import OpenCalls
-from epochfence.protocol.conventions.finishing import parse_finished_by
-from epochfence.protocol.conventions.relations import get_block_kind, is_undo
+from epochfence.protocol.conventions.finishing import parse_result_source
+from epochfence.protocol.conventions.relations import get_group_kind, is_undo
 from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Status
@@ -63,12 +63,12 @@ class Backlog:
     def _create_view(self, decision: Decision) -> CallView | None:
         """Return a view if the call needs more work, or if its lost result was just recovered."""
         state = state_after(decision)
-        if state is None or (not state.is_open and parse_finished_by(decision) is None):
+        if state is None or (not state.is_open and parse_result_source(decision) is None):
             return None
         tool = decision.tool or ""
         is_agent_tool = tool in self._open_calls.tools or tool in self._open_calls.missing_tools
         # A transaction or rollback is logged as a call too. Its member calls represent it until it is escalated.
-        is_block = get_block_kind(decision.call_id, tool) is not None
+        is_block = get_group_kind(decision.call_id, tool) is not None
         if not is_agent_tool or (is_block and state is not State.NEEDS_A_PERSON):
             return None
         open_call = self._open_calls.calls.get(decision.call_id)

@@ -13,7 +13,7 @@ If such a record may be lost, the call is reported as EXPIRED, rather than undon
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, require_known, to_call_ref
-from epochfence.calls.rollback.plan_types import CallListing, LoadedCall, MissingCall
+from epochfence.calls.rollback.plan_types import LoadedCall, MissingCall, RollbackCandidate
 from epochfence.calls.rollback.pointers import PointerStore
 from epochfence.calls.run_numbers import build_run_id
 from epochfence.clients.outcomes import Cancelled, Committed, Failed
@@ -30,7 +30,7 @@ class CallReader:
         self._pointers = pointers
         self._is_preview = is_preview
 
-    async def read_call(self, listed: CallListing) -> LoadedCall | MissingCall:
+    async def read_call(self, listed: RollbackCandidate) -> LoadedCall | MissingCall:
         """Read a call, or return why it will not be undone."""
         state = await self._pointers.fetch_state(listed.call_id)
         if state is None and self._call_log.is_within_retention(listed.at_ms):
@@ -75,7 +75,7 @@ class CallReader:
 
     async def _may_have_expired_holds(self, success: LoadedCall) -> bool:
         are_holds_kept = self._call_log.is_within_retention(success.call.occurred_at_ms + OPEN_CALL_KEEP_MS)
-        if not success.is_keyed or are_holds_kept:
+        if not success.has_deduplication_key or are_holds_kept:
             return False
         head = await self._call_log.ledger(holds.ledger(to_call_ref(success.state))).fetch_head()
         if head is None:  # the log does not support ledgers (the lists that store holds), so there are none
@@ -102,7 +102,7 @@ class CallReader:
         first_id, run_number = suspended.call.labels[KEY_LABEL], int(suspended.call.labels[KEY_RUN_LABEL]) + 1
         while _failed_before_start(await self._call_log.fetch_state(build_run_id(first_id, run_number))):
             run_number += 1
-        return await self.read_call(CallListing(build_run_id(first_id, run_number)))
+        return await self.read_call(RollbackCandidate(build_run_id(first_id, run_number)))
 
 
 async def fetch_latest_call_id(call_log: CallLog, call_id: str) -> str:

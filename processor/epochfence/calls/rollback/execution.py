@@ -31,8 +31,8 @@ from epochfence.calls.rollback.nested_failures import build_parent_error
 from epochfence.calls.rollback.plan import find_retained_shared_calls
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.plan_types import (
-    CallListing,
     LoadedCall,
+    RollbackCandidate,
     RollbackScope,
     ScopeKind,
     UndoStep,
@@ -49,7 +49,7 @@ from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Committed, Compensating, Escalated
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
-from epochfence.protocol.conventions.ledgers import CallRef, to_label
+from epochfence.protocol.conventions.ledgers import CallRef, fit_into_label
 from epochfence.protocol.conventions.relations import PARENT_LABEL, to_undo_id
 
 
@@ -76,7 +76,7 @@ class RollbackExecutor:
         They are read from the parent's *ledger*, an append-only list in the log. During an upgrade, the log may
         not support ledgers yet. Then `local_call_ids`, the calls seen by this process, are used.
         """
-        nested_ledger_id = to_label(parent.nested_ledger_id)  # shortened if it is too long to store
+        nested_ledger_id = fit_into_label(parent.nested_ledger_id)  # shortened if it is too long to store
         scope = RollbackScope(ScopeKind.NESTED_CALLS, nested_ledger_id)
         loader = PlanLoader(self._call_log, scope, is_preview=False, local_call_ids=local_call_ids)
         step_results = await self.execute_plan(
@@ -129,7 +129,9 @@ class RollbackExecutor:
 
         `requester_ids` are the running calls whose tools asked for this.
         """
-        listed = CallListing(await fetch_latest_call_id(self._call_log, call_id))  # a failed call may have been rerun
+        listed = RollbackCandidate(
+            await fetch_latest_call_id(self._call_log, call_id)
+        )  # a failed call may have been rerun
         scope = RollbackScope(ScopeKind.ONE_CALL, selected=[listed], requester_ids=requester_ids)
         # A preview, which plans without writing, is enough: the call's own undo rolls back its nested calls.
         loader = PlanLoader(self._call_log, scope, is_preview=True)
@@ -144,7 +146,7 @@ class RollbackExecutor:
         if not self._context.has_tool(loaded.call.tool):
             blocker = Blocker(NotUndoneReason.TOOL_NOT_REGISTERED)
             return build_report([UndoResult(listed.call_id, loaded.call.tool, blocker)])
-        if loaded.is_keyed:  # has a deduplication key, so may be shared
+        if loaded.has_deduplication_key:  # has a deduplication key, so may be shared
             ledger = HoldsLedger(self._call_log, loaded, is_preview=False)
             loader.inputs.holds[listed.call_id] = await ledger.update(override_holds)
         result = await StepExecutor(self._context, loader, wait=wait).execute(step)

@@ -1,7 +1,8 @@
 """Count the references to a shared call, so that it is undone only when nobody relies on it any more.
 
-Transactions A and B both book a room with the same key. A (the `OPENER`) makes the booking, and B reuses its result.
-If A rolls back, the booking must stay for B. So each has a *hold* on the call, and releasing the last one undoes it.
+Transactions A and B both book a room with the same key. A (the `ORIGINAL_CALLER`) makes the booking, and B reuses its
+result. If A rolls back, the booking must stay for B. So each has a *hold* on the call, and releasing the last one
+undoes it.
 
 The call has a *ledger*, an append-only list in the log, from whose entries `holds.fold` computes who still holds it:
 
@@ -35,8 +36,15 @@ from epochfence.calls.run_state import ToolExecution
 from epochfence.clients.outcomes import Committed
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import holds, ledgers
-from epochfence.protocol.conventions.holds import OPENER, ForcedUndo, Holder, HoldRelease, HoldsEntry, HoldState
-from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, NestedCallEntry, to_label
+from epochfence.protocol.conventions.holds import (
+    ORIGINAL_CALLER,
+    ForcedUndo,
+    Holder,
+    HoldRelease,
+    HoldsEntry,
+    HoldState,
+)
+from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, NestedCallEntry, fit_into_label
 from epochfence.protocol.conventions.relations import PARENT_LABEL
 
 HoldsUpdate = Callable[[HoldState], HoldRelease | ForcedUndo | None]
@@ -71,7 +79,7 @@ async def record_reuse(
     holder = None if parent is None else await _register_with_parent(call_log, success, parent)
     head = None
     if conversation is not None or holder is not None:
-        conversation_label = conversation and to_label(conversation)  # the id, in the form in which it is logged
+        conversation_label = conversation and fit_into_label(conversation)  # the id, in the form in which it is logged
         head = await ledger.append(holds.RepeatRequest(conversation_label, holder))
     # The flag is a second, empty ledger, which is set by closing it.
     may_be_withheld = await call_log.ledger(holds.withheld_flag(to_call_ref(success))).is_closed()
@@ -88,7 +96,7 @@ async def _register_with_parent(call_log: CallLog, success: Committed, parent: T
     missed, so the list is written first. Return None, meaning no hold, if the list is already closed.
     """
     parent_ref = parent.lineage  # the parent's call, or its first one if it was resumed after user input
-    list_id = to_label(str(parent_ref))
+    list_id = fit_into_label(str(parent_ref))
     call = await call_log.fetch_tool_call(success.call_id, success.incarnation)
     entry = NestedCallEntry(success.call_id, call.tool, parent_ref.call_id)
     # Keep the entry at least as long as the parent's backend requests can still take effect.
@@ -141,7 +149,7 @@ class HoldsLedger:
         expected_count = self._entry_count
         assert expected_count is not None, "the ledger has been read"
         self._entry_count = None  # if a write below raises, the next update must read what was stored
-        if isinstance(entry, HoldRelease) and entry.is_last and entry.holder != OPENER:
+        if isinstance(entry, HoldRelease) and entry.is_last and entry.holder != ORIGINAL_CALLER:
             await self._record_last_release(entry.plan_id)
         if isinstance(entry, ForcedUndo) or entry.is_last:
             # Set the flag before the entry, because `record_reuse` reads the entries only if the flag is set.

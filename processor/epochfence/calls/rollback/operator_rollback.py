@@ -12,7 +12,7 @@ Each call goes from `UndoStep` (its planned undo) to `PreviewRow` (plus a `Forec
 
 A tool may make *nested* calls, which are undone with it. Parents that use the same deduplication key *share* one such
 call, which is reference counted: each parent is a *holder*, and the call is undone when the last one rolls back.
-`OPENER` stands for the holder that first made the call.
+`ORIGINAL_CALLER` stands for the holder that first made the call.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from epochfence.calls.resource_conflicts import RESOURCE_CHANGED_REASON
 from epochfence.calls.rollback.call_reader import fetch_latest_call_id
 from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.plan_loader import PlanLoader
-from epochfence.calls.rollback.plan_types import CallListing, MissingCall, PlanInputs, RollbackScope, ScopeKind
+from epochfence.calls.rollback.plan_types import MissingCall, PlanInputs, RollbackCandidate, RollbackScope, ScopeKind
 from epochfence.calls.rollback.ranges import RollbackRange, load_scope
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.calls.rollback.rollbacks import (
@@ -45,7 +45,7 @@ from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.outcomes import Cancelled, Escalated, Kept
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.holds import OPENER
+from epochfence.protocol.conventions.holds import ORIGINAL_CALLER
 from epochfence.protocol.conventions.ledgers import CallRequested
 from epochfence.protocol.conventions.relations import is_undo
 
@@ -127,7 +127,11 @@ def _build_single_call_line(selected: PreviewRow, rows: list[PreviewRow], inputs
             selected, CANNOT_UNDO, f"its inner call {nested.call_id} stays: {nested.reason}. {_PARTIAL_UNDO_HINT}"
         )
     holds = inputs.holds.get(selected.step.call_id)
-    if selected.forecast is Forecast.WILL_UNDO and holds is not None and (other_holders := holds.holders - {OPENER}):
+    if (
+        selected.forecast is Forecast.WILL_UNDO
+        and holds is not None
+        and (other_holders := holds.holders - {ORIGINAL_CALLER})
+    ):
         held = Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in other_holders))
         return _build_line(selected, TO_UNDO, f"{held}. This undo does not take back that call or transaction")
     return _describe_forecast(selected)
@@ -157,7 +161,7 @@ class OperatorRollback:
         if is_undo(call_id):
             raise UsageError(f"{call_id!r} is itself the undo of a call. `epochfence resolve` tries it again")
         latest_id = await fetch_latest_call_id(self._call_log, call_id)  # a failed call may have been rerun
-        self._scope = RollbackScope(ScopeKind.ONE_CALL, selected=[CallListing(latest_id)])
+        self._scope = RollbackScope(ScopeKind.ONE_CALL, selected=[RollbackCandidate(latest_id)])
 
     async def select_conversation(self, conversation: str, after: str | None, agent: str | None) -> None:
         """Select a conversation's calls. `agent` is required if several agents use this conversation id."""

@@ -32,11 +32,11 @@ from typing import NamedTuple
 
 from epochfence.calls.rollback.plan_types import (
     UNORDERED,
-    CallListing,
     LoadedCall,
     MissingCall,
     PendingIO,
     PlanInputs,
+    RollbackCandidate,
     RollbackScope,
     ScopeKind,
     UndoPlan,
@@ -45,7 +45,7 @@ from epochfence.calls.rollback.plan_types import (
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
 from epochfence.clients.outcomes import Committed, Kept
 from epochfence.protocol.conventions.failed_undos import has_no_undo
-from epochfence.protocol.conventions.holds import OPENER, Holder, HoldState
+from epochfence.protocol.conventions.holds import ORIGINAL_CALLER, Holder, HoldState
 from epochfence.protocol.conventions.relations import PARENT_LABEL
 
 _MATCHES_NO_HOLDER = ""
@@ -59,7 +59,7 @@ class _DeferredReader:
         self.inputs = inputs
         self.pending = PendingIO()
 
-    def get_call(self, listed: CallListing) -> LoadedCall | MissingCall | None:
+    def get_call(self, listed: RollbackCandidate) -> LoadedCall | MissingCall | None:
         loaded = self.inputs.calls.get(listed.call_id)
         # Prefer a listing with a timestamp, which lets the loader tell a call in flight from an expired one.
         if loaded is None and (listed.at_ms is not None or listed.call_id not in self.pending.calls):
@@ -89,7 +89,7 @@ class _Position(NamedTuple):
 class _Candidate(NamedTuple):
     """A call that the walk has reached, and that may become an `UndoStep` with these fields."""
 
-    listed: CallListing
+    listed: RollbackCandidate
     position: _Position
     order_group: str
     """Calls with the same value are guaranteed to be undone newest first, unless it is UNORDERED."""
@@ -101,7 +101,7 @@ class _Candidate(NamedTuple):
 
 
 def _to_candidates(
-    calls: Sequence[CallListing], parent_position: _Position, order_group: str, parent_ledger_id: str | None
+    calls: Sequence[RollbackCandidate], parent_position: _Position, order_group: str, parent_ledger_id: str | None
 ) -> Iterator[_Candidate]:
     at_ms = parent_position.at_ms
     for listed in calls:
@@ -130,7 +130,7 @@ class _PlanBuilder:
     def build(self) -> UndoPlan:
         for call_id in self._scope.requester_ids:
             # Load the running calls that asked for this rollback, for `_check_keyed_ancestor`.
-            self._reader.get_call(CallListing(call_id))
+            self._reader.get_call(RollbackCandidate(call_id))
         if self._scope.kind is ScopeKind.NESTED_CALLS:
             parent_ledger_id = self._scope.plan_id  # such a plan is named after the ledger that it rolls back
             self._roll_back_nested_calls(parent_ledger_id, _Position(), is_ordered=True)
@@ -167,7 +167,7 @@ class _PlanBuilder:
                 )
         elif (blocker := _find_permanent_blocker(loaded)) is not None:
             self._set_step(candidate, loaded, blocker)
-        elif not loaded.is_keyed:
+        elif not loaded.has_deduplication_key:
             self._schedule_undo(candidate, loaded)
         elif self._scope.kind is ScopeKind.ONE_CALL and loaded.call.call_id in self._selected:
             self._override_holds(candidate, loaded)
@@ -176,7 +176,7 @@ class _PlanBuilder:
 
     def _release_opener_hold(self, candidate: _Candidate, loaded: LoadedCall) -> None:
         """Undo a keyed call if no hold remains or its undo has started anyway. Otherwise report who still holds it."""
-        holds = _plan_release(self._reader, loaded, lambda holder: holder == OPENER)
+        holds = _plan_release(self._reader, loaded, lambda holder: holder == ORIGINAL_CALLER)
         if holds is None:
             return
         if holds.was_shared:
@@ -223,7 +223,7 @@ class _PlanBuilder:
         was_last_holder = release.holder.nested_ledger_id == nested_ledger_id
         is_user_request = self._scope.kind is not ScopeKind.NESTED_CALLS
         if is_released_by_this_plan or (was_last_holder and is_user_request):
-            listed = CallListing(call.call_id, call.tool, call.occurred_at_ms)
+            listed = RollbackCandidate(call.call_id, call.tool, call.occurred_at_ms)
             # Sort it by when it was opened, not by when it was reused. Its entry number at the opener is unknown.
             position = _Position(call.occurred_at_ms, numbers=(0,))
             self._schedule_undo(_Candidate(listed, position, UNORDERED), loaded)
@@ -250,7 +250,7 @@ class _PlanBuilder:
                 continue
             if candidate.listed.was_opened_here(loaded.call):
                 self._roll_back_opened_by_parent(candidate, loaded, is_ordered=is_ordered)
-            elif loaded.is_keyed:
+            elif loaded.has_deduplication_key:
                 self._reused_calls.append((loaded, nested_ledger_id))
 
     def _roll_back_opened_by_parent(self, candidate: _Candidate, loaded: LoadedCall, *, is_ordered: bool) -> None:
@@ -312,7 +312,7 @@ def _plan_release(
 
 def _find_stale_holders(reader: _DeferredReader, holders: Sequence[Holder]) -> list[Holder]:
     """One live hold is enough to keep the call, and there may be thousands. So stop at the first live one."""
-    if OPENER in holders:
+    if ORIGINAL_CALLER in holders:
         return []
     return list(takewhile(partial(_is_stale, reader), holders))
 
@@ -323,7 +323,7 @@ def _is_stale(reader: _DeferredReader, holder: Holder) -> bool:
     Any plan may release a stale hold. This cleans up holds that arrived after their holder's undo started, and
     holds that version 0.3.0 never released.
     """
-    loaded = reader.get_call(CallListing(holder.call_id))
+    loaded = reader.get_call(RollbackCandidate(holder.call_id))
     if loaded is MissingCall.NO_EFFECT:
         return True
     nested_ledger_id = holder.nested_ledger_id
@@ -335,7 +335,7 @@ def _is_stale(reader: _DeferredReader, holder: Holder) -> bool:
 def _find_hold_blocker(holds: HoldState | None) -> Blocker | None:
     if holds is None or holds.should_undo:
         return None
-    if OPENER in holds.holders:
+    if ORIGINAL_CALLER in holds.holders:
         return Blocker(NotUndoneReason.HELD_BY_OPENER)
     return Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in holds.holders))
 
@@ -355,7 +355,12 @@ def find_retained_shared_calls(steps: Sequence[UndoStep], inputs: PlanInputs) ->
     retained = []
     for listed in chain.from_iterable(inputs.nested_calls.values()):
         loaded = inputs.calls.get(listed.call_id)
-        if listed.call_id in seen or not isinstance(loaded, LoadedCall) or not loaded.is_keyed or loaded.is_suspended:
+        if (
+            listed.call_id in seen
+            or not isinstance(loaded, LoadedCall)
+            or not loaded.has_deduplication_key
+            or loaded.is_suspended
+        ):
             continue
         seen.add(listed.call_id)
         blocker = _find_permanent_blocker(loaded) or _find_hold_blocker(inputs.holds.get(listed.call_id))
@@ -380,7 +385,7 @@ def _check_keyed_ancestor(
     """
     path = [loaded]
     while (parent_id := _get_next_parent_id(path)) is not None:
-        parent = reader.get_call(CallListing(parent_id))
+        parent = reader.get_call(RollbackCandidate(parent_id))
         if parent is None:
             return _AncestorCheck.NEEDS_READ
         if parent is MissingCall.EXPIRED and scope.kind is ScopeKind.CONVERSATION:  # it may have had a key
@@ -392,7 +397,7 @@ def _check_keyed_ancestor(
         if parent.call.call_id in scope.requester_ids:
             break  # a running tool may undo its own nested calls
         path.append(parent)
-        if parent.is_keyed and not parent.is_suspended:
+        if parent.has_deduplication_key and not parent.is_suspended:
             return _block_if_intact(reader, path, Blocker(NotUndoneReason.PART_OF_KEYED_CALL, parent.call.call_id))
     return _AncestorCheck.UNBLOCKED
 

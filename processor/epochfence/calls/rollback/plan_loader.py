@@ -23,11 +23,11 @@ from epochfence.calls.rollback.batches import run_in_batches
 from epochfence.calls.rollback.call_reader import CallReader
 from epochfence.calls.rollback.holding import HoldsLedger, HoldsUpdate, override_holds
 from epochfence.calls.rollback.plan_types import (
-    CallListing,
     LoadedCall,
     MissingCall,
     PendingIO,
     PlanInputs,
+    RollbackCandidate,
     RollbackScope,
     UndoStep,
 )
@@ -82,11 +82,11 @@ class PlanLoader:
 
     # ---- calls -------------------------------------------------------------------------------------------------------
 
-    async def read_call(self, listed: CallListing) -> LoadedCall | MissingCall:
+    async def read_call(self, listed: RollbackCandidate) -> LoadedCall | MissingCall:
         """Read a call without adding it to the plan, or return why it will not be undone."""
         return await self._reader.read_call(listed)
 
-    async def _load_call(self, listed: CallListing) -> None:
+    async def _load_call(self, listed: RollbackCandidate) -> None:
         loaded = await self.read_call(listed)
         if isinstance(loaded, LoadedCall):
             await self._load_resuming_run(loaded)
@@ -124,7 +124,7 @@ class PlanLoader:
         for record in await ledger.read_records(head):
             nested = record.entry
             was_opened_by_parent = partial(_has_parent, nested.parent_id)
-            listed = CallListing(nested.call_id, nested.tool, record.at_ms, was_opened_by_parent, record.number)
+            listed = RollbackCandidate(nested.call_id, nested.tool, record.at_ms, was_opened_by_parent, record.number)
             listed_by_id.setdefault(nested.call_id, listed)
             if nested.result_seq is not None:
                 self._add_pointer(nested.call_id, nested.result_seq)
@@ -154,7 +154,7 @@ class PlanLoader:
         listed = []
         for record in await ledger.read_records(await ledger.fetch_head()):
             released = record.entry
-            listed.append(CallListing(released.call_id, released.tool))
+            listed.append(RollbackCandidate(released.call_id, released.tool))
             if released.result_seq is not None:
                 self._add_pointer(released.call_id, released.result_seq)
         self.inputs.last_released = listed
@@ -170,12 +170,12 @@ class PlanLoader:
     # ---- logs without ledgers ----------------------------------------------------------------------------------------
     # During an upgrade from an old release, the log may not support ledgers yet. Ledger requests then return None.
 
-    def _legacy_list_nested_calls(self, ledger_id: str) -> dict[str, CallListing]:
+    def _legacy_list_nested_calls(self, ledger_id: str) -> dict[str, RollbackCandidate]:
         """Return the nested calls that this process has seen. It knows only those of the parent being undone."""
         if ledger_id != self._plan_id:
             return {}
         numbered_ids = enumerate(self._legacy_nested_ids, 1)
-        return {call_id: CallListing(call_id, entry_number=number) for number, call_id in numbered_ids}
+        return {call_id: RollbackCandidate(call_id, entry_number=number) for number, call_id in numbered_ids}
 
 
 def _has_parent(parent_id: str, call: ToolCall) -> bool:

@@ -19,15 +19,21 @@ from epochfence.calls.call_states import OpenedState, parse_call_kind, to_call_r
 from epochfence.calls.rollback.reports import Blocker
 from epochfence.clients.outcomes import Failed
 from epochfence.protocol.conventions.holds import Holder, HoldState
-from epochfence.protocol.conventions.ledgers import to_label
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL, KEY_LABEL, RESUMED_FROM_LABEL, TRANSACTION, Order
+from epochfence.protocol.conventions.ledgers import fit_into_label
+from epochfence.protocol.conventions.relations import (
+    KEY_LABEL,
+    LOCK_COUNT_LABEL,
+    RESUMED_FROM_LABEL,
+    TRANSACTION,
+    Order,
+)
 from epochfence.protocol.events import ToolCall
 
 UNORDERED = ""
 """The `order_group` of a step whose undo may run out of order."""
 
 
-class CallListing(NamedTuple):
+class RollbackCandidate(NamedTuple):
     """A call as a ledger lists it. This outlives the call, which expires from the log some time after it ends."""
 
     call_id: str
@@ -49,7 +55,7 @@ class LoadedCall(NamedTuple):
     @property
     def nested_ledger_id(self) -> str:
         """The id of the ledger of this call's nested calls. A call that resumes a suspended one inherits it."""
-        return self.call.labels.get(RESUMED_FROM_LABEL) or to_label(str(to_call_ref(self.state)))
+        return self.call.labels.get(RESUMED_FROM_LABEL) or fit_into_label(str(to_call_ref(self.state)))
 
     @property
     def is_suspended(self) -> bool:
@@ -61,10 +67,10 @@ class LoadedCall(NamedTuple):
 
     @property
     def locks_resources(self) -> bool:
-        return CLAIMS_LABEL in self.call.labels
+        return LOCK_COUNT_LABEL in self.call.labels
 
     @property
-    def is_keyed(self) -> bool:
+    def has_deduplication_key(self) -> bool:
         # A transaction (a block of calls that roll back together) is logged as a call too, but is never shared.
         return KEY_LABEL in self.call.labels and parse_call_kind(self.call.call_id) != TRANSACTION
 
@@ -83,13 +89,13 @@ class PlanInputs:
     calls: dict[str, LoadedCall | MissingCall] = field(default_factory=dict)
     resumed_by: dict[str, LoadedCall] = field(default_factory=dict)
     """By nested_ledger_id: the call that resumed a suspended one."""
-    nested_calls: dict[str, Sequence[CallListing]] = field(default_factory=dict)
+    nested_calls: dict[str, Sequence[RollbackCandidate]] = field(default_factory=dict)
     """By nested_ledger_id: a parent's nested calls, oldest first."""
     has_undo_started: dict[str, bool] = field(default_factory=dict)
     """By nested_ledger_id: whether the undo of that ledger's parent call has started."""
     holds: dict[str, HoldState] = field(default_factory=dict)
     """The holds of each keyed call, by call_id."""
-    last_released: Sequence[CallListing] = ()
+    last_released: Sequence[RollbackCandidate] = ()
     """Keyed calls whose last hold this plan has released, perhaps before a crash, and which it must therefore undo."""
     must_read_last_released: bool = False
 
@@ -104,19 +110,19 @@ class RollbackScope(NamedTuple):
     kind: ScopeKind
     plan_id: str = ""
     """Identifies the plan across restarts. By kind: the rollback's id, the parent's nested_ledger_id, or empty."""
-    selected: Sequence[CallListing] = ()  # oldest first
+    selected: Sequence[RollbackCandidate] = ()  # oldest first
     requester_ids: Collection[str] = ()
     """The running calls whose tools requested the rollback."""
     earlier_rollbacks: Sequence[str] = ()
     """The ids of the conversation's earlier rollbacks, which saved the log positions of calls that may have expired."""
-    expired_with_reused_id: Sequence[CallListing] = ()
+    expired_with_reused_id: Sequence[RollbackCandidate] = ()
     """Selected calls that have expired, and whose ids now belong to newer calls. They can only be reported."""
 
 
 class UndoStep(NamedTuple):
     """A call to undo, or one that cannot be undone because of `blocker`. `loaded` is None if it has expired."""
 
-    listed: CallListing
+    listed: RollbackCandidate
     loaded: LoadedCall | None
     blocker: Blocker | None = None
     parent_ledger_id: str | None = None
@@ -145,7 +151,7 @@ class UndoStep(NamedTuple):
 class PendingIO:
     """The reads and writes that must be performed before a plan is final."""
 
-    calls: dict[str, CallListing] = field(default_factory=dict)
+    calls: dict[str, RollbackCandidate] = field(default_factory=dict)
     ledgers_to_read: dict[str, None] = field(default_factory=dict)
     ledgers_to_close: dict[str, None] = field(default_factory=dict)
     """Both are ordered sets of nested_ledger_ids. Closing a ledger keeps its parent from making more calls."""

@@ -12,11 +12,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback.plan_types import CallListing, RollbackScope, ScopeKind
+from epochfence.calls.rollback.plan_types import RollbackCandidate, RollbackScope, ScopeKind
 from epochfence.calls.rollback.reused_ids import find_rollbacks_with_valid_positions, read_opening_records
 from epochfence.calls.typed_ledger import LedgerRecord, parse_json_object
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, to_label
+from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, fit_into_label
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
 
@@ -88,7 +88,7 @@ async def load_scope(
 
 def _split_selected_and_kept(
     openings: Iterable[LedgerRecord[CallRequested]], entry_range: RollbackRange
-) -> tuple[list[CallListing], set[str]]:
+) -> tuple[list[RollbackCandidate], set[str]]:
     selected = []
     kept_ids = set() if entry_range.after is None else {entry_range.after}
     for opening in openings:
@@ -102,8 +102,8 @@ def _split_selected_and_kept(
     return selected, kept_ids
 
 
-def to_listed_call(requested: LedgerRecord[CallRequested], conversation: str) -> CallListing:
-    label = to_label(conversation)
+def to_listed_call(requested: LedgerRecord[CallRequested], conversation: str) -> RollbackCandidate:
+    label = fit_into_label(conversation)
     entry = requested.entry
 
     def was_opened_here(call: ToolCall) -> bool:
@@ -114,7 +114,7 @@ def to_listed_call(requested: LedgerRecord[CallRequested], conversation: str) ->
             return call.labels[CONVERSATION_LABEL] == label
         return _legacy_was_opened_here(call)
 
-    return CallListing(entry.call_id, entry.tool, requested.at_ms, was_opened_here, requested.number)
+    return RollbackCandidate(entry.call_id, entry.tool, requested.at_ms, was_opened_here, requested.number)
 
 
 def _legacy_was_opened_here(call: ToolCall) -> bool:

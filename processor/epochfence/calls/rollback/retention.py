@@ -73,7 +73,7 @@ class PlanRetention:
         has_ended = isinstance(state, Committed | Failed) or has_no_effect(state)
         if state is not None and has_ended and (pointer := to_outcome_pointer(state)) is not None:
             self._pointers.by_call_id[ref.call_id] = pointer
-        if loaded.is_keyed:  # callers with the same key share the call, so it has holds
+        if loaded.has_deduplication_key:  # callers with the same key share the call, so it has holds
             await _extend_lifetime(self._call_log.ledger(holds.ledger(ref)))
         if loaded.locks_resources:  # their names were recorded, as `claims`, when the tool started
             start_ledger = self._call_log.ledger(ledgers.tool_start(ref))

@@ -33,7 +33,7 @@ from epochfence.calls.rollback.undo_requests import cancel_dummy_call, open_dumm
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.turn_order import TurnId, TurnOrder, hash_turn_id, validate_turn_id
 from epochfence.clients import call_ids
-from epochfence.clients.call_state import CallHistory
+from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Compensating
@@ -41,7 +41,7 @@ from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import LogError, UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, to_label
+from epochfence.protocol.conventions.ledgers import CallRequested, fit_into_label
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, ROLLBACK
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
@@ -133,7 +133,7 @@ class Rollbacks:
         if head is not None:  # None during an upgrade, until the log supports ledgers
             entry_range = replace(entry_range, until_entry=head.count)
         call = self._build_dummy_call(call_id, entry_range)
-        with CallHistory(self._call_log.connection, call_id) as history:
+        with CallSubscription(self._call_log.connection, call_id) as history:
             state = await open_dummy_call(self._call_log, call, history)
             await cancel_dummy_call(self._call_log, state, history)
         return StoredRollback(call_id, entry_range)
@@ -152,7 +152,7 @@ class Rollbacks:
             runner="",
             source="",
             occurred_at_ms=0,
-            labels={CONVERSATION_LABEL: to_label(entry_range.conversation)},
+            labels={CONVERSATION_LABEL: fit_into_label(entry_range.conversation)},
         )
 
     async def run(self, entry_range: RollbackRange, *, supersedes: bool = False) -> RollbackReport:

@@ -29,9 +29,9 @@ from epochfence.calls.rollback.nested_failures import is_failure
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.plan_types import (
     UNORDERED,
-    CallListing,
     LoadedCall,
     MissingCall,
+    RollbackCandidate,
     ScopeKind,
     UndoStep,
     select_calls_to_undo,
@@ -51,7 +51,7 @@ from epochfence.calls.rollback.undo_requests import (
 )
 from epochfence.calls.rollback.undo_targets import SuccessfulCall, build_undo_call
 from epochfence.calls.rollback.wait_limits import RollbackParent
-from epochfence.clients.call_state import CallHistory
+from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Running
 from epochfence.protocol.conventions import ledgers
@@ -165,7 +165,7 @@ class StepExecutor:
     async def _refresh_call(self, loaded: LoadedCall) -> LoadedCall | MissingCall:
         if isinstance(loaded.state, Committed) and self._call_log.is_within_retention(loaded.call.occurred_at_ms):
             return loaded
-        return await self._loader.read_call(CallListing(loaded.call.call_id))
+        return await self._loader.read_call(RollbackCandidate(loaded.call.call_id))
 
     async def _undo_and_wait(self, step: UndoStep) -> Blocker | None:
         """Start the undo, and return its blocker, if any. The first case that applies decides how long to wait:
@@ -184,7 +184,7 @@ class StepExecutor:
         if could_deadlock:
             # The next undo may start before this one ends, which an audit must not report as a wrong order.
             step = step._replace(order_group=UNORDERED)
-        with CallHistory(self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False) as history:
+        with CallSubscription(self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False) as history:
             try:
                 undo_state = await self._ensure_compensation(step, history)
             except ReusedIdError:
@@ -214,7 +214,7 @@ class StepExecutor:
         self._unavailable_tools.add(tool)
         return False
 
-    async def _ensure_compensation(self, step: UndoStep, history: CallHistory) -> CallState:
+    async def _ensure_compensation(self, step: UndoStep, history: CallSubscription) -> CallState:
         """Return the state of the call that has the compensation: the aborted call itself, or a success's undo call."""
         assert step.loaded is not None
         state: CallState = step.loaded.state
@@ -224,7 +224,7 @@ class StepExecutor:
             await retry_escalated_undo(self._call_log, state)
         return state
 
-    async def _open_undo(self, step: UndoStep, success: Committed, history: CallHistory) -> CallState:
+    async def _open_undo(self, step: UndoStep, success: Committed, history: CallSubscription) -> CallState:
         """Open and cancel the undo call. Its id derives from the call's, so all retries and processes share it."""
         assert step.loaded is not None
         call_log, call = self._call_log, step.loaded.call

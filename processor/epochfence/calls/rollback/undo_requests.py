@@ -24,7 +24,7 @@ from epochfence.calls.call_states import (
     to_call_ref,
 )
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
-from epochfence.clients.call_state import CallHistory
+from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.outcomes import Cancelled, Compensating, Escalated, Kept, Running
 from epochfence.clients.planner import Terms
@@ -44,7 +44,7 @@ class ReusedIdError(UsageError):
         super().__init__(f"{call_id!r} is the undo of an earlier call that had the same id")
 
 
-async def open_dummy_call(call_log: CallLog, call: ToolCall, history: CallHistory) -> CallState:
+async def open_dummy_call(call_log: CallLog, call: ToolCall, history: CallSubscription) -> CallState:
     """Open a call that no process runs. It exists only for its compensation."""
     terms = Terms()  # the default call options
     call = replace(
@@ -63,7 +63,7 @@ async def open_dummy_call(call_log: CallLog, call: ToolCall, history: CallHistor
         raise ReusedIdError(call.call_id) from None
 
 
-async def cancel_dummy_call(call_log: CallLog, state: CallState, history: CallHistory) -> CallState:
+async def cancel_dummy_call(call_log: CallLog, state: CallState, history: CallSubscription) -> CallState:
     """Cancel a call opened by `open_dummy_call`, unless another process already has."""
     return await _send_timeout(call_log, state, Cause.CANCELLED, history) if isinstance(state, Running) else state
 
@@ -78,12 +78,12 @@ async def retry_escalated_undo(call_log: CallLog, undo: Escalated) -> None:
 async def escalate_undo(call_log: CallLog, call_id: str) -> None:
     """Hand an undo to an operator by timing out all its attempts. A process with the tool may still run it."""
     state = await call_log.fetch_state(call_id)
-    with CallHistory(call_log.connection, call_id, with_reason=False) as history:
+    with CallSubscription(call_log.connection, call_id, with_reason=False) as history:
         while isinstance(state, Compensating):
             state = await _send_timeout(call_log, state, Cause.WATCHDOG, history)
 
 
-async def _send_timeout(call_log: CallLog, state: OpenedState, cause: Cause, history: CallHistory) -> CallState:
+async def _send_timeout(call_log: CallLog, state: OpenedState, cause: Cause, history: CallSubscription) -> CallState:
     """End the call's current attempt (epoch), and return the resulting state."""
     now_ms = call_log.connection.now_ms()
     event = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, cause, call_log.source, now_ms)

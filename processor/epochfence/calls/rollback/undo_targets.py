@@ -17,7 +17,7 @@ from epochfence.calls.labels import get_user_labels
 from epochfence.clients.outcomes import Cancelled, Committed
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import relations
-from epochfence.protocol.conventions.ledgers import CallRef, to_label
+from epochfence.protocol.conventions.ledgers import CallRef, fit_into_label
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, to_undo_id
 from epochfence.protocol.events import ToolCall
 
@@ -33,7 +33,7 @@ def build_undo_call(call: ToolCall, success: Committed, order: relations.Order) 
     if CONVERSATION_LABEL in call.labels:
         labels[CONVERSATION_LABEL] = call.labels[CONVERSATION_LABEL]
     labels[relations.UNDOES_LABEL] = call.call_id
-    labels[relations.ORDER_LABEL] = to_label(str(order))
+    labels[relations.ORDER_LABEL] = fit_into_label(str(order))
     if success.seq:
         labels[relations.SUCCESS_LABEL] = str(success.seq)
     key = call.idempotency_key or str(to_call_ref(success))

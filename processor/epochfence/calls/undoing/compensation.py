@@ -166,7 +166,7 @@ class CompensationAttempt:
         )
         if self._target.has_succeeded:
             return (await ledger.read()).attempts  # a rollback wants the effect removed
-        opened = OpenedCall(self._call_log, self._tool, self._target.ref, ledger, self._target.has_resources)
+        opened = OpenedCall(self._call_log, self._tool, self._target.ref, ledger, self._target.locks_resources)
         open_calls = self._services.open_calls
         reconciler = Reconciler(self._guard, open_calls, opened, self._target.nested_ledger_id)
         return await reconciler.reconcile(self._effect)
@@ -174,7 +174,7 @@ class CompensationAttempt:
     async def _prevent_tool_start(self, local_execution: ToolExecution | None) -> None:
         if local_execution is not None:
             local_execution.apply(ExecutionEvent.ABORTED)
-        if self._target.has_resources:
+        if self._target.locks_resources:
             self._start_entry = await self._close_start_ledger()
         if self._start_entry is not None:
             self._effect = replace(self._effect, before=self._start_entry.before)
@@ -193,7 +193,7 @@ class CompensationAttempt:
         return None
 
     def _may_have_started(self, progress: ToolProgress) -> bool:
-        if self._target.has_resources and self._start_entry is None:
+        if self._target.locks_resources and self._start_entry is None:
             return False
         return progress.local_phase is not ExecutionPhase.NOT_STARTED
 

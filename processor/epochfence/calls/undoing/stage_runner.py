@@ -71,7 +71,7 @@ class StageRunner:
 
     def _needs_duplicate_check(self) -> bool:
         """Whether a late result repeats the undo of an aborted call, which a caller may have made again since."""
-        if self._target.has_resources:
+        if self._target.locks_resources:
             return False  # its resource locks already detect later calls
         return not self._target.has_succeeded and self._guard.is_caused_by_late_result
 

@@ -17,7 +17,7 @@ from epochfence.clients.token import FenceToken
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import CLAIMS_LABEL, RESUMED_FROM_LABEL
+from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL, RESUMED_FROM_LABEL
 from epochfence.protocol.conventions.start_election import MAX_START_WINDOW_MS
 
 
@@ -31,8 +31,8 @@ class UndoTarget:
     has_succeeded: bool = False
 
     @property
-    def has_resources(self) -> bool:
-        return CLAIMS_LABEL in self.labels
+    def locks_resources(self) -> bool:
+        return LOCK_COUNT_LABEL in self.labels
 
     @property
     def finishes(self) -> bool:

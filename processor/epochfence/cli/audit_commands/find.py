@@ -24,7 +24,7 @@ from epochfence.cli._print_summaries import print_summaries
 from epochfence.cli._streams import notify
 from epochfence.cli._unknown_call import explain_partial_uuid
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
-from epochfence.errors import EpochfenceError, UsageError, mark_missing
+from epochfence.errors import EpochfenceError, UsageError, tag_not_found
 from epochfence.stories.sentences import format_state_counts
 from epochfence.stories.states import parse_state
 from epochfence.stories.story import CallSummary
@@ -150,5 +150,5 @@ def _report_totals(
         notify(f"only a part of the log was searched: {'; '.join(missing_data)}")
     if not summaries:
         scope = "" if time_window == ALL_TIME else " in this range"
-        raise mark_missing("call", EpochfenceError(f"{if_empty}{scope}{hint}"))
+        raise tag_not_found("call", EpochfenceError(f"{if_empty}{scope}{hint}"))
     notify(format_state_counts(Counter(summary.state for summary in summaries)))

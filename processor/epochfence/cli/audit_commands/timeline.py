@@ -18,7 +18,7 @@ from epochfence.cli._print_timeline import render_timeline
 from epochfence.cli._streams import notify, print_json
 from epochfence.cli._unknown_call import suggest_search
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
-from epochfence.errors import EpochfenceError, UsageError, build_write_error, mark_missing
+from epochfence.errors import EpochfenceError, UsageError, build_write_error, tag_not_found
 from epochfence.stories.commands import shell_quote
 from epochfence.wire.routing import key_of
 
@@ -69,7 +69,7 @@ def timeline(
             f"--from {shell_quote(str(from_dir))}" if from_dir else format_current_options(bootstrap_servers, prefix)
         )
         message = f"there is no decision about call {call_id!r}{scope_text}. {suggest_search(call_id, options)}"
-        raise mark_missing("call", EpochfenceError(message))
+        raise tag_not_found("call", EpochfenceError(message))
     history = history.shown(format_current_options(bootstrap_servers, prefix), bodies=not no_bodies)
     printer = LinePrinter()
     if html_file is not None:

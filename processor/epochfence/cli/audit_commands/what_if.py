@@ -6,9 +6,10 @@
          logged   REJECT STALE_EPOCH, ...
          what if  COMMIT, COMMITTED in epoch 1
 
-An *epoch* is a call's fencing number: a timeout advances it, and results of older epochs are rejected. A `Judgement`
-holds the compared fields of a decision, and a `Differing` pairs the logged one with the computed one. In a result,
-`differing` lists the calls with such pairs, and a call `ends_otherwise` if its final state changes too.
+An *epoch* is a call's fencing number: a timeout advances it, and results of older epochs are rejected. A
+`ComparedFields` holds the compared fields of a decision, and a `DecisionDifference` pairs the logged one with the
+computed one. In a result, `differing` lists the calls with such pairs, and a call `ends_otherwise` if its final state
+changes too.
 """
 
 from collections.abc import Iterator
@@ -22,13 +23,13 @@ from rich.table import Table
 from epochfence.audit import Change, WhatIf, parse_move, parse_position, what_if
 from epochfence.audit.last_writer import LastWriterCall, LastWriterWins, last_writer_wins
 from epochfence.audit.report import format_verdict
-from epochfence.audit.what_if import CAVEAT, CallDifference, Differing, Judgement, LoggedEnd
+from epochfence.audit.what_if import CAVEAT, CallDifference, ComparedFields, DecisionDifference, FinalState
 from epochfence.cli import _log_options
 from epochfence.cli._line_printer import LinePrinter, format_utc_time, get_output_width, truncate
 from epochfence.cli._log_options import FromDir
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify, print_json
-from epochfence.errors import EpochfenceError, UsageError, mark_missing
+from epochfence.errors import EpochfenceError, UsageError, tag_not_found
 from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.text.printable import printable
 from epochfence.text.time_units import suspect_round_seconds
@@ -106,7 +107,7 @@ def what_if_command(
         result = what_if(log, change)
     if call is not None and not result.decisions:
         message = f"there is no decision about call {call!r} that can be replayed: check --call with `audit find`"
-        raise mark_missing("call", EpochfenceError(message))
+        raise tag_not_found("call", EpochfenceError(message))
     _print_what_if(result, as_json)
 
 
@@ -193,7 +194,7 @@ def _format_call_diff(call: CallDifference) -> Iterator[str]:
         yield from _wrap_with_label("what if", _format_final_state(call.computed_end))
 
 
-def _format_decision_diff(difference: Differing) -> Iterator[str]:
+def _format_decision_diff(difference: DecisionDifference) -> Iterator[str]:
     event_text = " ".join(str(word) for word in (difference.event, difference.said) if word is not None)
     epoch = "" if difference.epoch is None else f" of epoch {difference.epoch}"
     yield f"  seq {difference.seq}  {event_text}{epoch}  ({truncate(str(difference.position), _ID_WIDTH)})"
@@ -202,7 +203,7 @@ def _format_decision_diff(difference: Differing) -> Iterator[str]:
     yield from _wrap_with_label("what if", computed)
 
 
-def _format_decision(decision: Judgement) -> str:
+def _format_decision(decision: ComparedFields) -> str:
     parts = [format_verdict(decision.verdict, decision.reason)]
     if decision.status is not None:
         parts.append(f"{decision.status} in epoch {decision.live_epoch}")
@@ -215,7 +216,7 @@ def _format_decision(decision: Judgement) -> str:
     return ", ".join(parts)
 
 
-def _format_final_state(state: LoggedEnd | None) -> str:
+def _format_final_state(state: FinalState | None) -> str:
     if state is None:
         return "no record"
     committed = ""

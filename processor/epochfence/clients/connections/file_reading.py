@@ -12,7 +12,7 @@ from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision, collect_newest_by_key
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.messages import DecisionRecord, EventToAppend
-from epochfence.log.interface import CommittedRecord, TopicFacts
+from epochfence.log.interface import CommittedRecord, TopicLayout
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, is_ledger_row
@@ -33,7 +33,7 @@ class SentEvent(NamedTuple):
 
 
 class CatchUpState(NamedTuple):
-    topic_metadata: TopicFacts
+    topic_metadata: TopicLayout
     positions: dict[int, int]  # the end offsets of `decisions`
     input_ends: dict[tuple[str, int], int]
     missed_decisions: list[DecisionRecord]

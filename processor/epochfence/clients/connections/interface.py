@@ -21,7 +21,7 @@ from epochfence.clients.connections.outage import OutageTracker
 from epochfence.clients.reading.call_watches import CallWatch, WatchRegistry
 from epochfence.errors import EpochfenceError, MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.recent_records import RecentRecords, get_bodies
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
@@ -193,7 +193,7 @@ class LogConnection(LogReader, ABC):
     """The value of `Settings.error_messages`."""
     log_options = ""
     """The CLI options that select this log, for commands suggested to the user."""
-    _topic_metadata: TopicFacts
+    _topic_metadata: TopicLayout
     _recent: RecentRecords
     _max_body_bytes: int
     """The client's own setting, used until a checkpoint in the log provides the processor's."""

@@ -4,9 +4,9 @@ The *fold* (`protocol/fold.py`, `protocol/ledgers.py`) is the reference state ma
 deciding and encoding, and must produce identical bytes. Recovery and audits use only the fold, so they cross-check it.
 
 `path.py` drives the steps: `events.py` parses the record, `calls.py` or `ledgers.py` computes the new state, and
-`decisions.py` encodes the decision. State changes only at the end, so any step can raise `UnusualError` to fall back to
-the fold. That happens for invalid records, foreign schemas, the first use of a registry id, integers over 62 bits, and
-uncommon transitions.
+`decisions.py` encodes the decision. State changes only at the end, so any step can raise `NeedsSlowPathError` to fall
+back to the fold. That happens for invalid records, foreign schemas, the first use of a registry id, integers over 62
+bits, and uncommon transitions.
 
 The speed comes from avoiding allocation: no Event or Decision objects are built, buffers are reused, and strings stay
 UTF-8 bytes. Both paths keep their state in the same `Partition`, and so share rollback, expiry and storage.

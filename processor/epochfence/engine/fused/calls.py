@@ -9,14 +9,14 @@ the result arrives in time (`_commit_result`). A booking that is too slow goes t
 4. `_reject_late_success`: epoch 1 succeeds after all. That effect is an *orphan*, and epoch 3 undoes it.
 5. `_accept_compensation`: the call has already committed, so this undo only *settles* it.
 
-`UnusualError` hands any other case to the full state machine in protocol/fold.py, whose rows are cited below.
+`NeedsSlowPathError` hands any other case to the full state machine in protocol/fold.py, whose rows are cited below.
 """
 
 from typing import Final
 
 from epochfence.engine.fused.digests import hash_call, sha256_digest
 from epochfence.engine.fused.events import ANY_INCARNATION, EventFields
-from epochfence.engine.fused.reading import UnusualError, starts_with
+from epochfence.engine.fused.reading import NeedsSlowPathError, starts_with
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS
@@ -61,11 +61,11 @@ TEMPLATES: Final = [OPENED, FENCED, COMMITTED, SETTLED, DUPLICATE, LATE_AND_REPO
 
 
 def open_call(call_id: str, event: EventFields, seq: int, offset: int, timestamp_ms: int) -> CallRecord:
-    """Row 1: build the record of a newly dispatched call. Raises UnusualError for an invalid ToolCall."""
+    """Row 1: build the record of a newly dispatched call. Raises NeedsSlowPathError for an invalid ToolCall."""
     if not (1 <= event.timeout_ms <= MAX_TIMEOUT_MS and MIN_MAX_EPOCHS <= event.max_epochs <= MAX_MAX_EPOCHS):
-        raise UnusualError
+        raise NeedsSlowPathError
     if not event.tool or not event.runner or (event.policy is Policy.REPLAY and not event.idempotency_key):
-        raise UnusualError
+        raise NeedsSlowPathError
     return CallRecord(
         call_id=call_id,
         incarnation=offset,  # distinguishes calls that reuse a call_id
@@ -108,16 +108,17 @@ def open_call(call_id: str, event: EventFields, seq: int, offset: int, timestamp
 def apply_event(after: CallRecord, event: EventFields, timestamp_ms: int) -> DecisionTemplate:
     """Apply a Timeout, Result or Compensation in place.
 
-    `after` is a copy of the call's record, with its seq advanced, and becomes the new one. Discard it on UnusualError.
+    `after` is a copy of the call's record, with its seq advanced, and becomes the new one. Discard it on
+    NeedsSlowPathError.
     """
     incarnation = after.incarnation
     # A call that was cancelled before it opened has no incarnation.
     if incarnation is None or (event.incarnation != incarnation and event.incarnation != ANY_INCARNATION):
-        raise UnusualError
+        raise NeedsSlowPathError
     if event.epoch < after.live_epoch and event.kind is EventType.RESULT:
         return _reject_late_success(after, event, timestamp_ms)
     if event.epoch != after.live_epoch:
-        raise UnusualError
+        raise NeedsSlowPathError
     if event.kind is EventType.RESULT:
         return _commit_result(after, event)
     if event.kind is EventType.TIMEOUT:
@@ -128,7 +129,7 @@ def apply_event(after: CallRecord, event: EventFields, timestamp_ms: int) -> Dec
 def _fence(after: CallRecord, timestamp_ms: int) -> DecisionTemplate:
     """Row 17: a Timeout ends the in-flight epoch and dispatches the compensation."""
     if after.status is not Status.INFLIGHT or after.policy is not Policy.COMPENSATE:
-        raise UnusualError
+        raise NeedsSlowPathError
     _start_compensation_epoch(after, timestamp_ms)
     return FENCED
 
@@ -136,7 +137,7 @@ def _fence(after: CallRecord, timestamp_ms: int) -> DecisionTemplate:
 def _start_compensation_epoch(after: CallRecord, timestamp_ms: int) -> None:
     """Start an undo under a new idempotency key, so that it is not deduplicated against an earlier undo."""
     if after.live_epoch >= after.max_epochs:
-        raise UnusualError
+        raise NeedsSlowPathError
     after.live_epoch += 1
     after.live_since_ms = timestamp_ms
     after.kind = Kind.COMPENSATION
@@ -152,12 +153,12 @@ def _start_compensation_epoch(after: CallRecord, timestamp_ms: int) -> None:
 def _commit_result(after: CallRecord, event: EventFields) -> DecisionTemplate:
     """Row 23: commit the result of an in-flight call."""
     if after.status is not Status.INFLIGHT:
-        raise UnusualError
+        raise NeedsSlowPathError
     if starts_with(event.event_id, _FINISHED_EVENT_ID_PREFIX):
-        raise UnusualError
+        raise NeedsSlowPathError
     # A failure is not definite if an earlier epoch or a rejected result (`suspected`) may have had an effect.
     if event.outcome is Outcome.FAILURE and (event.epoch != 1 or after.suspected):
-        raise UnusualError
+        raise NeedsSlowPathError
     _commit(after, CommittedBy.RESULT, event.outcome)
     after.content_digest = body_digest(event.body)
     if event.outcome is Outcome.SUCCESS and after.orphans is Orphans.REPORT:
@@ -177,9 +178,9 @@ def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: in
     """Row 11: record the first orphan of an aborted call, and either undo or report it."""
     is_compensated = after.committed_outcome is Outcome.OK  # undos report OK, and tools SUCCESS
     if after.status is not Status.COMPENSATING and not is_compensated:
-        raise UnusualError
+        raise NeedsSlowPathError
     if event.outcome is not Outcome.SUCCESS or after.remembered_orphans:
-        raise UnusualError
+        raise NeedsSlowPathError
     after.evidence = event.body  # passed to the compensator
     after.remembered_orphans = (RememberedOrphan(sha256_digest(event.execution_id), event.outcome),)
     if after.orphans is Orphans.COMPENSATE:
@@ -191,7 +192,7 @@ def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: in
         # Restart the retention period, so an operator can request an undo. That needs the arguments, which rules
         # version 1 may have dropped.
         if after.arguments is None:
-            raise UnusualError
+            raise NeedsSlowPathError
         after.orphan_epoch = after.live_epoch
         after.closed_at_ms = None
     return LATE_AND_REPORTED
@@ -200,13 +201,13 @@ def _reject_late_success(after: CallRecord, event: EventFields, timestamp_ms: in
 def _accept_compensation(after: CallRecord, event: EventFields) -> DecisionTemplate:
     """Rows 24 to 26: a successful undo is a duplicate, commits the call, or settles an already committed one."""
     if after.kind is not Kind.COMPENSATION or after.key_first_epoch is None:
-        raise UnusualError
+        raise NeedsSlowPathError
     if event.execution_id == _KEPT_EXECUTION_ID:
-        raise UnusualError
+        raise NeedsSlowPathError
     execution_digest = sha256_digest(event.execution_id)
     first_ok_digest = after.first_ok_execution
     if first_ok_digest is not None and first_ok_digest != execution_digest:  # the undo ran twice
-        raise UnusualError
+        raise NeedsSlowPathError
     after.first_ok_execution = execution_digest
     if after.live_epoch_is_done:  # it has already committed or settled
         return DUPLICATE

@@ -1,14 +1,14 @@
 """Parse input events for the fast path into one reused object.
 
-Read order must match the Avro schemas in schemas/. Anything invalid or uncommon raises `UnusualError`, which makes the
-caller fall back to the general decoder.
+Read order must match the Avro schemas in schemas/. Anything invalid or uncommon raises `NeedsSlowPathError`, which
+makes the caller fall back to the general decoder.
 """
 
 from typing import Final
 
 from mypy_extensions import i64
 
-from epochfence.engine.fused.reading import AvroReader, UnusualError, starts_with
+from epochfence.engine.fused.reading import AvroReader, NeedsSlowPathError, starts_with
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES, MAX_LABELS
 from epochfence.protocol.vocabulary import Cause, EventType, Orphans, Outcome, Policy
 from epochfence.wire.codec import CONFLUENT_FRAME_BYTES, FRAME_BYTES, EventDecoder, get_frame, parse_registry_id
@@ -67,13 +67,13 @@ class EventFields:
     def read(self, topic_index: int, key: bytes, value: bytes) -> None:
         """Parse a record from `INPUT_TOPICS[topic_index]`, whose call_id must equal `key`.
 
-        Raises UnusualError, IndexError or UnicodeDecodeError.
+        Raises NeedsSlowPathError, IndexError or UnicodeDecodeError.
         """
         reader = self._reader
         schema_name = self._read_header(topic_index, value)
         is_current_schema = schema_name == _SCHEMA_NAMES[topic_index]
         if not is_current_schema and (topic_index != _TOOL_CALLS or schema_name != _TOOL_CALL_V1):
-            raise UnusualError
+            raise NeedsSlowPathError
         self.event_id = reader.read_utf8()
         reader.expect_bytes(key)
         if topic_index == _TOOL_CALLS:
@@ -116,12 +116,12 @@ class EventFields:
         reader = self._reader
         count = reader.read_long()
         if count < 0 or count > MAX_LABELS:
-            raise UnusualError
+            raise NeedsSlowPathError
         for _ in range(count):
             if reader.skip_string() > MAX_LABEL_NAME_BYTES or reader.skip_string() > MAX_LABEL_BYTES:
-                raise UnusualError
+                raise NeedsSlowPathError
         if count > 0 and reader.read_long() != 0:
-            raise UnusualError
+            raise NeedsSlowPathError
 
     def _read_timeout(self) -> None:
         reader = self._reader
@@ -142,19 +142,19 @@ class EventFields:
         self._read_body()
         self._read_origin()
         if not self.execution_id or (self.body is None and self.outcome is Outcome.SUCCESS):
-            raise UnusualError
+            raise NeedsSlowPathError
 
     def _read_epoch(self) -> None:
         if not self._reader.read_presence():
-            raise UnusualError
+            raise NeedsSlowPathError
         self.epoch = self._reader.read_long()
         if self.epoch < 1:
-            raise UnusualError
+            raise NeedsSlowPathError
 
     def _read_non_negative(self) -> i64:
         number = self._reader.read_long()
         if number < 0:
-            raise UnusualError
+            raise NeedsSlowPathError
         return number
 
     def _read_body(self) -> None:

@@ -5,8 +5,8 @@ conditional: if two clients both send "append if there are 3 entries", only the 
 entries. Each entry is stored in the processor's response, together with the sequence number (`seq`) of the response
 that holds the previous one, so a reader can walk the list backwards.
 
-The result must equal that of the slower reference rules in protocol/ledgers.py. Raising `UnusualError` falls back to
-those, which is done for every malformed request.
+The result must equal that of the slower reference rules in protocol/ledgers.py. Raising `NeedsSlowPathError` falls back
+to those, which is done for every malformed request.
 
 So that older programs can still read every topic, a request is stored in the schema of a tool call, and the state in a
 `CallRecord`. `decide` unpacks both, applies the request, and packs the new state.
@@ -19,7 +19,7 @@ from mypy_extensions import i64, u8
 
 from epochfence.engine.fused.digests import hash_ledger_entry
 from epochfence.engine.fused.events import EventFields
-from epochfence.engine.fused.reading import UnusualError
+from epochfence.engine.fused.reading import NeedsSlowPathError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
 from epochfence.protocol.ledgers import (
@@ -99,7 +99,7 @@ class LedgerRequestHandler:
 
         # Apply the request.
         if not 0 <= extra_retention_ms <= MAX_KEEP_MS:
-            raise UnusualError
+            raise NeedsSlowPathError
         previous_entry_seq = ledger.newest_entry_seq or 0
         verdict = _apply(ledger, operation, expected_count, event, seq)
         # A read that extends the retention counts as a change, since the expiry is set when a record is stored.
@@ -150,11 +150,11 @@ def _apply(ledger: _Ledger, operation: bytes, expected_count: bytes, event: Even
     if entry is not None and operation == _APPEND:
         return _append(ledger, entry, expected_count, event.event_id, seq)
     if entry is not None or expected_count:
-        raise UnusualError  # only an append may have these
+        raise NeedsSlowPathError  # only an append may have these
     if operation == _HEAD:
         return LedgerVerdict.READ
     if operation != _CLOSE:
-        raise UnusualError
+        raise NeedsSlowPathError
     ledger.is_closed = True
     return LedgerVerdict.CLOSED
 
@@ -162,7 +162,7 @@ def _apply(ledger: _Ledger, operation: bytes, expected_count: bytes, event: Even
 def _append(ledger: _Ledger, entry: bytes, expected_count: bytes, event_id: bytes, seq: int) -> LedgerVerdict:
     """Add an entry. Check for a retry first, or its sender could be told that a successful append has failed."""
     if expected_count and (len(expected_count) > _MAX_COUNT_DIGITS or not expected_count.isdigit()):
-        raise UnusualError
+        raise NeedsSlowPathError
     digest = hash_ledger_entry(event_id, entry)
     if event_id and ledger.newest_entry_digest is not None and digest == ledger.newest_entry_digest:
         return LedgerVerdict.REPEATED

@@ -1,7 +1,7 @@
 """Entry point of the fused path, the processor's fast path from input bytes to decision bytes.
 
 Each record is parsed and validated, applied to a copy of its call's state, checked against the invariants, and encoded.
-Only then is the partition updated. Any earlier step can therefore raise `UnusualError` to leave the record to the
+Only then is the partition updated. Any earlier step can therefore raise `NeedsSlowPathError` to leave the record to the
 *fold*, the reference state machine in protocol/fold.py.
 """
 
@@ -11,9 +11,9 @@ from epochfence.engine.fused.calls import OPENED, TEMPLATES, DecisionTemplate, a
 from epochfence.engine.fused.decisions import DecisionWriter
 from epochfence.engine.fused.events import EventFields
 from epochfence.engine.fused.ledgers import LedgerRequestHandler
-from epochfence.engine.fused.reading import UnusualError, starts_with
+from epochfence.engine.fused.reading import NeedsSlowPathError, starts_with
 from epochfence.engine.merge import InputRecord
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
 from epochfence.protocol.invariants import find_ledger_violation, find_record_violation, find_transition_violation
 from epochfence.protocol.ledgers import LEDGER_PREFIX, to_table_key
@@ -39,7 +39,7 @@ class FusedPath:
     def __init__(
         self,
         partition_id: int,
-        topic_metadata: TopicFacts,
+        topic_metadata: TopicLayout,
         partition: Partition,
         decoders: tuple[EventDecoder, ...],
         index: UnfinishedIndex | None = None,
@@ -84,40 +84,40 @@ class FusedPath:
             if self._event.max_epochs == 0:
                 return self._handle_ledger_request(input_record, key, call_id)
             return self._open_call(input_record, key, call_id)
-        except (UnusualError, IndexError, UnicodeDecodeError):
+        except (NeedsSlowPathError, IndexError, UnicodeDecodeError):
             return None
 
     def _parse_and_validate(self, input_record: InputRecord, key: bytes, value: bytes) -> None:
         """Parse the record into `self._event` and run the admission checks common to calls and ledgers."""
         # Keys that start with NUL are reserved for the state table's own rows.
         if not 0 < len(key) <= MAX_CALL_ID_BYTES or key[0] == 0 or len(key) + len(value) > MAX_RECORD_BYTES:
-            raise UnusualError
+            raise NeedsSlowPathError
         if murmur2_partition(key, self._partition_count) != self._partition_id:
-            raise UnusualError
+            raise NeedsSlowPathError
         event = self._event
         event.read(input_record.input_index, key, value)
         body = event.body
         if body is not None and len(body) > self._max_body_bytes:
-            raise UnusualError
+            raise NeedsSlowPathError
         if event.kind is EventType.TOOL_CALL and input_record.timestamp_ms - event.occurred_at_ms > self._retention_ms:
-            raise UnusualError
+            raise NeedsSlowPathError
 
     def _open_call(self, input_record: InputRecord, key: bytes, call_id: str) -> bytes:
         if self._partition.get_record(call_id) is not None:
-            raise UnusualError
+            raise NeedsSlowPathError
         after = open_call(call_id, self._event, self._partition.seq + 1, input_record.offset, input_record.timestamp_ms)
         return self._encode_and_store(input_record, key, OPENED, before=None, after=after)
 
     def _update_call(self, input_record: InputRecord, key: bytes, call_id: str) -> bytes:
         before = self._partition.get_record(call_id)
         if before is None:
-            raise UnusualError
+            raise NeedsSlowPathError
         after = copy_record(before)
         after.seq = self._partition.seq + 1
         after.call_seq += 1
         template = apply_event(after, self._event, input_record.timestamp_ms)
         if find_transition_violation(before, after, template.verdict, template.has_dispatch) is not None:
-            raise UnusualError
+            raise NeedsSlowPathError
         return self._encode_and_store(input_record, key, template, before, after)
 
     def _encode_and_store(
@@ -129,7 +129,7 @@ class FusedPath:
         after: CallRecord,
     ) -> bytes:
         if find_record_violation(after) is not None:
-            raise UnusualError
+            raise NeedsSlowPathError
         decision = self._writer.encode_call_decision(input_record, key, self._event, template, after)
         self._partition.replace_call(before, after)
         if self._unfinished_index is not None:
@@ -141,7 +141,7 @@ class FusedPath:
 
     def _handle_ledger_request(self, input_record: InputRecord, key: bytes, call_id: str) -> bytes:
         if len(key) == len(_LEDGER_PREFIX) or not starts_with(key, _LEDGER_PREFIX):
-            raise UnusualError
+            raise NeedsSlowPathError
         table_key = to_table_key(call_id)
         before = self._partition.get_record(table_key)
         seq = self._partition.seq + 1
@@ -151,7 +151,7 @@ class FusedPath:
         after = handler.record
         if after is not None:
             if find_ledger_violation(before, after, seq) is not None:
-                raise UnusualError
+                raise NeedsSlowPathError
             self._partition.replace_ledger(before, after, keep_ms=self._event.timeout_ms)
         self._advance(input_record)
         return decision

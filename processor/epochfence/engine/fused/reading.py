@@ -9,12 +9,12 @@ _HIGH_BITS: Final = -0x7F7F_7F7F_7F7F_7F80
 """0x8080808080808080 as a signed integer."""
 
 
-class UnusualError(Exception):
+class NeedsSlowPathError(Exception):
     """The fast path cannot handle this record. It may still be valid, so the caller falls back to the general path."""
 
 
 class AvroReader:
-    """A reusable cursor. Methods raise UnusualError, UnicodeDecodeError, or IndexError on truncated input."""
+    """A reusable cursor. Methods raise NeedsSlowPathError, UnicodeDecodeError, or IndexError on truncated input."""
 
     def __init__(self) -> None:
         self._data = b""
@@ -26,7 +26,7 @@ class AvroReader:
 
     def expect_end(self) -> None:
         if self._offset != len(self._data):
-            raise UnusualError
+            raise NeedsSlowPathError
 
     def read_long(self) -> i64:
         """Read a zigzag varint of at most nine bytes, so that it cannot overflow an i64."""
@@ -37,7 +37,7 @@ class AvroReader:
         shift: i64 = 7
         while byte > 127:
             if shift > 56:
-                raise UnusualError
+                raise NeedsSlowPathError
             offset += 1
             byte = data[offset]
             zigzag |= (byte & 127) << shift
@@ -49,7 +49,7 @@ class AvroReader:
         """Read a single-byte enum or union index in `range(count)`."""
         byte: i64 = self._data[self._offset]
         if byte & 1 or byte >= 2 * count:
-            raise UnusualError
+            raise NeedsSlowPathError
         self._offset += 1
         return byte >> 1
 
@@ -60,7 +60,7 @@ class AvroReader:
     def read_boolean(self) -> bool:
         byte: i64 = self._data[self._offset]
         if byte > 1:
-            raise UnusualError
+            raise NeedsSlowPathError
         self._offset += 1
         return byte == 1
 
@@ -68,7 +68,7 @@ class AvroReader:
         """Skip a length-prefixed value and return its length."""
         length = self.read_long()
         if length < 0 or length > len(self._data) - self._offset:
-            raise UnusualError
+            raise NeedsSlowPathError
         self._offset += length
         return length
 
@@ -89,7 +89,7 @@ class AvroReader:
         """Skip a length-prefixed value that must equal `expected`."""
         length = self.skip_bytes()
         if length != len(expected) or not _matches_at(self._data, self._offset - length, expected):
-            raise UnusualError
+            raise NeedsSlowPathError
 
     def _slice_previous(self, length: i64) -> bytes:
         return self._data[self._offset - length : self._offset]

@@ -1,15 +1,15 @@
 """Validate an encoded call record from the `epoch-table` topic without decoding it.
 
 Startup loads millions of closed calls and keeps them as bytes. It only needs each call's closing time, and assurance
-that the bytes will decode later. Field order must match call_record.avsc. The helpers raise `UnusualError` when a row
-needs a full decode.
+that the bytes will decode later. Field order must match call_record.avsc. The helpers raise `NeedsSlowPathError` when a
+row needs a full decode.
 """
 
 from typing import Final
 
 from mypy_extensions import i64
 
-from epochfence.engine.fused.reading import AvroReader, UnusualError, starts_with
+from epochfence.engine.fused.reading import AvroReader, NeedsSlowPathError, starts_with
 from epochfence.protocol.vocabulary import CommittedBy, Kind, Orphans, Outcome, Policy, Status
 from epochfence.wire.codec import FRAME_BYTES, get_frame
 
@@ -42,7 +42,7 @@ def peek_closed_at_ms(reader: AvroReader, key: bytes, value: bytes) -> int | Non
             return None
         closed_at_ms = reader.read_long()
         reader.expect_end()
-    except (UnusualError, IndexError, UnicodeDecodeError):
+    except (NeedsSlowPathError, IndexError, UnicodeDecodeError):
         return None
     return closed_at_ms
 
@@ -53,7 +53,7 @@ def _skip_state(reader: AvroReader) -> None:
         reader.read_long()
     reader.read_index(_KIND_COUNT)
     if reader.read_index(_STATUS_COUNT) == _ESCALATED_INDEX:
-        raise UnusualError
+        raise NeedsSlowPathError
     _skip_optional_long(reader)  # committed_epoch
     if reader.read_presence():
         reader.read_index(_COMMITTED_BY_COUNT)
@@ -81,7 +81,7 @@ def _skip_call_and_orphans(reader: AvroReader) -> None:
     # An orphan (a late effect) may still exist: its undo is pending, it was only reported, or it cannot be undone
     # because the arguments were dropped.
     if is_unsettled or (reports_orphans and (has_orphan_epoch or (has_orphans and not has_arguments))):
-        raise UnusualError
+        raise NeedsSlowPathError
 
 
 def _skip_remembered_orphans(reader: AvroReader) -> bool:
@@ -93,7 +93,7 @@ def _skip_remembered_orphans(reader: AvroReader) -> bool:
         reader.skip_bytes()
         reader.read_index(_OUTCOME_COUNT)
     if count < 0 or reader.read_long() != 0:
-        raise UnusualError
+        raise NeedsSlowPathError
     return True
 
 
@@ -108,7 +108,7 @@ def _skip_counters(reader: AvroReader) -> None:
 
 def _check_int(number: i64) -> None:
     if not 0 <= number < _INT_LIMIT:
-        raise UnusualError
+        raise NeedsSlowPathError
 
 
 def _skip_optional_long(reader: AvroReader) -> bool:

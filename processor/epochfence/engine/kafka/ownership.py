@@ -12,9 +12,9 @@ from collections.abc import Iterable
 
 from confluent_kafka import TopicPartition
 
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 
 
-def get_owned_partitions(topic_metadata: TopicFacts, assigned: Iterable[TopicPartition]) -> list[int]:
+def get_owned_partitions(topic_metadata: TopicLayout, assigned: Iterable[TopicPartition]) -> list[int]:
     call_partitions = (item.partition for item in assigned if item.topic == topic_metadata.input_topics[0])
     return sorted(partition for partition in call_partitions if partition < topic_metadata.partition_count)

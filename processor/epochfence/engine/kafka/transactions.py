@@ -30,7 +30,7 @@ from confluent_kafka import KafkaError, KafkaException, Producer, ThrottleEvent,
 from epochfence.engine.kafka.hang_guard import HangGuard
 from epochfence.engine.kafka.transaction_size import TransactionPacer
 from epochfence.errors import AccessError, ClusterError, EpochfenceError, FencedError, UsageError
-from epochfence.log.interface import SNAPSHOT_HEADER, TopicFacts
+from epochfence.log.interface import SNAPSHOT_HEADER, TopicLayout
 from epochfence.log.kafka.admin_requests import get_compression_hint, missing_acl_error
 from epochfence.log.kafka.errors import RecordTooLargeError
 from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER, MAX_IDLE_MS
@@ -513,7 +513,7 @@ def _get_resend_timeout_s(config: dict[str, Any], transaction_timeout_ms: int) -
 class ProducerSink:
     """Writes the records of a task into the producer's transaction."""
 
-    def __init__(self, transactions: Transactions, topic_metadata: TopicFacts) -> None:
+    def __init__(self, transactions: Transactions, topic_metadata: TopicLayout) -> None:
         self._transactions = transactions
         self._decisions_topic = topic_metadata.decisions_topic
         self._table_topic = topic_metadata.table_topic

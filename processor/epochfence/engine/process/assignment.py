@@ -37,7 +37,7 @@ from epochfence.engine.startup_recovery import Recovery, TableRewrite
 from epochfence.engine.table_writing import KeyValueRow, encode_table_row
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, UsageError
-from epochfence.log.interface import CommittedRecord, LogRecord, Sink, TopicFacts
+from epochfence.log.interface import CommittedRecord, LogRecord, Sink, TopicLayout
 from epochfence.log.kafka.errors import TRANSIENT_CODES, RecordTooLargeError
 from epochfence.log.kafka.extra_partitions import find_extra_partitions
 from epochfence.log.kafka.group_requests import fetch_committed_offsets
@@ -116,7 +116,7 @@ def ends_with_last_commit(
         return False
 
 
-def build_group_offsets(topic_metadata: TopicFacts, task: PartitionTask) -> list[TopicPartition]:
+def build_group_offsets(topic_metadata: TopicLayout, task: PartitionTask) -> list[TopicPartition]:
     """Build the input offsets to commit, with the last committed checkpoint as their metadata."""
     metadata = str(task.committed_head)
     pairs = zip(topic_metadata.input_topics, task.next_offsets, strict=True)
@@ -124,7 +124,7 @@ def build_group_offsets(topic_metadata: TopicFacts, task: PartitionTask) -> list
 
 
 def parse_group_position(
-    topic_metadata: TopicFacts, partition: int, committed: Iterable[TopicPartition]
+    topic_metadata: TopicLayout, partition: int, committed: Iterable[TopicPartition]
 ) -> GroupPosition:
     by_topic = {position.topic: position for position in committed if position.partition == partition}
     positions = [by_topic[topic] for topic in topic_metadata.input_topics if topic in by_topic]
@@ -139,7 +139,7 @@ class Restorer:
 
     def __init__(
         self,
-        topic_metadata: TopicFacts,
+        topic_metadata: TopicLayout,
         parameters: Parameters,
         schema_lookup: SchemaLookup,
         consumer: Consumer,

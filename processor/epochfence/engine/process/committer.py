@@ -27,7 +27,7 @@ from epochfence.engine.process.owned_partitions import OwnedPartitions
 from epochfence.engine.process.task_observers import TaskObservers
 from epochfence.engine.table_writing import TableFlushScheduler
 from epochfence.engine.task import PartitionTask
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.kafka.errors import RecordTooLargeError
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
@@ -42,7 +42,7 @@ class Committer:
     def __init__(
         self,
         settings: Settings,
-        topics: TopicFacts,
+        topics: TopicLayout,
         transactions: Transactions,
         partitions: OwnedPartitions,
         halted: HaltedPartitions,

@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.rejection_log import RejectionLog
 from epochfence.errors import EpochfenceError
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.kafka.extra_partitions import find_stray_records
 from epochfence.stories.rejections import EXTRA_PARTITION, RejectionKind
 
@@ -23,7 +23,7 @@ _POLL_INTERVAL_S = 5.0
 class ExtraPartitionWatch(threading.Thread):
     """Polls in its own thread, so that a slow broker does not delay decisions."""
 
-    def __init__(self, admin: AdminClient, topic_metadata: TopicFacts, metrics: Metrics) -> None:
+    def __init__(self, admin: AdminClient, topic_metadata: TopicLayout, metrics: Metrics) -> None:
         super().__init__(name="stray records", daemon=True)
         self._admin = admin
         self._topic_metadata = topic_metadata

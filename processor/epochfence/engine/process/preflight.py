@@ -6,7 +6,7 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.engine.mirrored_events import find_copy_evidence
 from epochfence.errors import LogError, UsageError
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.kafka.acls_by_role import (
     GROUP,
     TOPIC,
@@ -71,7 +71,7 @@ def run_preflight(settings: Settings, bootstrap: str) -> None:
         log.warning(fault.message, broker=fault.broker)
 
 
-def reject_copied_events(admin: AdminClient, settings: Settings, bootstrap: str, topic_metadata: TopicFacts) -> None:
+def reject_copied_events(admin: AdminClient, settings: Settings, bootstrap: str, topic_metadata: TopicLayout) -> None:
     """Raise LogError if a log without decisions holds events copied from another. Must run before any worker."""
     consumer_config = reader_config(settings, bootstrap)
     histories = [KafkaHistory(partition, admin, consumer_config) for partition in range(topic_metadata.partition_count)]

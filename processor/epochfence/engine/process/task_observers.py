@@ -12,13 +12,13 @@ from epochfence.engine.process.open_transaction_watch import OpenTransactionWatc
 from epochfence.engine.process.watchdog_sender import open_watchdog_sender
 from epochfence.engine.rejection_log import RejectionLog
 from epochfence.engine.task import CommitResult, PartitionTask
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.settings import Settings
 
 
 class TaskObservers:
     def __init__(
-        self, settings: Settings, bootstrap: str, slot: str, admin: AdminClient, topics: TopicFacts, metrics: Metrics
+        self, settings: Settings, bootstrap: str, slot: str, admin: AdminClient, topics: TopicLayout, metrics: Metrics
     ) -> None:
         self._metrics = metrics
         self._watchdog_sender = open_watchdog_sender(settings, bootstrap, topics.input_topics, slot)

@@ -28,7 +28,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError, mark_missing
+from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError, tag_not_found
 from epochfence.log.file.legacy_format import migrate_format_1
 from epochfence.log.file.packs import BackReference
 from epochfence.log.file.packs import Row as Row
@@ -36,7 +36,7 @@ from epochfence.log.file.processor_lock import LOCK_SUFFIX
 from epochfence.log.file.records import MAX_OFFSET, PACKS_FORMAT, InputOffsetsParser, RecordStore
 from epochfence.log.file.sqlite_fork_lock import sqlite_fork_guard
 from epochfence.log.file.sqlite_side_files import SideFiles, is_deleted_wal_in_use
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.system.clock import wall_clock_ms
 from epochfence.system.files import sync_to_disk
 from epochfence.wire.data_files import legacy_schema_names, read_schema_text, schema_names
@@ -103,7 +103,7 @@ class LogFile:
                     f"there is no log at {path}: check the path. A client or `epochfence run` creates the log on "
                     "first use"
                 )
-                raise mark_missing("log_file", UsageError(message))
+                raise tag_not_found("log_file", UsageError(message))
             self._db = _connect(path, writable)
             self._records = RecordStore(self._db)
             self._side_files: SideFiles | None = None
@@ -118,7 +118,7 @@ class LogFile:
                         f"{path} has topics with the prefix {self.prefix!r}, but topic_prefix (--prefix) is "
                         f"{prefix!r}: use the file's prefix, or choose another file"
                     )
-                    raise mark_missing("usable_log", UsageError(message))
+                    raise tag_not_found("usable_log", UsageError(message))
             except BaseException:
                 self._db.close()
                 raise
@@ -143,7 +143,7 @@ class LogFile:
             return  # new, or its creation was interrupted
         if application != _APPLICATION_ID:
             message = f"{self.path} is a database of another program: choose another file"
-            raise mark_missing("usable_log", UsageError(message))
+            raise tag_not_found("usable_log", UsageError(message))
         if version > FORMAT:
             raise UsageError(f"{self.path} was written by a newer epochfence: use that version")
 
@@ -216,10 +216,10 @@ class LogFile:
     def _load_topic_metadata(self) -> None:
         if self._query_value("PRAGMA application_id") == 0:
             message = f"{self.path} holds no log yet: a client or `epochfence run` creates it"
-            raise mark_missing("log_content", UsageError(message))
+            raise tag_not_found("log_content", UsageError(message))
         self.prefix: str = self._query_value("SELECT value FROM about WHERE name = 'topic prefix'")
         ids = dict(self._db.execute("SELECT name, id FROM topics"))
-        self.topic_metadata = TopicFacts(
+        self.topic_metadata = TopicLayout(
             tuple(self.prefix + topic for topic in INPUT_TOPICS),
             tuple(ids[topic] for topic in INPUT_TOPICS),
             f"{self.prefix}decisions",
@@ -538,7 +538,7 @@ def translate_file_errors(path: Path) -> Iterator[None]:
     except sqlite3.DatabaseError as error:
         remedy = "choose another file, or restore this one from a copy"
         if "not a database" in str(error):
-            raise mark_missing("usable_log", UsageError(f"{path} is not an epochfence log: {remedy}")) from None
+            raise tag_not_found("usable_log", UsageError(f"{path} is not an epochfence log: {remedy}")) from None
         raise LogError(f"{path} is damaged ({error}): {remedy}") from None
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
 
-from epochfence.errors import UsageError, mark_missing
+from epochfence.errors import UsageError, tag_not_found
 from epochfence.log.file.file_system_checks import unreachable_path_error
 from epochfence.text.input import expand_home
 
@@ -49,7 +49,7 @@ def resolve_log_path(address: str) -> Path:
         raise UsageError(f"{path}: {error}") from None
     if is_directory:
         message = f"{path} is a directory: choose a file in it, such as {SCHEME}{path / 'agent.epochfence'}"
-        raise mark_missing("usable_log", UsageError(message))
+        raise tag_not_found("usable_log", UsageError(message))
     return path
 
 

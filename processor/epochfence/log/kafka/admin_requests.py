@@ -13,7 +13,7 @@ from typing import TypeVar
 from confluent_kafka import OFFSET_INVALID, IsolationLevel, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, ListOffsetsResultInfo, OffsetSpec
 
-from epochfence.errors import AccessError, ClusterError, UsageError, mark_missing
+from epochfence.errors import AccessError, ClusterError, UsageError, tag_not_found
 from epochfence.log.kafka.errors import LEADER_CHANGE_CODES, NO_RESPONSE_CODES, UNAUTHORIZED_CODES
 
 T = TypeVar("T")
@@ -189,4 +189,4 @@ def no_response_error(action: str, reason: str) -> ClusterError:
         f"could not {action}: the cluster does not answer ({reason}). Check that Kafka is running, its address "
         "(bootstrap_servers) and the [kafka] settings. For a local broker, run `epochfence broker start`"
     )
-    return mark_missing("cluster_response", ClusterError(message))
+    return tag_not_found("cluster_response", ClusterError(message))

@@ -6,18 +6,18 @@ from typing import Any
 
 from confluent_kafka.admin import AdminClient
 
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.topics import DECISIONS, SCHEMAS
 
 
-def archive_location_key(topic_metadata: TopicFacts) -> str:
+def archive_location_key(topic_metadata: TopicLayout) -> str:
     """Return the record's key. It includes the topic id, because an import copies `schemas` to another log."""
     return f"archive folder of {topic_metadata.decisions_topic_id}"
 
 
 def fetch_archive_directory(
-    admin: AdminClient, reader_config: Mapping[str, Any], topic_metadata: TopicFacts
+    admin: AdminClient, reader_config: Mapping[str, Any], topic_metadata: TopicLayout
 ) -> Path | None:
     """Return the directory that `epochfence archive` last wrote, on whichever machine it ran. Raises ClusterError."""
     topic = topic_metadata.decisions_topic.removesuffix(DECISIONS) + SCHEMAS

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from confluent_kafka import IsolationLevel, KafkaError, TopicCollection, TopicPartition
 from confluent_kafka.admin import OffsetSpec, TopicDescription
 
-from epochfence.errors import UsageError, mark_missing
+from epochfence.errors import UsageError, tag_not_found
 from epochfence.log.interface import CommittedRecord, Span
 from epochfence.log.kafka import admin_requests
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, list_offsets, wait_for_response
@@ -78,7 +78,7 @@ class CommittedLog:
         (future,) = self.admin.describe_topics(TopicCollection([topic]), request_timeout=RESPONSE_TIMEOUT_S).values()
         if failed_with(future, KafkaError.UNKNOWN_TOPIC_OR_PART):
             advice = "`epochfence topics apply` creates it. If the log exists, check --prefix"
-            raise mark_missing("topic", UsageError(f"there is no topic {topic}. {suggest_prefix_dot(topic)}{advice}"))
+            raise tag_not_found("topic", UsageError(f"there is no topic {topic}. {suggest_prefix_dot(topic)}{advice}"))
         description: TopicDescription = wait_for_response(f"describe {topic}", future, f"READ on the topic {topic}")
         return description
 

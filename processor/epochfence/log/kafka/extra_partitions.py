@@ -8,7 +8,7 @@ from typing import NamedTuple
 from confluent_kafka import IsolationLevel, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from epochfence.log.interface import Bounds, TopicFacts
+from epochfence.log.interface import Bounds, TopicLayout
 from epochfence.log.kafka.admin_requests import EARLIEST, LATEST, list_offsets
 from epochfence.log.kafka.topic_metadata import fetch_topic_descriptions
 
@@ -25,7 +25,7 @@ class StrayRecords(NamedTuple):
         return self.bounds.high_watermark - self.bounds.earliest
 
 
-def find_extra_partitions(admin: AdminClient, topic_metadata: TopicFacts) -> list[TopicPartition]:
+def find_extra_partitions(admin: AdminClient, topic_metadata: TopicLayout) -> list[TopicPartition]:
     """Return the extra partitions of the input topics. Raises ClusterError or UsageError."""
     return [
         TopicPartition(topic.name, partition)
@@ -34,7 +34,7 @@ def find_extra_partitions(admin: AdminClient, topic_metadata: TopicFacts) -> lis
     ]
 
 
-def find_stray_records(admin: AdminClient, topic_metadata: TopicFacts) -> list[StrayRecords]:
+def find_stray_records(admin: AdminClient, topic_metadata: TopicLayout) -> list[StrayRecords]:
     """Return the range of each non-empty extra partition, up to its last stable offset."""
     extras = find_extra_partitions(admin, topic_metadata)
     if not extras:

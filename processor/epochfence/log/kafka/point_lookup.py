@@ -25,7 +25,7 @@ from epochfence.log.committed_decision import (
     collect_newest_by_key,
     decode_committed,
 )
-from epochfence.log.interface import Bounds, CommittedRecord, TopicFacts
+from epochfence.log.interface import Bounds, CommittedRecord, TopicLayout
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, no_response_error
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import lookup_config
@@ -67,7 +67,7 @@ class PointLookup:
         self,
         settings: Settings,
         bootstrap: str,
-        topic_metadata: TopicFacts,
+        topic_metadata: TopicLayout,
         schema_lookup: SchemaLookup,
         admin: AdminClient | None = None,
     ) -> None:

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from confluent_kafka import TopicCollection
 from confluent_kafka.admin import AdminClient
 
-from epochfence.errors import AccessError, ClusterError, LogError, UsageError, get_missing, mark_missing
+from epochfence.errors import AccessError, ClusterError, LogError, UsageError, get_missing, tag_not_found
 from epochfence.log.interface import LogRecord
 from epochfence.log.kafka.admin_requests import (
     RESPONSE_TIMEOUT_S,
@@ -120,7 +120,7 @@ class TopicSchemaLookup:
             self._backoff_until_s = time.monotonic() + _FAILURE_BACKOFF_S
             message = f"the source of a writer's schema does not answer: {error}"
             missing = None if isinstance(error, Stopped) else get_missing(error)
-            raise mark_missing(missing, ClusterError(message)) from None
+            raise tag_not_found(missing, ClusterError(message)) from None
 
 
 def read_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: str) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Fetch a Kafka log's topic names, topic ids and partition count (`TopicFacts`).
+"""Fetch a Kafka log's topic names, topic ids and partition count (`TopicLayout`).
 
 The processor's checkpoints record the topic ids, which exposes a topic that was recreated or mirrored. New logs
 therefore require ids. A legacy log created without them keeps `NO_TOPIC_ID` even after a cluster upgrade, because its
@@ -14,8 +14,8 @@ from typing import Any
 from confluent_kafka import KafkaError, TopicCollection
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType, TopicDescription
 
-from epochfence.errors import EpochfenceError, LogError, UsageError, mark_missing
-from epochfence.log.interface import TopicFacts
+from epochfence.errors import EpochfenceError, LogError, UsageError, tag_not_found
+from epochfence.log.interface import TopicLayout
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, format_describe_acl, wait_for_response
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
@@ -53,7 +53,7 @@ def describe_topics(
                 f"topics are missing: {', '.join(missing)}. {suggest_prefix_dot(missing[0])}"
                 "`epochfence topics apply` creates them. If the log exists, check the setting topic_prefix (--prefix)"
             )
-            raise mark_missing("topic", UsageError(message))
+            raise tag_not_found("topic", UsageError(message))
         if should_stop():
             raise Stopped
         time.sleep(_RETRY_DELAY_S)
@@ -93,7 +93,7 @@ def fetch_topic_metadata(
     should_stop: Callable[[], bool] = lambda: False,
     *,
     reject_copy: bool = False,
-) -> TopicFacts:
+) -> TopicLayout:
     """Return the metadata of the log's six topics.
 
     Raises UsageError if a topic is missing or has too few partitions. Callers that act on decisions set `reject_copy`,
@@ -118,10 +118,10 @@ def fetch_topic_metadata(
     if too_small:
         raise UsageError(f"the log has {count} partitions, but {', '.join(too_small)}: add the missing partitions")
     *input_ids, decisions_id, _ = ids
-    return TopicFacts(tuple(input_topics), tuple(input_ids), decisions_topic, decisions_id, table_topic, count)
+    return TopicLayout(tuple(input_topics), tuple(input_ids), decisions_topic, decisions_id, table_topic, count)
 
 
-def connect_and_fetch_metadata(settings: Settings, bootstrap: str) -> TopicFacts:
+def connect_and_fetch_metadata(settings: Settings, bootstrap: str) -> TopicLayout:
     admin = open_admin(settings, bootstrap)
     try:
         return fetch_topic_metadata(admin, reader_config(settings, bootstrap), settings.topic_prefix)

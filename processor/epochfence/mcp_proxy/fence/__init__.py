@@ -2,7 +2,7 @@
 
 `ProxyFence` is the entry point. A tool's `in_doubt` setting decides what happens when its client stops waiting. If a
 client times out on `create_issue`, "undo" aborts the call and deletes the issue (`UndoableCall`). "finish" lets the
-call complete, and gives its result to the client's retry (`FinishingCall`).
+call complete, and gives its result to the client's retry (`RunToCompletionCall`).
 """
 
 from epochfence.compat.former_modules import make_forwarding_getattr

@@ -12,7 +12,7 @@ import asyncio
 from functools import partial
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
+from epochfence.calls.finishing.deliveries import DeliveryTracker, TrackedOutcome
 from epochfence.calls.request import CallResult
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Logger
@@ -20,7 +20,7 @@ from epochfence.mcp_proxy.fence import model_messages
 from epochfence.mcp_proxy.fence.call_replies import build_reply
 from epochfence.mcp_proxy.fence.client_retries import RepeatHandler
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ReadBody
-from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
+from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall
 from epochfence.mcp_proxy.fence.recipients import RecipientTracker, WriteHistory
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.system.tasks import wait_for_first
@@ -33,7 +33,7 @@ class CallSupervisor:
         self._deliveries = deliveries  # the undelivered outcomes, shared with other daemons through the log
         self._recipients = recipients  # makes an outcome undelivered again if the client drops the reply
         self._writes = WriteHistory(deliveries)  # tells whether another write came between two identical calls
-        self._running: dict[Delivery, FinishingCall] = {}  # the calls running in this daemon
+        self._running: dict[TrackedOutcome, RunToCompletionCall] = {}  # the calls running in this daemon
         self._read_body = read_body
         self.repeat_handler = RepeatHandler(deliveries, recipients, self._writes, self._running, read_body)
 
@@ -44,7 +44,7 @@ class CallSupervisor:
     def record_write(self, session: Session, digest: str) -> None:
         self._writes.record_write(session, digest, self._running)
 
-    async def supervise(self, call: FinishingCall, runtime_task: asyncio.Future[CallResult]) -> None:
+    async def supervise(self, call: RunToCompletionCall, runtime_task: asyncio.Future[CallResult]) -> None:
         """Wait for `runtime_task`, which runs the call, and reply. Its errors propagate only if nothing was sent."""
         self.record_write(call.session, call.delivery.digest)
         self._running[call.delivery] = call
@@ -70,7 +70,9 @@ class CallSupervisor:
             if not call.server_wait_started.done():
                 call.delivery.set_outcome(EffectStatus.FAILED)
 
-    async def _check_other_daemons(self, call: FinishingCall, announcement: asyncio.Task[None], call_id: str) -> None:
+    async def _check_other_daemons(
+        self, call: RunToCompletionCall, announcement: asyncio.Task[None], call_id: str
+    ) -> None:
         """Once the request is in the log for other daemons to find, look for an identical one of theirs."""
         await announcement
         if call.delivery.call_id != call_id:  # it was announced before the runtime chose its final id
@@ -78,19 +80,19 @@ class CallSupervisor:
             await self._deliveries.record_request(call.delivery)
         await self.repeat_handler.reply_if_remote_repeat(call)
 
-    def _reply_still_running(self, call: FinishingCall) -> None:
+    def _reply_still_running(self, call: RunToCompletionCall) -> None:
         if call.is_client_waiting:
             call.was_reported_running = True
             call.send_reply(model_messages.format_still_running(call.name))
             self.record_abandoned(call)
 
-    def record_abandoned(self, call: FinishingCall) -> None:
+    def record_abandoned(self, call: RunToCompletionCall) -> None:
         """Make the outcome undelivered, because the client no longer waits for the reply."""
         # A client with an MCP task handle polls the server for the result itself.
         if call.server_wait_started.done() and call.delivery in self._running and not call.has_task_handle:
             self._deliveries.mark_undelivered(call.delivery)
 
-    def _resolve_outcome(self, call: FinishingCall, call_result: CallResult | None) -> bytes | str:
+    def _resolve_outcome(self, call: RunToCompletionCall, call_result: CallResult | None) -> bytes | str:
         """Set the delivery's outcome, and return the matching reply. If there is none yet, send "still running".
 
         The sources are the log, the server's response, and the tool's *lookup*, which asks the backend for the effect.
@@ -113,7 +115,7 @@ class CallSupervisor:
             delivery.set_outcome(EffectStatus.UNKNOWN)
         return reply
 
-    def _deliver_outcome(self, call: FinishingCall, reply: bytes | str, *, is_decided: bool) -> None:
+    def _deliver_outcome(self, call: RunToCompletionCall, reply: bytes | str, *, is_decided: bool) -> None:
         delivery = call.delivery
         is_being_undone = delivery.status is EffectStatus.UNKNOWN and is_decided and call.can_be_undone
         if not is_being_undone:
@@ -123,7 +125,7 @@ class CallSupervisor:
         else:
             self._queue_or_drop_notice(call, is_being_undone=is_being_undone)
 
-    def _send_final_reply(self, call: FinishingCall, reply: bytes | str) -> None:
+    def _send_final_reply(self, call: RunToCompletionCall, reply: bytes | str) -> None:
         delivery = call.delivery
         if delivery.status is EffectStatus.UNKNOWN and _has_ambiguous_error(call):
             # Forward the server's error. An "in doubt" notice is appended to it, or to a later result.
@@ -135,7 +137,7 @@ class CallSupervisor:
             call.send_reply(reply)
             self._recipients.record_sent(delivery, call.session, call.request["id"])
 
-    def _queue_or_drop_notice(self, call: FinishingCall, *, is_being_undone: bool) -> None:
+    def _queue_or_drop_notice(self, call: RunToCompletionCall, *, is_being_undone: bool) -> None:
         """A model that got no result assumes that nothing happened. It needs no notice if that is right."""
         delivery = call.delivery
         failed_as_assumed = delivery.status is EffectStatus.FAILED and not call.was_reported_running
@@ -145,7 +147,7 @@ class CallSupervisor:
             self.record_abandoned(call)  # an UNKNOWN outcome is left to the watcher, which may yet resolve it
 
 
-async def _wait_for_decision(call: FinishingCall, runtime_task: asyncio.Future[CallResult]) -> CallResult | None:
+async def _wait_for_decision(call: RunToCompletionCall, runtime_task: asyncio.Future[CallResult]) -> CallResult | None:
     """Return the log's decision once the tool has finished, or None if none arrives. Waits briefly for a lookup."""
     needs_lookup = call.tool_config.lookup is not None and not (call.has_succeeded or call.had_no_effect)
     if needs_lookup and call.runtime_call is not None:
@@ -161,7 +163,7 @@ async def _wait_for_decision(call: FinishingCall, runtime_task: asyncio.Future[C
     return runtime_task.result()
 
 
-def _has_ambiguous_error(call: FinishingCall) -> bool:
+def _has_ambiguous_error(call: RunToCompletionCall) -> bool:
     """Whether the server returned an error that leaves the effect in doubt, and no undo will follow."""
     if call.response is None or call.response.is_lost or call.tool_config.has_undo:
         return False

@@ -9,7 +9,7 @@ and the proxy's `reply` to the client are separate. A call goes through these st
 4. Replied: the proxy passes the logged outcome to `send_reply`. A cancellation or timeout can resolve `reply` earlier.
 
 The subclasses differ in what happens when the client stops waiting: an `UndoableCall` is aborted and undone, while a
-`FinishingCall` runs to completion.
+`RunToCompletionCall` runs to completion.
 """
 
 import asyncio

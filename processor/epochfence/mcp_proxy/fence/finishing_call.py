@@ -15,7 +15,7 @@ from functools import cached_property
 from weakref import ref
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import Delivery
+from epochfence.calls.finishing.deliveries import TrackedOutcome
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
@@ -32,7 +32,7 @@ from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tasks import ServerTask, is_task_handle
 
 
-class FinishingCall(ProxiedCall):
+class RunToCompletionCall(ProxiedCall):
     """`is_blocking` checks whether another call is waiting to change the same data. Inherited state:
 
     - `runtime_call`: the call runtime's handle on this request.
@@ -63,7 +63,7 @@ class FinishingCall(ProxiedCall):
         # Set by the code that detects repeats.
         self.before_sending: Callable[[str], Awaitable[None]] | None = None
         """Takes the call id, and looks for an identical call on other proxies. If it replies, nothing is sent."""
-        self.repeats: list[FinishingCall] = []
+        self.repeats: list[RunToCompletionCall] = []
         self.is_repeat = False
         self.was_reported_running = False  # the model was told that this call is still running or in doubt
 
@@ -78,9 +78,9 @@ class FinishingCall(ProxiedCall):
         return [scrypt_digest(self.server_config.name, digest), digest] if has_secrets else [digest]
 
     @cached_property
-    def delivery(self) -> Delivery:
+    def delivery(self) -> TrackedOutcome:
         """Tracks whether this call's outcome has reached the client."""
-        return Delivery(
+        return TrackedOutcome(
             self.identity.first_id,  # provisional: the runtime chooses the final call id
             f"{self.server_config.name}/{self.name}",
             self.received_at_s,
@@ -184,7 +184,7 @@ class FinishingCall(ProxiedCall):
         self.cancellation.hold(self, cancellation)
 
     @contextmanager
-    def waiting_as_repeat(self, original: "FinishingCall | None") -> Iterator[None]:
+    def waiting_as_repeat(self, original: "RunToCompletionCall | None") -> Iterator[None]:
         """Mark this call as waiting for an identical one. Pass `original` to hold back its cancellation meanwhile."""
         self.is_repeat = True
         self.ticket.release()

@@ -1,7 +1,7 @@
 """*Fences* MCP tool calls: logs each one before it is sent, so that an effect after a timeout is not overlooked.
 
 Suppose a client stops waiting for `create_issue`, but the server creates the issue anyway. With `in_doubt = "undo"`,
-the proxy removes it. With "finish" (a `FinishingCall`), the issue stays and the proxy delivers the result later:
+the proxy removes it. With "finish" (a `RunToCompletionCall`), the issue stays and the proxy delivers the result later:
 in reply to a *repeat* (an identical call), or as a notice appended to another result.
 
 The daemon runs one `ProxyFence` per config, and `run` keeps it connected to the log. For each `tools/call`:
@@ -39,7 +39,7 @@ from epochfence.mcp_proxy.fence.call_order import CallOrder
 from epochfence.mcp_proxy.fence.call_replies import build_reply, describe_not_started
 from epochfence.mcp_proxy.fence.call_supervisor import CallSupervisor
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ProxiedCall
-from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
+from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall
 from epochfence.mcp_proxy.fence.housekeeping import Housekeeper
 from epochfence.mcp_proxy.fence.recipients import RecipientTracker
 from epochfence.mcp_proxy.fence.start_timeouts import StartTimeouts
@@ -116,7 +116,7 @@ class ProxyFence(SessionFence):
         self._deliveries = DeliveryTracker()  # stores which outcomes are still owed to clients
         # Decides which client is owed each outcome, and adds the notices.
         self._recipients = RecipientTracker(self._deliveries, self._read_body)
-        # Waits for a `FinishingCall`, then replies to its client or marks the outcome undelivered.
+        # Waits for a `RunToCompletionCall`, then replies to its client or marks the outcome undelivered.
         self._supervisor = CallSupervisor(self._deliveries, self._recipients, self._read_body)
         self._order = CallOrder()
         self._prepare_locks: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()
@@ -218,7 +218,7 @@ class ProxyFence(SessionFence):
         """Wait up to `timeout_s` for a disconnected client's running tools, or longer while a repeat awaits one."""
         while calls := [c for c in self._in_flight if c.session is session and c.request_state.awaits_response]:
             await asyncio.wait([call.response_wait_ended for call in calls], timeout=timeout_s)
-            if not any(isinstance(call, FinishingCall) and call.repeats for call in calls):
+            if not any(isinstance(call, RunToCompletionCall) and call.repeats for call in calls):
                 return
             timeout_s = max(timeout_s, 1)  # avoids a busy loop
 
@@ -272,7 +272,7 @@ class ProxyFence(SessionFence):
         call = self._awaiting_reply.get((session, request_id))
         if call is not None:
             call.cancel(cancellation)
-        if isinstance(call, FinishingCall):
+        if isinstance(call, RunToCompletionCall):
             self._supervisor.record_abandoned(call)
 
     def set_reading(self, session: Session, request_id: object, *, is_reading: bool) -> None:
@@ -304,7 +304,7 @@ class ProxyFence(SessionFence):
         if tool_config.resource or tool_config.before or tool_config.has_undo:
             # Such a call takes locks, so it may be blocked for a long time. It must not delay the session's later ones.
             ticket.release()
-        return FinishingCall(session, request, line, tool_config, self.config.server, self._is_blocking, ticket)
+        return RunToCompletionCall(session, request, line, tool_config, self.config.server, self._is_blocking, ticket)
 
     async def _handle_call(self, call: ProxiedCall) -> None:
         """Run a call and reply to its client, converting exceptions into messages for the model."""
@@ -313,7 +313,7 @@ class ProxyFence(SessionFence):
                 await self._prepare_session(call.session, call.name)
             if (reason := find_key_problem(call)) is not None:
                 call.send_reply(model_messages.format_not_started(call.name, reason))
-            elif isinstance(call, FinishingCall):
+            elif isinstance(call, RunToCompletionCall):
                 await self._handle_finishing_call(call)
             elif "task" in call.request["params"]:  # the client asks for an MCP task
                 reason = "it is fenced, and a fenced tool cannot run as a task"
@@ -331,7 +331,7 @@ class ProxyFence(SessionFence):
             message = model_messages.format_undecided(call.name) if call.is_sent else describe_not_started(call, reason)
             call.send_reply(message)
         finally:
-            if isinstance(call, FinishingCall):
+            if isinstance(call, RunToCompletionCall):
                 call.ticket.release()
             if not call.is_sent:
                 self._in_flight.discard(call)
@@ -355,7 +355,7 @@ class ProxyFence(SessionFence):
             # The empty digest matches no call, so this write differs from all of them.
             self._supervisor.record_write(call.session, digest="")
 
-    async def _handle_finishing_call(self, call: FinishingCall) -> None:
+    async def _handle_finishing_call(self, call: RunToCompletionCall) -> None:
         may_write = unconfigured_tools.may_have_effect(call.session, call.name)
         needs_logging = call.name in self.config.tools or (self.config.server.other_tools != "pass" and may_write)
         if not needs_logging:
@@ -383,7 +383,7 @@ class ProxyFence(SessionFence):
     def _on_tool_done(self, call: ProxiedCall) -> None:
         """If a late response proves success or failure, correct the outcome already set, such as "unknown"."""
         self._in_flight.discard(call)
-        if not isinstance(call, FinishingCall):
+        if not isinstance(call, RunToCompletionCall):
             return
         if call.delivery.outcome_ready.done() and call.proven_status is not None:
             self._deliveries.watcher.resolve(call.delivery, call.proven_status, call.payload)

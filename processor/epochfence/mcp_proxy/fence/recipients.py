@@ -1,8 +1,8 @@
 """Decides which client is owed the outcome of an MCP tool call, and tracks whether it has reached the model.
 
-`send_email` times out, but the email goes out. Until the model learns that, the outcome (`Delivery`) is *undelivered*,
-and an identical call may be a retry that must not send a second email. The proxy sends the outcome as the reply to such
-a retry, or as a *notice*: text appended to another tool's result.
+`send_email` times out, but the email goes out. Until the model learns that, the outcome (`TrackedOutcome`) is
+*undelivered*, and an identical call may be a retry that must not send a second email. The proxy sends the outcome as
+the reply to such a retry, or as a *notice*: text appended to another tool's result.
 
     undelivered --(sent as a reply)------------------------------------------> received
     undelivered --(sent as a notice)--> unconfirmed --(client idle for 1 s)--> received
@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DELIVERY_RETENTION_S, Delivery, DeliveryTracker
+from epochfence.calls.finishing.deliveries import DELIVERY_RETENTION_S, DeliveryTracker, TrackedOutcome
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import strip_server_name
@@ -33,7 +33,7 @@ _CANCEL_RACE_WINDOW_S = 5.0
 """A cancellation this soon after a response is assumed to have raced with it, so the client discarded the response."""
 
 
-def may_be_same_client(session: Session, delivery: Delivery) -> bool:
+def may_be_same_client(session: Session, delivery: TrackedOutcome) -> bool:
     """Whether an identical call from this session could be a retry. A wrong "no" would repeat the effect."""
     if delivery.age_s > DELIVERY_RETENTION_S:
         return False
@@ -44,7 +44,7 @@ def may_be_same_client(session: Session, delivery: Delivery) -> bool:
     return _is_same_account(session, delivery) or _may_have_rotated_token(session, delivery)
 
 
-def _is_recipient(session: Session, delivery: Delivery) -> bool:
+def _is_recipient(session: Session, delivery: TrackedOutcome) -> bool:
     """Whether this is the original client, perhaps reconnected. A wrong "yes" would reveal another user's outcome."""
     if delivery.client() is session:
         return True
@@ -52,17 +52,17 @@ def _is_recipient(session: Session, delivery: Delivery) -> bool:
     return may_have_reconnected and _is_same_account(session, delivery)
 
 
-def _is_same_account(session: Session, delivery: Delivery) -> bool:
+def _is_same_account(session: Session, delivery: TrackedOutcome) -> bool:
     """Compare a hash of the client's credentials and settings. A match is certain."""
     return session.account.owns(delivery.account_digest)
 
 
-def _may_have_rotated_token(session: Session, delivery: Delivery) -> bool:
+def _may_have_rotated_token(session: Session, delivery: TrackedOutcome) -> bool:
     """Compare by `identity_digest`, which omits secrets. Version 0.4.0 stored None."""
     return delivery.identity_digest in (session.account.identity_digest, None)
 
 
-def describe_outcome(delivery: Delivery, session: Session, read_body: ReadBody) -> str:
+def describe_outcome(delivery: TrackedOutcome, session: Session, read_body: ReadBody) -> str:
     if delivery.status is EffectStatus.SUCCEEDED:
         return model_messages.format_success_outcome(read_body(delivery.payload))
     if delivery.status is EffectStatus.FAILED:
@@ -89,12 +89,12 @@ class RecipientTracker:
     def __init__(self, deliveries: DeliveryTracker, read_body: ReadBody) -> None:
         self._read_body = read_body
         self._deliveries = deliveries
-        self._unconfirmed_notices: dict[Delivery, _UnconfirmedNotice] = {}
+        self._unconfirmed_notices: dict[TrackedOutcome, _UnconfirmedNotice] = {}
 
         # A client may drop a response, and later fetch it after all by resuming the stream.
-        self._recently_sent: dict[tuple[Session, str], list[Delivery]] = {}  # by (session, request id)
-        self._dropped_response_ids: WeakKeyDictionary[Delivery, str] = WeakKeyDictionary()
-        self._sent_as_notice: WeakSet[Delivery] = WeakSet()
+        self._recently_sent: dict[tuple[Session, str], list[TrackedOutcome]] = {}  # by (session, request id)
+        self._dropped_response_ids: WeakKeyDictionary[TrackedOutcome, str] = WeakKeyDictionary()
+        self._sent_as_notice: WeakSet[TrackedOutcome] = WeakSet()
 
     def add_notices(self, session: Session, request_id: object, line: bytes) -> bytes:
         """Return a tool's response line with notices about the undelivered calls that have finished."""
@@ -113,13 +113,15 @@ class RecipientTracker:
             self.record_sent(delivery, session, request_id, as_notice=True)
         return to_line(result_notices.append_notices(response, notices))
 
-    def _needs_notice(self, session: Session, delivery: Delivery) -> bool:
+    def _needs_notice(self, session: Session, delivery: TrackedOutcome) -> bool:
         """Whether the call has ended, this session is its client, and no notice of this status is on its way."""
         notice = self._unconfirmed_notices.get(delivery)
         is_status_sent = notice is not None and notice.status is delivery.status
         return delivery.status is not EffectStatus.RUNNING and not is_status_sent and _is_recipient(session, delivery)
 
-    def record_sent(self, delivery: Delivery, session: Session, request_id: object, *, as_notice: bool = False) -> None:
+    def record_sent(
+        self, delivery: TrackedOutcome, session: Session, request_id: object, *, as_notice: bool = False
+    ) -> None:
         """Record that the response to `request_id` carries this outcome."""
         self._sent_as_notice.discard(delivery)
         if not session.presence.is_reading(request_id):  # the client has dropped the response stream
@@ -133,18 +135,18 @@ class RecipientTracker:
             self._mark_received(delivery, session)
         self._remember_response(delivery, session, request_id)
 
-    def _remember_response(self, delivery: Delivery, session: Session, request_id: object) -> None:
+    def _remember_response(self, delivery: TrackedOutcome, session: Session, request_id: object) -> None:
         key = session, normalize_id(request_id)
         if key not in self._recently_sent:
             sent = self._recently_sent[key] = []
             asyncio.get_running_loop().call_later(_CANCEL_RACE_WINDOW_S, self._expire_response, key, sent)
         self._recently_sent[key].append(delivery)
 
-    def _expire_response(self, key: tuple[Session, str], sent: list[Delivery]) -> None:
+    def _expire_response(self, key: tuple[Session, str], sent: list[TrackedOutcome]) -> None:
         if self._recently_sent.get(key) is sent:  # a later response may have reused the id
             del self._recently_sent[key]
 
-    def _mark_received_when_idle(self, delivery: Delivery, notice: _UnconfirmedNotice) -> None:
+    def _mark_received_when_idle(self, delivery: TrackedOutcome, notice: _UnconfirmedNotice) -> None:
         if self._unconfirmed_notices.get(delivery) is not notice:
             return
         remaining_s = round(TURN_WINDOW_S - min(caller.idle_s for caller in notice.callers), 3)
@@ -156,7 +158,7 @@ class RecipientTracker:
         else:
             self._mark_received(delivery, notice.session)
 
-    def _mark_received(self, delivery: Delivery, session: Session) -> None:
+    def _mark_received(self, delivery: TrackedOutcome, session: Session) -> None:
         self._unconfirmed_notices.pop(delivery, None)
         delivery.client = ref(session)
         self._deliveries.mark_received(delivery)
@@ -185,7 +187,7 @@ class RecipientTracker:
             if delivery.client() is session and self._dropped_response_ids.get(delivery) == normalize_id(request_id):
                 self.record_sent(delivery, session, request_id, as_notice=delivery in self._sent_as_notice)
 
-    def _record_dropped(self, delivery: Delivery, session: Session, request_id: object) -> None:
+    def _record_dropped(self, delivery: TrackedOutcome, session: Session, request_id: object) -> None:
         self._unconfirmed_notices.pop(delivery, None)
         delivery.client = ref(session)
         self._dropped_response_ids[delivery] = normalize_id(request_id)
@@ -200,7 +202,7 @@ class WriteHistory:
         self._last_write: WeakKeyDictionary[Session, tuple[str, float]] = WeakKeyDictionary()
         """The call digest and event loop time of each session's latest write."""
 
-    def record_write(self, session: Session, digest: str, running: Iterable[Delivery]) -> None:
+    def record_write(self, session: Session, digest: str, running: Iterable[TrackedOutcome]) -> None:
         """Record a write, so that in `set(1)`, `set(2)`, `set(1)` the third call is not taken for a retry."""
         self._last_write[session] = digest, asyncio.get_running_loop().time()
         self._deliveries.record_account_call(session.account.account_digest, digest)
@@ -209,7 +211,7 @@ class WriteHistory:
                 delivery.has_write_after = True
                 self._deliveries.save_if_undelivered(delivery)
 
-    def has_written_since(self, session: Session, delivery: Delivery) -> bool:
+    def has_written_since(self, session: Session, delivery: TrackedOutcome) -> bool:
         """Whether the original client or this session has made a different write since the call."""
         digest, written_at_s = self._last_write.get(session, (delivery.digest, 0))
         return delivery.has_write_after or (digest != delivery.digest and written_at_s > delivery.requested_at_s)

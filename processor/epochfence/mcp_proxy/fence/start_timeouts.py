@@ -15,7 +15,7 @@ from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.fence import resources
 from epochfence.mcp_proxy.fence.call_replies import describe_not_started
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
-from epochfence.mcp_proxy.fence.finishing_call import FinishingCall
+from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall
 from epochfence.mcp_proxy.fence.tool_registry import ToolRegistry
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.tasks import RunningTasks
@@ -54,7 +54,7 @@ class StartTimeouts:
 
     def _deserves_more_time(self, call: ProxiedCall) -> bool:
         """A call that is meant to complete however long it takes may also wait for other slow calls."""
-        if not isinstance(call, FinishingCall):
+        if not isinstance(call, RunToCompletionCall):
             return False
         if call.is_repeat:  # it is waiting for the result of an identical call
             return True

@@ -4,7 +4,7 @@ import asyncio
 import json
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import Delivery, DeliveryTracker
+from epochfence.calls.finishing.deliveries import DeliveryTracker, TrackedOutcome
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.outcomes import Running
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
@@ -32,10 +32,10 @@ async def import_undelivered_calls(
             file.unlink(missing_ok=True)
 
 
-def _to_delivery(undelivered: UndeliveredCall, tool: str) -> Delivery:
+def _to_delivery(undelivered: UndeliveredCall, tool: str) -> TrackedOutcome:
     requested_at_s = asyncio.get_running_loop().time() - undelivered.age_s
     digest = hash_call(undelivered.tool, undelivered.arguments)
-    delivery = Delivery(
+    delivery = TrackedOutcome(
         undelivered.call_id, tool, requested_at_s, digest, undelivered.environment, identity_digest=None
     )
     if undelivered.result is not None:

@@ -23,7 +23,7 @@ from epochfence.log.file.database import TOPICS, LogFile
 from epochfence.log.file.file_system_checks import validate_log_path
 from epochfence.log.file.paths import is_file_address, resolve_log_path, to_file_address
 from epochfence.log.file.processor_launcher import fetch_processor_pid
-from epochfence.log.interface import TopicFacts
+from epochfence.log.interface import TopicLayout
 from epochfence.log.kafka.acls_by_role import GROUP, TOPIC
 from epochfence.log.kafka.extra_partitions import find_extra_partitions
 from epochfence.log.kafka.first_connection import open_admin
@@ -105,7 +105,7 @@ def _check_retention(retention_ms: int) -> Iterator[Diagnosis]:
 
 
 def _check_processing(
-    admin: AdminClient, settings: Settings, bootstrap: str, topic_metadata: TopicFacts, report: DoctorReport
+    admin: AdminClient, settings: Settings, bootstrap: str, topic_metadata: TopicLayout, report: DoctorReport
 ) -> None:
     """Sample offsets and open transactions twice, then check the consumer group, its lag and the pending calls."""
 

@@ -18,7 +18,7 @@ from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.verification.verifier import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.history import REGISTRY_KEY_PREFIX
-from epochfence.log.interface import LogRecord, TopicFacts
+from epochfence.log.interface import LogRecord, TopicLayout
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, SCHEMAS
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Timeout
@@ -98,14 +98,14 @@ class ImportSource:
         bounds = self._export.partition(partition).bounds(self.topic_metadata.decisions_topic)
         return iter(read_sealed(self._export, partition, bounds))
 
-    def read_records(self, topic: str, partition: int, target_metadata: TopicFacts) -> Iterator[LogRecord]:
+    def read_records(self, topic: str, partition: int, target_metadata: TopicLayout) -> Iterator[LogRecord]:
         """Yield the records to write to the target, skipping decisions that never committed. `topic` has no prefix."""
         for count, record in enumerate(self._read_adapted_records(topic, partition, target_metadata)):
             if count % _PROGRESS_EVERY == 0:
                 self._progress(f"partition {partition}: {count:,} of {topic}")
             yield record
 
-    def _read_adapted_records(self, topic: str, partition: int, target_metadata: TopicFacts) -> Iterator[LogRecord]:
+    def _read_adapted_records(self, topic: str, partition: int, target_metadata: TopicLayout) -> Iterator[LogRecord]:
         if topic == DECISIONS:
             for offset, (_, timestamp_ms, key, value) in enumerate(self._read_decisions(partition)):
                 yield LogRecord(offset, timestamp_ms, key, self._rewrite_decision(value or b"", target_metadata))
@@ -130,7 +130,7 @@ class ImportSource:
             if key and value is not None and not key.startswith(REGISTRY_KEY_PREFIX)
         }
 
-    def _rewrite_decision(self, value: bytes, target_metadata: TopicFacts) -> bytes:
+    def _rewrite_decision(self, value: bytes, target_metadata: TopicLayout) -> bytes:
         """Put the target's topic ids into the checkpoint, if any, at the end of an encoded decision."""
         checkpoint = self.decoder.peek(value).checkpoint
         if checkpoint is None:
@@ -144,7 +144,7 @@ class ImportSource:
         return value.removesuffix(encode(checkpoint)) + encode(_replace_topic_ids(checkpoint, target_metadata))
 
 
-def _replace_topic_ids(checkpoint: Checkpoint, target_metadata: TopicFacts) -> Checkpoint:
+def _replace_topic_ids(checkpoint: Checkpoint, target_metadata: TopicLayout) -> Checkpoint:
     old_id = checkpoint.topic_ids(target_metadata.decisions_topic)[target_metadata.decisions_topic]
     inputs = zip(checkpoint.inputs, target_metadata.input_topic_ids, strict=True)
     return replace(

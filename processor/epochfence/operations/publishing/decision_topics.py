@@ -11,7 +11,7 @@ from typing import NamedTuple
 from confluent_kafka import Message
 from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
 
-from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError, get_missing, mark_missing
+from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError, get_missing, tag_not_found
 from epochfence.log.interface import Bounds
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, wait_for_response
 from epochfence.log.kafka.errors import NO_RESPONSE_CODES
@@ -168,6 +168,6 @@ class DecisionTopics:
         except UsageError as error:
             # Make the publisher retry: it will recreate the target topic or report the missing log.
             message = f"{self.source} or {self.target} cannot be described: {error}"
-            raise mark_missing(get_missing(error), ClusterError(message)) from None
+            raise tag_not_found(get_missing(error), ClusterError(message)) from None
         if [str(topic.topic_id) for topic in descriptions] != state.described_ids:
             raise ClusterError(f"{self.source} or {self.target} was deleted and recreated")

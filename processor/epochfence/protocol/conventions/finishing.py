@@ -5,7 +5,7 @@ looking up its effect, instead of undoing it. The steps are marked in event ids,
 
 1. The ToolCall has the label `~finish`. Its id also has the detail `finish`, because decisions do not carry labels.
 2. If a result is recovered while the caller is still waiting, a SUCCESS commits with the code `finished` and a
-   `FinishedBy` value as its detail. A result that arrived on time has no code.
+   `ResultSource` value as its detail. A result that arrived on time has no code.
 3. Otherwise the call is fenced, but not undone. Finishing continues until a cancellation or a failed compensation.
 4. A result recovered after that is sent with the same code. It is rejected as stale, and the rejection passes it to the
    compensator as evidence. The `Fence` then closes the call as kept, with an OK whose detail is that decision's `seq`.
@@ -33,7 +33,7 @@ class FinishLabel(StrEnum):
     NO_UNDO = "no undo"
 
 
-class FinishedBy(StrEnum):
+class ResultSource(StrEnum):
     """Where the result of an in-doubt call came from: the original request, a retry, or the user's lookup function."""
 
     LATE_ANSWER = "late answer"
@@ -57,17 +57,17 @@ def opens_with_forward_recovery(open_decision: Decision) -> bool:
     return open_decision.input.event_id.endswith(_FINISHING_CALL_SUFFIX)
 
 
-def format_finished_reason(result_source: FinishedBy, *, is_resent: bool = False) -> str:
+def format_finished_reason(result_source: ResultSource, *, is_resent: bool = False) -> str:
     """Build the event id's code and detail, one per line, for a SUCCESS that resolves an in-doubt call."""
     return f"{ReasonCode.FINISHED}\n{result_source}{_RESENT_SUFFIX if is_resent else ''}"
 
 
-def parse_finished_by(success_decision: Decision) -> FinishedBy | None:
+def parse_result_source(success_decision: Decision) -> ResultSource | None:
     """Return how the result was recovered, or None if it arrived on time."""
     if not success_decision.input.event_id.startswith(_FINISHED_PREFIX):
         return None
     detail = parse_event_reason(success_decision.input.event_id).detail.removesuffix(_RESENT_SUFFIX)
-    return next((result_source for result_source in FinishedBy if result_source == detail), None)
+    return next((result_source for result_source in ResultSource if result_source == detail), None)
 
 
 def is_resent(success_decision: Decision) -> bool:
@@ -93,10 +93,14 @@ def classify_doubt_resolution(decision: Decision) -> DoubtResolution | None:
     if decision.verdict is not Verdict.COMMIT and decision.verdict is not Verdict.SETTLE:
         return None
     if decision.outcome is Outcome.SUCCESS:
-        return None if parse_finished_by(decision) is None else DoubtResolution.FINISHED
+        return None if parse_result_source(decision) is None else DoubtResolution.FINISHED
     if decision.outcome is not Outcome.OK:
         return None
     resolution = parse_resolution(decision)
     if not resolution.is_effect_kept:
         return None
     return DoubtResolution.KEPT_BY_FENCE if resolution.closed_by is Closer.FENCE else DoubtResolution.KEPT_BY_PERSON
+
+
+# For programs and pickles of the releases up to 0.7.0.
+FinishedBy = ResultSource

@@ -32,7 +32,7 @@ class Holder(NamedTuple):
     nested_ledger_id: str | None = None
 
 
-OPENER: Final = Holder("")
+ORIGINAL_CALLER: Final = Holder("")
 
 _LEGACY_REQUIRED_FIELDS: Final = {"conversation": None, "outer": None}
 
@@ -126,7 +126,7 @@ def last_released_ledger(plan_id: str) -> Ledger[LastReleased]:
 
 @dataclass(slots=True)
 class HoldState:
-    holders: set[Holder] = field(default_factory=lambda: {OPENER})
+    holders: set[Holder] = field(default_factory=lambda: {ORIGINAL_CALLER})
     conversations: set[str] = field(default_factory=set)
     """Labels of the conversations that received the result by repeating the key."""
     was_shared: bool = False
@@ -168,7 +168,7 @@ def _apply_repeat_request(state: HoldState, request: RepeatRequest, parent_id: s
         state.conversations.add(request.conversation)
     if request.holder is None:
         return
-    if request.holder.call_id == parent_id and OPENER in state.holders:
+    if request.holder.call_id == parent_id and ORIGINAL_CALLER in state.holders:
         return  # the opener repeats its own call
     state.holders.add(request.holder)
     state.was_shared = True

@@ -44,7 +44,7 @@ def task_ledger(server: str, task_id_digest: str) -> Ledger[TaskEntry]:
 
 @dataclass(frozen=True, slots=True)
 class DeliveryView:
-    """Typed access to the metadata that stores a `Delivery`: a call whose outcome must reach a client.
+    """Typed access to the metadata that stores a `TrackedOutcome`: a call whose outcome must reach a client.
 
     Reading a missing key raises KeyError. An `OutcomeReported` entry has only `replica_id`.
     """

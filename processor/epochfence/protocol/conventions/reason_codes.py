@@ -27,7 +27,7 @@ class ReasonCode(StrEnum):
     OPERATOR_EPOCH = "keeping"
     """Timeout: starts an epoch for an operator's OK. Compensators ignore its dispatch."""
     FINISHED = "finished"
-    """Result SUCCESS: resolves a call whose outcome was in doubt. DETAIL is a `FinishedBy` value."""
+    """Result SUCCESS: resolves a call whose outcome was in doubt. DETAIL is a `ResultSource` value."""
     LATE_RESULT = "late answer"
     """Timeout: a `Fence` resumes an escalated call because its result has arrived."""
     UNDONE_BY_HAND = "undone by hand"

@@ -22,7 +22,7 @@ from epochfence.protocol.events import MAX_CALL_ID_BYTES
 CONVERSATION_LABEL = "conversation"
 PARENT_LABEL = "outer"
 UNDOES_LABEL = "undoes"
-CLAIMS_LABEL = "~claims"
+LOCK_COUNT_LABEL = "~claims"
 """The number of resources that the call locks."""
 KEY_LABEL, KEY_RUN_LABEL = "~key", "~key run"
 """For a call with a deduplication key: the id of the key's first run, and this run's number."""
@@ -36,7 +36,7 @@ SUCCESS_LABEL = "~success"
 """On undo calls: the sequence number of a decision showing the original success, in case that call expires."""
 TRACE_ID, SPAN_ID = "trace_id", "span_id"
 _INTERNAL_LABELS = (
-    CLAIMS_LABEL,
+    LOCK_COUNT_LABEL,
     KEY_LABEL,
     KEY_RUN_LABEL,
     RESUMED_FROM_LABEL,
@@ -60,7 +60,7 @@ def is_undo(call_id: str) -> bool:
     return call_id.startswith((UNDO_PREFIX, LONG_UNDO_PREFIX))
 
 
-def get_block_kind(call_id: str, tool: str) -> str | None:
+def get_group_kind(call_id: str, tool: str) -> str | None:
     """Return TRANSACTION or ROLLBACK for these built-in calls, which group other calls, and otherwise None."""
     kind = call_id.partition("/")[0].removesuffix("-sha256")
     return kind if kind in (TRANSACTION, ROLLBACK) and tool.rpartition("/")[2] == kind else None

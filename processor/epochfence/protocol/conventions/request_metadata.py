@@ -57,7 +57,7 @@ class RequestMetadata:
     turn_id = MetadataKey[str | None]("turn_id", None)
     """The digest of the chat turn's id, as in `TurnMark.turn`."""
     is_turn_declared = MetadataKey[bool]("declared", default=False)
-    """Whether the application supplied that id. If not, the digests below identify the turn (see `TurnReceipt`)."""
+    """Whether the application supplied that id. If not, the digests below identify the turn (see `TurnFingerprint`)."""
     turn_digest = MetadataKey[str | None]("turn", None)
     message_digest = MetadataKey[str | None]("message", None)
     attachments_digest = MetadataKey[str]("attachments", "")

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-OPENER = "opener"
+ORIGINAL_CALLER = "opener"
 
 
 @dataclass(eq=False)
@@ -11,7 +11,7 @@ class Call:
     name: str
     conversation: str
     outer: "Call | None"
-    holders: set = field(default_factory=lambda: {OPENER})
+    holders: set = field(default_factory=lambda: {ORIGINAL_CALLER})
     is_gone: bool = False
 
 
@@ -27,7 +27,7 @@ class Model:
                 self.make(inner, conversation, call)
                 if kind == "failing":
                     self._go(call)
-            elif outer is not None and (outer is not same[0].outer or OPENER not in same[0].holders):
+            elif outer is not None and (outer is not same[0].outer or ORIGINAL_CALLER not in same[0].holders):
                 same[0].holders.add(outer)
 
     def _release(self, call, holder):
@@ -39,7 +39,7 @@ class Model:
         if not call.is_gone:
             call.is_gone = True
             for other in self.calls:
-                self._release(other, OPENER if other.outer is call else None)
+                self._release(other, ORIGINAL_CALLER if other.outer is call else None)
                 self._release(other, call)
 
     def _is_part_of_a_keyed_call(self, call):
@@ -61,5 +61,5 @@ class Model:
         chosen = [call for call in later if call.conversation == conversation and call not in spared]
         for call in chosen:
             if not self._is_part_of_a_keyed_call(call):
-                self._release(call, OPENER)
+                self._release(call, ORIGINAL_CALLER)
         return chosen

@@ -34,8 +34,8 @@ SAMPLES = [
             "t", "a", "p", is_declared=True, is_end=True, bookmark="b", adopted_call_ids=("c",), run_id="r"
         ),
     ),
-    (ledgers.receipts("", "trip"), ledgers.TurnReceipt("", "", "", None)),
-    (ledgers.receipts("", "trip"), ledgers.TurnReceipt(*"abcdefghij")),
+    (ledgers.receipts("", "trip"), ledgers.TurnFingerprint("", "", "", None)),
+    (ledgers.receipts("", "trip"), ledgers.TurnFingerprint(*"abcdefghij")),
     (ADDED, ledgers.HistoryAddition("", [], replaces=True)),
     (UNDOS, ledgers.UndoLeaseEntry()),
     (UNDOS, ledgers.UndoLeaseEntry("k", 1, 2, 3, "", 0, 5, 6)),

@@ -16,7 +16,7 @@ from epochfence.protocol.conventions import (
     start_election,
 )
 from epochfence.protocol.conventions.failed_undos import UndoFailure
-from epochfence.protocol.conventions.finishing import DoubtResolution, FinishedBy
+from epochfence.protocol.conventions.finishing import DoubtResolution, ResultSource
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.reason_codes import EventReason, ReasonCode
 from epochfence.protocol.conventions.relations import Order
@@ -155,22 +155,25 @@ def test_the_timeout_before_a_keeping_is_known_by_its_remark(remark, prepares):
     assert resolutions.opens_operator_epoch(fence) == prepares
 
 
-@pytest.mark.parametrize("by", [*FinishedBy, None])
+@pytest.mark.parametrize("by", [*ResultSource, None])
 def test_a_success_says_how_its_doubt_has_ended(by):
     success = Log(call()).say(result(1, event_id=id_with(finishing.format_finished_reason(by) if by else "")))
-    assert finishing.parse_finished_by(success) is by
+    assert finishing.parse_result_source(success) is by
     assert finishing.classify_doubt_resolution(success) is (DoubtResolution.FINISHED if by else None)
 
 
 @pytest.mark.parametrize("is_resent", [False, True])
 def test_a_resent_try_is_marked_and_still_counts_as_another_try(is_resent):
-    remark = finishing.format_finished_reason(FinishedBy.ANOTHER_TRY, is_resent=is_resent)
+    remark = finishing.format_finished_reason(ResultSource.ANOTHER_TRY, is_resent=is_resent)
     success = Log(call()).say(result(1, event_id=id_with(remark)))
-    assert (finishing.parse_finished_by(success), finishing.is_resent(success)) == (FinishedBy.ANOTHER_TRY, is_resent)
+    assert (finishing.parse_result_source(success), finishing.is_resent(success)) == (
+        ResultSource.ANOTHER_TRY,
+        is_resent,
+    )
 
 
 def test_neither_a_stale_success_nor_a_failure_ends_a_doubt():
-    finished = id_with(finishing.format_finished_reason(FinishedBy.LOOKUP))
+    finished = id_with(finishing.format_finished_reason(ResultSource.LOOKUP))
     stale = Log(call(), timeout(1)).say(result(1, event_id=finished))
     failure = Log(call()).say(result(1, Outcome.FAILURE, event_id=finished))
     assert (finishing.classify_doubt_resolution(stale), finishing.classify_doubt_resolution(failure)) == (None, None)
@@ -299,7 +302,7 @@ def test_an_undo_may_name_the_decision_of_its_success():
     ],
 )
 def test_a_block_is_known_by_its_id_and_its_tool_together(call_id, tool, block):
-    assert relations.get_block_kind(call_id, tool) == block
+    assert relations.get_group_kind(call_id, tool) == block
 
 
 def test_a_call_without_labels_is_placed_by_its_id():

@@ -18,10 +18,16 @@ def test_the_names_never_change():
         (ALERTS, replica_coordination.AlertDelivery(4, 500), {"seq": 4, "lease_ms": 500, "sent": False}),
         (QUEUE, replica_coordination.QueueJoined("7", "w"), {"joins": "7", "waiter": "w"}),
         (QUEUE, replica_coordination.QueueLeft(2, had_turn=True), {"leaves": 2, "had_turn": True}),
-        (RECEIPTS, ledgers.TurnReceipt("a", "b", "c", None, "e"), {"turn": "a", "text": "b", "base": "c", "end": "e"}),
         (
             RECEIPTS,
-            ledgers.TurnReceipt("a", "b", "", None, reply_digest="r", tool_call_digest="t", previous_reply_digest="s"),
+            ledgers.TurnFingerprint("a", "b", "c", None, "e"),
+            {"turn": "a", "text": "b", "base": "c", "end": "e"},
+        ),
+        (
+            RECEIPTS,
+            ledgers.TurnFingerprint(
+                "a", "b", "", None, reply_digest="r", tool_call_digest="t", previous_reply_digest="s"
+            ),
             {"turn": "a", "text": "b", "base": "", "reply": "r", "tool_call": "t", "base_reply": "s"},
         ),
     ],

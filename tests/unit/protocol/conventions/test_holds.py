@@ -10,7 +10,7 @@ import pytest
 
 from epochfence.protocol.conventions import holds
 from epochfence.protocol.conventions.holds import (
-    OPENER,
+    ORIGINAL_CALLER,
     ForcedUndo,
     Holder,
     HoldRelease,
@@ -60,8 +60,12 @@ def gets_the_answer(entries, repetition):
 
 
 def test_when_all_holders_release_in_any_order_exactly_one_release_is_the_last():
-    ends = list(all_ledgers([OPENER], [OPENER], [RepeatRequest("a", ADA), ADA], [RepeatRequest("b", BOB), BOB, BOB]))
-    assert {holds.fold(entries, None).last_release.holder for entries in ends} == {OPENER, ADA, BOB}
+    ends = list(
+        all_ledgers(
+            [ORIGINAL_CALLER], [ORIGINAL_CALLER], [RepeatRequest("a", ADA), ADA], [RepeatRequest("b", BOB), BOB, BOB]
+        )
+    )
+    assert {holds.fold(entries, None).last_release.holder for entries in ends} == {ORIGINAL_CALLER, ADA, BOB}
     for entries in ends:
         releases = [entry for entry in entries if isinstance(entry, HoldRelease)]
         assert [release.is_last for release in releases] == [False] * (len(releases) - 1) + [True]
@@ -70,7 +74,7 @@ def test_when_all_holders_release_in_any_order_exactly_one_release_is_the_last()
 
 def test_a_call_ends_only_if_no_holder_that_has_got_the_answer_is_left():
     staying = RepeatRequest("b", BOB)
-    ends = list(all_ledgers([OPENER], [RepeatRequest("a", ADA), ADA], [staying], [RepeatRequest("c", None)]))
+    ends = list(all_ledgers([ORIGINAL_CALLER], [RepeatRequest("a", ADA), ADA], [staying], [RepeatRequest("c", None)]))
     assert {(gets_the_answer(entries, staying), holds.fold(entries, None).should_undo) for entries in ends} == {
         (True, False),
         (False, True),
@@ -79,7 +83,7 @@ def test_a_call_ends_only_if_no_holder_that_has_got_the_answer_is_left():
 
 def test_each_conversation_that_has_got_the_answer_is_known_at_the_end_also_to_the_earlier_version():
     repetitions = [RepeatRequest("a", ADA), RepeatRequest("c", None)]
-    for entries in all_ledgers([OPENER], [repetitions[0], ADA], [repetitions[1]], [ForcedUndo()]):
+    for entries in all_ledgers([ORIGINAL_CALLER], [repetitions[0], ADA], [repetitions[1]], [ForcedUndo()]):
         answered = {one.conversation for one in repetitions if gets_the_answer(entries, one)}
         before_the_mark = list(takewhile(lambda fields: "withheld" not in fields, map(stored, entries)))
         assert holds.fold(entries, None).conversations == answered
@@ -88,7 +92,9 @@ def test_each_conversation_that_has_got_the_answer_is_known_at_the_end_also_to_t
         assert tuple(LEDGER.parse(stored(entry)) for entry in entries) == entries
 
 
-@pytest.mark.parametrize(("earlier", "holders"), [((), {OPENER}), ((HoldRelease(OPENER, "g", False),), {ADA})])
+@pytest.mark.parametrize(
+    ("earlier", "holders"), [((), {ORIGINAL_CALLER}), ((HoldRelease(ORIGINAL_CALLER, "g", False),), {ADA})]
+)
 def test_the_outer_call_holds_its_own_call_once(earlier, holders):
     entries = [RepeatRequest("b", BOB), *earlier, RepeatRequest("a", ADA)]
     assert holds.fold(entries, "ada").holders - {BOB} == holders
@@ -98,13 +104,13 @@ def test_the_entries_of_the_earlier_version_are_holds_and_a_mark_that_releases_n
     fields = [{"conversation": "a", "outer": "ada"}, {"withheld": True}, {"conversation": "b", "outer": "bob"}]
     entries = [LEDGER.parse(one) for one in fields]
     folded = holds.fold(entries, None)
-    assert (entries[1], folded.holders) == (LegacyWithheldMark(), {OPENER, Holder("ada")})
+    assert (entries[1], folded.holders) == (LegacyWithheldMark(), {ORIGINAL_CALLER, Holder("ada")})
     assert (folded.is_withheld, folded.should_undo) == (True, False)
 
 
 def test_a_holder_outside_of_any_conversation_holds_and_nobody_is_told():
     folded = holds.fold([RepeatRequest(None, ADA)], None)
-    assert (folded.holders, folded.conversations) == ({OPENER, ADA}, set())
+    assert (folded.holders, folded.conversations) == ({ORIGINAL_CALLER, ADA}, set())
 
 
 @pytest.mark.parametrize("fields", [{}, {"release": 7}, {"outer": None}])

@@ -27,7 +27,7 @@ from epochfence.protocol.conventions.ledgers import (
     RollbackStarted,
     StartEntry,
     UndoLeaseEntry,
-    to_label,
+    fit_into_label,
 )
 
 CALL, OTHER = CallRef("c", 7), CallRef("d", 9)
@@ -97,7 +97,7 @@ STORED = [
     (HOLDS, RepeatRequest(None, Holder("d", "d@9")), '{"conversation": null, "outer": "d", "lineage": "d@9"}'),
     (
         HOLDS,
-        HoldRelease(holds.OPENER, "g", is_last=False),
+        HoldRelease(holds.ORIGINAL_CALLER, "g", is_last=False),
         '{"conversation": null, "outer": null, "release": ["", null], "group": "g"}',
     ),
     (
@@ -163,9 +163,9 @@ def test_a_later_run_has_the_first_id_of_the_first_run():
 
 def test_a_long_name_is_cut_between_characters_and_stays_distinct():
     name = "é" * 129
-    assert to_label(name[:128]) == name[:128]
-    assert to_label(name) == f"{'é' * 95}#{sha256(name.encode()).hexdigest()}"
-    assert ledgers.conversation(to_label(name)).name == ledgers.conversation(name).name
+    assert fit_into_label(name[:128]) == name[:128]
+    assert fit_into_label(name) == f"{'é' * 95}#{sha256(name.encode()).hexdigest()}"
+    assert ledgers.conversation(fit_into_label(name)).name == ledgers.conversation(name).name
 
 
 @pytest.mark.parametrize(("fields", "is_invalid"), [({"run": 1}, False), ({"newer": 1}, False), ({"run": "x"}, True)])

@@ -19,7 +19,7 @@ from epochfence.protocol.conventions.ledgers.base import (
     EntryType,
     Ledger,
     SerializableEntry,
-    to_label,
+    fit_into_label,
 )
 from epochfence.protocol.conventions.ledgers.claims import (
     RESOURCE_PREFIX,
@@ -52,8 +52,8 @@ from epochfence.protocol.conventions.ledgers.deduplication import (
 from epochfence.protocol.conventions.ledgers.liveness import Heartbeat, heartbeats
 from epochfence.protocol.conventions.ledgers.turns import (
     HistoryAddition,
+    TurnFingerprint,
     TurnMark,
-    TurnReceipt,
     history_additions,
     receipts,
 )
@@ -97,11 +97,12 @@ __all__ = [
     "RollbackStarted",
     "SerializableEntry",
     "StartEntry",
+    "TurnFingerprint",
     "TurnMark",
-    "TurnReceipt",
     "UndoLeaseEntry",
     "conversation",
     "equal_calls",
+    "fit_into_label",
     "heartbeats",
     "history_additions",
     "key_runs",
@@ -110,7 +111,6 @@ __all__ = [
     "receipts",
     "resource_claims",
     "rollback_index",
-    "to_label",
     "tool_start",
     "undo_leases",
     "undo_opened",

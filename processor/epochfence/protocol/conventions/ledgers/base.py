@@ -70,7 +70,7 @@ class EmptyEntry(MappedEntry):
     """The entry type of a ledger that is used only as a flag (open or closed)."""
 
 
-def to_label(text: str) -> str:
+def fit_into_label(text: str) -> str:
     """Fit the text into a label, truncating it and appending its hash if it is too long."""
     encoded = text.encode()
     if len(encoded) <= MAX_LABEL_BYTES:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Annotated, Any, Final
 
 from epochfence.protocol.conventions.json_mapping import Fields, JsonKey, MappedEntry
-from epochfence.protocol.conventions.ledgers.base import Ledger, drop_none, to_label
+from epochfence.protocol.conventions.ledgers.base import Ledger, drop_none, fit_into_label
 from epochfence.protocol.conventions.ledgers.turns import TurnMark
 from epochfence.protocol.conventions.request_metadata import IS_AWAITED, RequestMetadata
 
@@ -164,4 +164,4 @@ def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
 
 def conversation(name: str) -> Ledger[ConversationEntry]:
     """Return the ledger of a conversation's calls, rollbacks and turns. Accepts its name or its label."""
-    return Ledger(f"conversation/{to_label(name)}", _parse_conversation_entry, min_keep_ms=CONVERSATION_KEEP_MS)
+    return Ledger(f"conversation/{fit_into_label(name)}", _parse_conversation_entry, min_keep_ms=CONVERSATION_KEEP_MS)

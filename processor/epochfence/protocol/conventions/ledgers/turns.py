@@ -1,17 +1,17 @@
 """Ledger entries that describe chat turns. A turn is a user message and all that the agent does to answer it.
 
 When a user edits a message, the tool calls of that turn and all later ones are rolled back. To find them, turns are
-recorded in ledgers (append-only lists in the log): by id in a `TurnMark`, or by content in a `TurnReceipt`.
+recorded in ledgers (append-only lists in the log): by id in a `TurnMark`, or by content in a `TurnFingerprint`.
 
 A *bookmark* is a position in the conversation's list of tool calls. A `MappedEntry` is stored as a JSON object, in
-which `JsonKey` renames a field. `to_label` shortens an id that is too long to store.
+which `JsonKey` renames a field. `fit_into_label` shortens an id that is too long to store.
 """
 
 from dataclasses import dataclass
 from typing import Annotated, Any, Self
 
 from epochfence.protocol.conventions.json_mapping import Fields, JsonKey, MappedEntry
-from epochfence.protocol.conventions.ledgers.base import Ledger, drop_none, to_label
+from epochfence.protocol.conventions.ledgers.base import Ledger, drop_none, fit_into_label
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class TurnMark:
 
 
 @dataclass(frozen=True, slots=True)
-class TurnReceipt(MappedEntry):
+class TurnFingerprint(MappedEntry):
     """The fingerprint of a completed turn, used to recognise it when the application supplies no turn ids.
 
     If the user wrote "Book a flight" and then "Add a meal", the second turn's `turn_digest` covers both messages,
@@ -77,8 +77,8 @@ class TurnReceipt(MappedEntry):
     """The framework's id for the user message."""
 
 
-def receipts(agent: str, conversation_id: str) -> Ledger[TurnReceipt]:
-    return Ledger(f"receipts/{agent}{to_label(conversation_id)}", TurnReceipt.from_fields)
+def receipts(agent: str, conversation_id: str) -> Ledger[TurnFingerprint]:
+    return Ledger(f"receipts/{agent}{fit_into_label(conversation_id)}", TurnFingerprint.from_fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,4 +93,8 @@ class HistoryAddition(MappedEntry):
 
 
 def history_additions(agent: str, conversation_id: str) -> Ledger[HistoryAddition]:
-    return Ledger(f"added/{agent}{to_label(conversation_id)}", HistoryAddition.from_fields)
+    return Ledger(f"added/{agent}{fit_into_label(conversation_id)}", HistoryAddition.from_fields)
+
+
+# For programs and pickles of the releases up to 0.7.0.
+TurnReceipt = TurnFingerprint

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Annotated, Final
 
 from epochfence.protocol.conventions.json_mapping import JsonKey, MappedEntry
-from epochfence.protocol.conventions.ledgers.base import CallRef, EmptyEntry, Ledger, to_label
+from epochfence.protocol.conventions.ledgers.base import CallRef, EmptyEntry, Ledger, fit_into_label
 
 NOTHING_TO_UNDO: Final = 0
 """Stored instead of a result's `seq` for a call that leaves no effect."""
@@ -33,7 +33,7 @@ def nested_calls(nested_ledger_id: str) -> Ledger[NestedCallEntry]:
     The id is the parent's `CallRef` as a string. A tool that pauses for user input continues as a new call, but keeps
     its original ledger.
     """
-    return Ledger(f"inner/{to_label(nested_ledger_id)}", NestedCallEntry.from_fields, is_needed_for_undo=True)
+    return Ledger(f"inner/{fit_into_label(nested_ledger_id)}", NestedCallEntry.from_fields, is_needed_for_undo=True)
 
 
 @dataclass(frozen=True, slots=True)
