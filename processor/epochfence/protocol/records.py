@@ -6,10 +6,13 @@ epoch are accepted. For a booking that succeeds too late:
 1. Epoch 1 runs the tool (INFLIGHT) and times out.
 2. Epoch 2 runs the undo, which finds nothing. Its OK becomes the call's final outcome (COMMITTED).
 3. The booking's result arrives and is rejected. Such a result, which may have left an effect, is an *orphan*.
-4. With `orphans = REPORT`, the effect is left to an operator. With COMPENSATE, the call is `unsettled` until the undo
-   succeeds again in epoch 3. An undo after the commit is a *clean-up*; it "settles" when it succeeds.
+4. The call's policy for orphans decides what follows:
+   - COMPENSATE: the call is `unsettled` until another undo, the *cleanup*, succeeds in epoch 3, its `settled_epoch`.
+   - REPORT: the effect is reported to an operator (`has_reported_effect`).
 
-`fold` modifies a copy of the record, never the original, so aborting a transaction only needs the old reference.
+If the undo in step 2 keeps failing until `max_epochs`, the call is ESCALATED to an operator instead.
+
+The state machine (fold.py) modifies a copy of the record, so aborting a transaction only needs the old reference.
 """
 
 from dataclasses import dataclass
@@ -47,8 +50,9 @@ class CallRecord:
     kind: Kind  # whether the live epoch runs the tool or a compensation
     status: Status
 
+    # The final outcome.
     committed_epoch: int | None
-    committed_by: CommittedBy | None
+    committed_by: CommittedBy | None  # the tool's result, or a compensation
     committed_outcome: Outcome | None
     commit_seq: int | None
     content_digest: bytes | None  # of the committed payload
@@ -59,24 +63,25 @@ class CallRecord:
     arguments: bytes | None
     idempotency_key: str
     policy: Policy  # after a timeout: undo or retry
-    orphans: Orphans  # the policy for orphans: undo or only report
+    orphans: Orphans  # after an orphan: undo or only report
     timeout_ms: int
     max_epochs: int
-    runner: str
+    runner: str  # the program that may run the tool
 
+    # Orphans.
     suspected: bool
-    """An orphan arrived while the call was INFLIGHT, so a later FAILURE does not prove that there is no effect."""
+    """An effect is suspected even if the tool's retry fails, because an orphan arrived while the call was INFLIGHT."""
     evidence: bytes | None
-    """The newest result payload that shows an effect, such as a booking id. It is passed to the undo."""
+    """The newest evidence of an effect: a result payload, such as a booking id. It is passed to the undo."""
     unsettled: bool  # an orphan's automatic undo has not succeeded yet
     orphan_epoch: int | None  # the live epoch when the newest orphan arrived
     remembered_orphans: tuple[RememberedOrphan, ...]
 
-    key_number: int
-    """The generation of `compensation_key`, or 0 before the first compensation."""
-    key_first_epoch: int | None  # the first epoch that used the current `compensation_key`
+    # Compensations, and their idempotency key (`compensation_key`).
+    key_number: int  # how many keys have been used
+    key_first_epoch: int | None  # the first epoch that used the current key
     first_ok_execution: bytes | None  # the hashed execution_id of the first successful undo under the current key
-    settled_epoch: int | None  # the epoch of the newest successful undo after the commit
+    settled_epoch: int | None  # the epoch of the newest successful cleanup
     calls_sent: int
     compensations_sent: int
     closed_at_ms: int | None
@@ -160,7 +165,7 @@ class CallRecord:
 
     @property
     def live_epoch_is_done(self) -> bool:
-        """Whether the live epoch has produced the final outcome, or a successful undo after it."""
+        """Whether the live epoch has produced the final outcome, or a successful cleanup."""
         return self.live_epoch == self.committed_epoch or self.live_epoch == self.settled_epoch
 
     @property
@@ -170,9 +175,9 @@ class CallRecord:
 
     @property
     def has_reported_effect(self) -> bool:
-        """Whether a late effect was left to an operator, and no undo that started after it has succeeded.
+        """Whether an orphan was reported to an operator, and no cleanup that started after it has succeeded.
 
-        Under REPORT, `fold` sets `orphan_epoch` only for an orphan that arrives after the commit.
+        Under REPORT, `orphan_epoch` is set only for an orphan that arrives after the commit.
         """
         if self.orphans is not Orphans.REPORT or self.orphan_epoch is None:
             return False
@@ -180,12 +185,12 @@ class CallRecord:
 
     @property
     def may_stand(self) -> bool:
-        """Whether an unwanted effect may still exist, for which an operator can request another compensation."""
+        """Whether an unwanted effect may still stand, for any reason. An operator can then request another undo."""
         return self.status is Status.ESCALATED or self.unsettled or self.has_reported_effect
 
     @property
     def has_flagged_effect(self) -> bool:
-        """The legacy form of `has_reported_effect`. Rules version 1 dropped the arguments, so no undo is possible.
+        """Whether version 1 of the state machine flagged an orphan, having dropped the arguments that an undo needs.
 
         This is approximate. Version 1 did not record when an orphan arrived, so one from before the commit also counts
         if the call has any later decision. Calls that never had arguments are missed.
@@ -211,6 +216,11 @@ class CallRecord:
         """The undo's idempotency key. It changes only if an effect may have landed after the previous compensation."""
         suffix = f":{self.key_number}" if self.key_number > 1 else ""
         return f"{self.call_id}@{self.incarnation}:compensate{suffix}"
+
+
+def may_have_unwanted_effect(record: CallRecord) -> bool:
+    """Like `may_stand`, but include effects that can only be removed by hand."""
+    return record.may_stand or record.has_flagged_effect
 
 
 def copy_record(record: CallRecord) -> CallRecord:
@@ -322,7 +332,18 @@ def opened(event: ToolCall, at: Input, seq: int) -> CallRecord:
 def cancelled(event: Event, at: Input, seq: int) -> CallRecord:
     """Create the record of a call whose Timeout arrived before its ToolCall. Nothing ran, so nothing needs undoing."""
     placeholder_call = ToolCall(
-        "", event.call_id, "", None, "", 0, Policy.COMPENSATE, Orphans.REPORT, 0, "", "", event.occurred_at_ms
+        event_id="",
+        call_id=event.call_id,
+        tool="",
+        arguments=None,
+        idempotency_key="",
+        timeout_ms=0,
+        policy=Policy.COMPENSATE,
+        orphans=Orphans.REPORT,
+        max_epochs=0,
+        runner="",
+        source="",
+        occurred_at_ms=event.occurred_at_ms,
     )
     record = opened(placeholder_call, at, seq)
     record.incarnation = None

@@ -6,12 +6,13 @@ booking that times out:
 | what happens            | `state`      | fields that are set                        |
 |-------------------------|--------------|--------------------------------------------|
 | the call opens          | RUNNING      | `tool`, `arguments`, `opened_at_ms`        |
-| it is aborted           | BEING_UNDONE | `given_up_at_ms`, `given_up_by`            |
-| its result arrives late | BEING_UNDONE | `answer`, `answered_at_ms`, `tool_outcome` |
+| it is given up          | BEING_UNDONE | `given_up_at_ms`, `given_up_by`            |
+| its answer arrives late | BEING_UNDONE | `answer`, `answered_at_ms`, `tool_outcome` |
 | its undo fails once     | BEING_UNDONE | `undo_failures`, `undo_error`              |
 | its undo succeeds       | UNDONE       | `closed_by`                                |
 
-An aborted call ends as KEPT instead if an operator or the agent decides to leave its effect in place.
+It ends as KEPT instead if a person or the fence (the agent's `Fence` object) decides to keep the booking. If the
+booking goes through only after its undo, and no second undo starts, that effect is *reported* and NEEDS_A_PERSON.
 
 The fields' names and order are public API.
 """
@@ -29,7 +30,7 @@ from epochfence.protocol.vocabulary import Outcome, Status
 from epochfence.stories.states import State, state_after_rollback
 
 
-class AbortCause(StrEnum):
+class GiveUpCause(StrEnum):
     TIMEOUT = "timeout"
     WATCHDOG = "watchdog"  # the processor timed the call out, because its client did not
     CANCELLED = "cancelled"
@@ -54,16 +55,15 @@ class CallData:
     """From the ToolCall. Decisions do not repeat them."""
     arguments: bytes | None = None
     answer: bytes | None = None
-    """The payload of the tool's result, even if it arrived late."""
+    """What the tool returned, even if it arrived late."""
     idempotency_key: str = ""
     timeout_ms: int | None = None
     opened_at_ms: int | None = None
     changed_at_ms: int = 0
     """The time of the last change of `state`."""
     given_up_at_ms: int | None = None
-    """When the call was aborted."""
     given_up_by: str | None = None
-    """The value of an `AbortCause`."""
+    """The value of a `GiveUpCause`."""
     tool_outcome: Outcome | None = None
     """SUCCESS or FAILURE if the tool returned, on time or late. UNKNOWN if it raised."""
     answered_at_ms: int | None = None
@@ -74,19 +74,19 @@ class CallData:
     has_undo: bool = True
     """False if the ToolCall or the process that runs undos says that the tool has no undo."""
     is_reported: bool = False
-    """Whether the tool may have taken effect after the call closed, with no undo dispatched for that yet."""
+    """Whether an effect was reported after the call closed. Cleared when an undo is dispatched for it."""
     is_only_flagged: bool = False
-    """Whether no undo can be dispatched for that effect, because the processor dropped the arguments."""
+    """Whether that effect can only be flagged for cleanup by hand: see `lost_arguments`."""
     resolved_by: str | None = None
-    """The unverified name of the operator who closed the call with `epochfence resolve`."""
+    """The unverified name of the person who closed the call with `epochfence resolve`."""
     note: str | None = None
-    """That operator's comment."""
+    """That person's comment."""
     undo_call_id: str | None = None
     """A successful call is rolled back by a second call, with this id. `with_undo` merges the two."""
     holds_up_others: bool = False
-    """Whether its undo is part of a sequence (a rollback, or a parent's undo), so that others wait for it."""
+    """Whether its undo is part of a sequence (a rollback, or an outer call's undo), so that others wait for it."""
     outer_state: State | None = None
-    """The state of an enclosing call that is being undone or is escalated, if this call succeeded."""
+    """The state of an outer call that is being undone or is escalated, if this call succeeded."""
     log_options: str = ""
     """The CLI options that select this log, such as `--log file:shop.epochfence`."""
     seq: int = 0
@@ -100,9 +100,45 @@ class CallData:
     status: Status | None = None
     """The processor's own status of the call. `state` is the interpretation for users."""
     live_epoch: int = 0
-    """A counter that rises when an attempt is abandoned. Results from earlier epochs are rejected as late."""
+    """A counter that rises when an attempt is abandoned. Answers from earlier epochs are rejected as late."""
     unsettled: bool = False
-    """Whether the effect of such a late result still awaits its undo."""
+    """Whether the effect of such a late answer still awaits an automatic undo."""
+
+    did_not_start: bool = False
+    """Whether the call failed before its tool was invoked."""
+
+    # Finishing. With `in_doubt="finish"`, the fence responds to a timeout by getting the answer, not by undoing.
+    is_finishing: bool = False
+    answer_source: ResultSource | None = None
+    """Where the fence got a success from: a late answer, another try, or a lookup in the backend."""
+    is_resent: bool = False
+    """Whether the successful attempt was sent because a lookup had found no effect."""
+    is_finished: bool = False
+    """Whether finishing has succeeded."""
+    kept_answer_seq: int | None = None
+    """If the fence kept the effect, the `seq` of the decision that holds the answer."""
+
+    # The undo.
+    given_up_why: str | None = None
+    """Text that is safe to show to a model."""
+    undo_failure: UndoFailure | None = None
+    """The category of `undo_error`, such as REFUSED."""
+    undo_failed_at_ms: int | None = field(default=None, metadata={"exclude": True})
+    """When the undo last failed. `exclude` keeps it out of the file in which calls are saved for publishing."""
+    closed_by: Closer | None = None
+    """Who closed the call after it was given up: its undo, a person or the fence. Reset when a new epoch starts."""
+    has_needed_a_person: bool = False
+    """Since the call opened, or since a late effect reopened it."""
+
+    # A reported effect.
+    reported_in_epoch: int | None = None
+    """Cleared when an undo in a later epoch succeeds."""
+    was_not_final: bool = False
+    """Whether the undo proved not to be final: the tool succeeded after it."""
+    has_arguments: bool = False
+    """Whether the latest dispatch carried arguments, even if they are not stored here."""
+    lost_arguments: bool = False
+    """Whether the processor dropped them on closing the call, as old versions do. An undo needs them."""
 
     @property
     def conversation(self) -> str | None:
@@ -111,7 +147,7 @@ class CallData:
 
     @property
     def outer(self) -> str | None:
-        """The id of the parent call, or None."""
+        """The id of the call that this one is nested in, or None."""
         return relations.get_parent_id(self.call_id, self.labels)
 
     @property
@@ -123,10 +159,6 @@ class CallData:
     def began_ms(self) -> int:
         """When the call opened or, if that was not seen, when its state last changed."""
         return self.changed_at_ms if self.opened_at_ms is None else self.opened_at_ms
-
-    # ---- the tool's outcome ------------------------------------------------------------------------------------------
-
-    did_not_start: bool = False
 
     @property
     def has_tool(self) -> bool:
@@ -140,7 +172,7 @@ class CallData:
 
     @property
     def is_unchecked(self) -> bool:
-        """Whether the tool's outcome is unknown and no operator has resolved the call."""
+        """Whether the tool's outcome is unknown and no person has checked it and closed the call."""
         return not self.is_answered and self.closed_by is not Closer.PERSON
 
     @property
@@ -148,48 +180,21 @@ class CallData:
         """Whether the call counts as successful, so that it has an effect that can be rolled back."""
         return self.state is State.DONE or self.kept_by is Closer.FENCE
 
-    # ---- forward recovery --------------------------------------------------------------------------------------------
-    # A tool can opt to have the agent obtain its result after a timeout, instead of running its undo.
-
-    is_finishing: bool = False
-    """Whether the call uses forward recovery."""
-    answer_source: ResultSource | None = None
-    """Where the success came from: a late result, a retry, or a lookup in the backend."""
-    is_resent: bool = False
-    """Whether the successful attempt was sent because a lookup had found no effect."""
-    is_finished: bool = False
-    """Whether the agent accepted that success as the call's result."""
-    kept_answer_seq: int | None = None
-    """If the agent kept the call, the `seq` of the decision that holds its result."""
-
     @property
     def is_under_way(self) -> bool:
-        """Whether the caller has stopped waiting, but the agent is still trying to obtain the result."""
+        """Whether finishing is still under way, although the caller has stopped waiting."""
         return self.state is State.RUNNING and self.status is not Status.INFLIGHT and self.is_finishing
 
     @property
     def finished_by(self) -> ResultSource | None:
-        """How forward recovery obtained the result. None if it has not, or if the tool returned in time."""
+        """How finishing got the answer. None if it has not, or if the tool answered in time."""
         if not self.is_finished:
             return None
         return self.answer_source or ResultSource.LATE_ANSWER
 
-    # ---- the undo ----------------------------------------------------------------------------------------------------
-
-    given_up_why: str | None = None
-    """Why the call was first aborted, in text that is safe to show to a model."""
-    undo_failure: UndoFailure | None = None
-    """The kind of the undo's latest failure."""
-    undo_failed_at_ms: int | None = field(default=None, metadata={"exclude": True})
-    """When the undo last failed. `exclude` keeps it out of the file in which calls are saved for publishing."""
-    closed_by: Closer | None = None
-    """Who closed the aborted call: its undo, an operator (PERSON) or the agent. Reset when a new epoch starts."""
-    has_needed_a_person: bool = False
-    """Whether it has been in NEEDS_A_PERSON since it opened, or since a late effect reopened it."""
-
     @property
     def kept_by(self) -> Closer | None:
-        """PERSON or FENCE (the agent) if the call is kept. Otherwise None."""
+        """Who decided to keep the effect, or None."""
         if self.state is not State.KEPT:
             return None
         return self.closed_by or Closer.PERSON
@@ -203,22 +208,8 @@ class CallData:
 
     @property
     def can_be_undone(self) -> bool:
-        """False if the tool has no undo, or the only remaining effect belongs to a nested call without one."""
+        """False if the tool has no undo, or the only remaining effect belongs to an inner call without one."""
         return self.has_undo and self.undo_failure is not UndoFailure.INNER_NO_UNDO
-
-    # ---- an effect after the call has closed -------------------------------------------------------------------------
-    # For example, a slow booking goes through after its undo has found nothing to cancel.
-
-    reported_in_epoch: int | None = None
-    """The live epoch when the effect became known. Cleared when an undo in a later epoch succeeds."""
-    was_not_final: bool = False
-    """Whether the tool succeeded after an undo that was meant to rule that out."""
-    has_arguments: bool = False
-    """Whether the latest dispatch carried arguments, even if they are not stored here."""
-    lost_arguments: bool = False
-    """Whether the processor dropped them on closing the call, as version 1 of its rules does. An undo needs them."""
-
-    # ---- unpickling, matching and merging ----------------------------------------------------------------------------
 
     def __setstate__(self, state: tuple[dict[str, Any] | None, dict[str, Any]]) -> None:
         """Unpickle, using the defaults for fields that an older release did not have."""
@@ -253,7 +244,7 @@ class CallData:
             state=state_after_rollback(undo.state),
             changed_at_ms=undo.changed_at_ms,
             given_up_at_ms=undo.opened_at_ms,
-            given_up_by=AbortCause.ROLLBACK.value,
+            given_up_by=GiveUpCause.ROLLBACK.value,
             undo_failures=undo.undo_failures,
             undo_error=undo.undo_error,
             undo_failure=undo.undo_failure,

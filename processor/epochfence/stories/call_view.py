@@ -1,58 +1,46 @@
 """Work out a tool call's user-facing state from the log, for commands, reports and alerts.
 
-The log holds the processor's *decision* on each event about a call. The verdict FENCE starts a new *epoch*, after which
-the results of older epochs are rejected. A rejected result can still matter to a user, as this booking shows:
+The log holds the processor's decision on each event about a call. For a booking that is given up after a timeout:
 
-    event                     verdict                  state afterwards
-    ToolCall                  OPEN                     RUNNING
-    Timeout                   FENCE, dispatches undo   BEING_UNDONE
-    Result SUCCESS, too late  REJECT                   BEING_UNDONE
-    Compensation OK           COMMIT                   UNDONE
+    event                     the decision's verdict                          state afterwards
+    ToolCall                  OPEN: dispatch the tool                         RUNNING
+    Timeout                   FENCE: give up the attempt, dispatch the undo   BEING_UNDONE
+    Result SUCCESS            REJECT: the answer is too late                  BEING_UNDONE
+    Compensation (undo) OK    COMMIT: the outcome is final                    UNDONE
 
-With *forward recovery*, the agent tries to obtain the result after a timeout instead of running the undo. Such a call
-stays RUNNING, and ends as KEPT if the agent accepts its late success. Clients switch between recovery and undo by
-sending a Timeout event, since that starts a new epoch, with a reason code in its event id.
+Attempts are numbered by *epoch*. The late answer is from a stale epoch, and leaves an *orphaned effect*: a booking that
+nobody waits for. So rejected events matter to users too.
 
-An aborted call is closed by a Compensation with the outcome OK. It comes from the undo function, from an operator
-(`Closer.PERSON`) who removed the effect by hand or keeps it, or from the agent, which keeps a late success.
+A tool can opt for *finishing* (forward recovery): after a timeout, the call stays RUNNING while the agent tries to get
+an answer, and the undo is deferred.
 
-These senders can race. The processor accepts the first OK and rejects the second, but the second sender has still
-acted, so its OK may count here:
-
-    first OK         second OK        the call is shown as
-    keep             undo function    undone, because the effect is gone after all
-    undo function    undone by hand   undone, with the operator's name and note
-    undone by hand   any              unchanged, which preserves the first operator's name and note
-    keep             undone by hand   unchanged
-    any              operator's keep  unchanged
-
-Every decision repeats the call's status and current epoch, so a view may start anywhere or skip decisions. Its state is
-correct again after the next change, and only the details from the skipped decisions are missing.
+Every decision repeats the processor's own `status` of the call, so a view may start anywhere or skip decisions. Its
+state is correct again after the next change, and only the details from the skipped decisions are missing.
 """
 
 from collections.abc import Iterable
 from typing import Self
 
-from epochfence.protocol.conventions import failed_undos, finishing, reason_codes, relations, resolutions
+from epochfence.protocol.conventions import failed_undos, finishing, reason_codes, relations
 from epochfence.protocol.conventions.failed_undos import UndoFailure
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.resolutions import Closer, parse_resolution
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
-from epochfence.protocol.vocabulary import Action, Cause, CommittedBy, EventType, Outcome, Reason, Status, Verdict
-from epochfence.stories.call_data import AbortCause, CallData
+from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Reason, Verdict
+from epochfence.stories import forward_recovery, late_effects, resolutions
+from epochfence.stories.call_data import CallData, GiveUpCause
 from epochfence.stories.states import State, state_after
 
 NOT_STARTED = "it did not start"
-_ABORT_CAUSE_BY_TIMEOUT_CAUSE = {
-    None: AbortCause.ERROR,  # the event was no Timeout, but a Result with an unknown outcome
-    Cause.DEADLINE: AbortCause.TIMEOUT,
-    Cause.WATCHDOG: AbortCause.WATCHDOG,
-    Cause.CANCELLED: AbortCause.CANCELLED,
-    Cause.OPERATOR: AbortCause.OPERATOR,
+_GIVEN_UP_BY = {
+    None: GiveUpCause.ERROR,  # the event was no Timeout, but a Result with an unknown outcome
+    Cause.DEADLINE: GiveUpCause.TIMEOUT,
+    Cause.WATCHDOG: GiveUpCause.WATCHDOG,
+    Cause.CANCELLED: GiveUpCause.CANCELLED,
+    Cause.OPERATOR: GiveUpCause.OPERATOR,
 }
-_ABORT_REASON_BY_TIMEOUT_CAUSE = {
+_GIVEN_UP_WHY = {
     Cause.DEADLINE: "deadline",
     Cause.WATCHDOG: "deadline: the watchdog asked",
     Cause.CANCELLED: "cancelled",
@@ -61,11 +49,7 @@ _ABORT_REASON_BY_TIMEOUT_CAUSE = {
 
 
 class CallView(CallData):
-    """The state of one call. Pass its decisions to `take` in order.
-
-    Of the inherited public fields, `answer` is the tool's result payload, `given_up_*` describe the abort, and
-    `is_finishing` means that forward recovery is on. `is_reported` marks a late effect that no undo covers yet.
-    """
+    """Fills in the fields of `CallData`. Pass the call's decisions to `take` in order."""
 
     __slots__ = ()
 
@@ -82,7 +66,7 @@ class CallView(CallData):
         if decision.status is None:  # not about an existing call
             return False
         self._copy_protocol_state(decision)
-        if decision.reason is Reason.WRONG_INCARNATION or self._is_redundant_ok(decision):
+        if decision.reason is Reason.WRONG_INCARNATION or resolutions.is_redundant_resolution(self, decision):
             return False  # meant for another call with this id, or a repeated report that the call is undone
         if decision.verdict is Verdict.OPEN:
             self._apply_opening(decision, event)
@@ -90,10 +74,8 @@ class CallView(CallData):
             self._apply_result(decision, event)
         elif decision.event is EventType.COMPENSATION:
             self._apply_compensation(decision, event)
-        elif decision.verdict is Verdict.FENCE and _is_request_to_recover_or_undo(decision):
-            # The agent resumes forward recovery when a late result arrives. Any other sender wants the undo.
-            reason = reason_codes.parse_event_reason(decision.input.event_id)
-            self.is_finishing = reason.code == ReasonCode.LATE_RESULT
+        elif decision.verdict is Verdict.FENCE:
+            forward_recovery.apply_timeout(self, decision)
         if decision.dispatch is not None:
             self._apply_dispatch(decision, decision.dispatch)
         # `state` changes last, so the methods above see the state before this decision.
@@ -116,9 +98,9 @@ class CallView(CallData):
         self.tool = decision.tool or self.tool
         self.status = decision.status
         self.live_epoch = decision.live_epoch
-        self.unsettled = decision.unsettled  # the effect of a rejected result still awaits its undo
+        self.unsettled = decision.unsettled
         if decision.verdict is Verdict.COMMIT:
-            self.lost_arguments = self.has_arguments and _drops_arguments_on_commit(decision)
+            self.lost_arguments = self.has_arguments and late_effects.drops_arguments_on_commit(decision)
 
     def _apply_opening(self, decision: Decision, event: Event | None) -> None:
         self.opened_at_ms = decision.input.timestamp_ms
@@ -129,9 +111,8 @@ class CallView(CallData):
     def _apply_result(self, decision: Decision, event: Event | None) -> None:
         if decision.reason is Reason.OVERSIZED:
             self.given_up_why = self.given_up_why or ReasonCode.RESULT_TOO_LARGE.value
-        is_effect_after_commit = decision.orphaned_effect and decision.status is Status.COMMITTED
-        if is_effect_after_commit and decision.dispatch is None:
-            self._apply_unhandled_effect(decision)
+        if decision.orphaned_effect:
+            late_effects.record_if_no_undo_follows(self, decision)
         if not self._adds_information(decision):
             return
         payload = event.payload if isinstance(event, Result) else decision.payload
@@ -139,7 +120,7 @@ class CallView(CallData):
         self.answered_at_ms = decision.input.timestamp_ms
         self.tool_error = None
         self.did_not_start = False
-        if self.KEEPS_BODIES:
+        if self.KEEPS_BODIES:  # payloads may be large, so a subclass must opt in
             self.answer = payload or self.answer
         if decision.outcome is Outcome.UNKNOWN:
             self.tool_error = _describe_error(decision)
@@ -147,77 +128,23 @@ class CallView(CallData):
             self.tool_error = _describe_definite_failure(payload)
             self.did_not_start = parse_no_effect_reason(payload).kind is NoEffectKind.NOT_STARTED
         else:
-            # If the agent recovered this success after a timeout, e.g. by retrying, the decision says how.
-            self.answer_source = finishing.parse_result_source(decision)
-            self.is_resent = finishing.is_resent(decision)
-            self.is_finished |= self.answer_source is not None and decision.verdict is Verdict.COMMIT
+            forward_recovery.apply_success(self, decision)
 
     def _adds_information(self, result: Decision) -> bool:
         if result.outcome is Outcome.UNKNOWN and self.tool_outcome is Outcome.SUCCESS:
             return False
-        if result.verdict is not Verdict.REJECT:
+        if result.verdict is not Verdict.REJECT or result.orphaned_effect:
             return True
-        if result.orphaned_effect:
-            return True  # the result was rejected, but the tool may have changed something all the same
-        # Any other late result, such as a failure, is still better than having no definite outcome.
+        # Any other late answer, such as a failure, is still better than having no definite outcome.
         return result.reason is Reason.STALE_EPOCH and not self.is_answered
-
-    def _apply_unhandled_effect(self, decision: Decision) -> None:
-        """Record an effect that the tool reported after the call was closed, and for which no undo was dispatched.
-
-        For example, a slow booking goes through after its undo has found nothing to cancel. Either the call has used up
-        its undo attempts (epochs), or it was opened with `orphans = REPORT`, which leaves such effects to an operator.
-        """
-        self.is_reported = True
-        is_out_of_epochs = decision.unsettled  # the effect awaits an undo, so only the epoch limit prevented a dispatch
-        if is_out_of_epochs:
-            return
-        self.reported_in_epoch = decision.live_epoch
-        self.is_only_flagged = self.lost_arguments or _drops_arguments_on_commit(decision)  # no undo is possible
-        if decision.outcome is Outcome.SUCCESS and decision.committed_by is CommittedBy.COMPENSATION:
-            self.was_not_final = True  # the undo should have prevented this later success
-
-    def _is_redundant_ok(self, decision: Decision) -> bool:
-        if decision.outcome is not Outcome.OK or decision.verdict is not Verdict.REJECT:
-            return False
-        if not resolutions.is_sent_by_operator(decision):
-            return self.state is State.UNDONE and self.closed_by is Closer.PERSON
-        is_undone_by_hand = parse_resolution(decision).closed_by is Closer.PERSON  # never true of a rejected keep
-        confirms_undo = self.closed_by is Closer.UNDO and is_undone_by_hand
-        return not confirms_undo
 
     def _apply_compensation(self, decision: Decision, event: Event | None) -> None:
         is_accepted = decision.verdict is not Verdict.REJECT
         if decision.outcome is Outcome.OK:
-            if is_accepted or decision.reason is Reason.DOUBLE_COMPENSATION:  # the second OK of a race
-                self._apply_ok(decision)
+            if is_accepted or decision.reason is Reason.DOUBLE_COMPENSATION:  # a second undo has run all the same
+                resolutions.record_resolution(self, decision)
         elif is_accepted or decision.reason is Reason.STALE_EPOCH:  # an earlier attempt that failed late
             self._apply_undo_failure(decision, event.payload if isinstance(event, Compensation) else None)
-
-    def _apply_ok(self, decision: Decision) -> None:
-        resolution = parse_resolution(decision)
-        self.resolved_by = resolution.operator_name or None
-        self.note = resolution.note or None
-        if self._should_credit_sender(decision, resolution.closed_by):
-            self.closed_by = resolution.closed_by
-        is_sent_by_agent = resolution.closed_by is Closer.FENCE
-        self.is_finishing = self.is_finishing and is_sent_by_agent
-        self.is_finished = is_sent_by_agent  # forward recovery obtained the result
-        self.kept_answer_seq = finishing.parse_kept_result_seq(decision)
-        if self._covers_unhandled_effect(decision):
-            self.reported_in_epoch = None
-
-    def _should_credit_sender(self, ok: Decision, sender: Closer) -> bool:
-        """An OK that lost the race still counts if an operator confirms an undo, or an undo removes a kept effect."""
-        if ok.verdict is not Verdict.REJECT:
-            return True
-        return ok.epoch == ok.live_epoch and (sender is Closer.PERSON or self.state is State.KEPT)
-
-    def _covers_unhandled_effect(self, ok: Decision) -> bool:
-        """Return whether the undo was dispatched after a late effect became known. An earlier one may miss it."""
-        is_accepted_after_commit = ok.verdict is Verdict.SETTLE
-        is_later_attempt = self.reported_in_epoch is not None and ok.live_epoch > self.reported_in_epoch
-        return is_accepted_after_commit and is_later_attempt
 
     def _apply_undo_failure(self, decision: Decision, payload: bytes | None) -> None:
         failure = failed_undos.classify_undo_failure(reason_codes.parse_event_reason(decision.input.event_id), payload)
@@ -230,39 +157,39 @@ class CallView(CallData):
             self.undo_error = _describe_error(decision) or _describe_definite_failure(payload) or self.undo_error
 
     def _apply_dispatch(self, decision: Decision, dispatch: Dispatch) -> None:
-        """Record the processor's command to run the tool or its undo. With the first undo, the call is aborted."""
+        """Record the processor's command to run the tool or its undo. With the first undo, the call is given up."""
         self.tool = dispatch.tool
         self.timeout_ms = dispatch.timeout_ms
         self.idempotency_key = dispatch.call_idempotency_key or dispatch.idempotency_key
         self.has_arguments = dispatch.arguments is not None
         if self.KEEPS_BODIES:
-            self._store_bodies(dispatch)
+            self._store_arguments_and_answer(dispatch)
         if dispatch.action is not Action.COMPENSATE:
             return
-        self.is_reported = False  # this undo covers any unhandled late effect
-        self.given_up_why = self.given_up_why or _describe_abort(decision)
+        late_effects.mark_undo_dispatched(self)
+        self.given_up_why = self.given_up_why or _describe_why_given_up(decision)
         if dispatch.attempt == 1 and decision.verdict is Verdict.FENCE:
             self.given_up_at_ms = decision.input.timestamp_ms
-            self.given_up_by = _ABORT_CAUSE_BY_TIMEOUT_CAUSE.get(decision.cause, AbortCause.OPERATOR).value
+            self.given_up_by = _GIVEN_UP_BY.get(decision.cause, GiveUpCause.OPERATOR).value
 
-    def _store_bodies(self, dispatch: Dispatch) -> None:
+    def _store_arguments_and_answer(self, dispatch: Dispatch) -> None:
         self.arguments = self.arguments or dispatch.arguments
-        newest_result = dispatch.evidence  # the tool's result payload, which is passed on to the undo
-        has_recovered_result = self.answer_source is not None
-        if has_recovered_result:
-            self.answer = newest_result or self.answer  # the stored one may be an earlier attempt's error
+        newest_answer = dispatch.evidence  # an undo is told what the tool answered
+        is_answer_from_finishing = self.answer_source is not None
+        if is_answer_from_finishing:
+            self.answer = newest_answer or self.answer  # the stored one may be an earlier attempt's error
         else:
-            self.answer = self.answer or newest_result
+            self.answer = self.answer or newest_answer
 
     def _next_state(self, decision: Decision) -> State | None:
         """Return `state_after(decision)`, corrected in the three cases that depend on earlier decisions."""
         state = state_after(decision)
         if state is None and self.state is State.KEPT and decision.reason is Reason.DOUBLE_COMPENSATION:
             state = State.UNDONE  # an undo was already running when the call was kept
-        if self.is_reported and state in (State.UNDONE, State.KEPT):  # a late effect is still unhandled
-            return State.NEEDS_A_PERSON  # this undo was dispatched before the effect became known
+        if state in (State.UNDONE, State.KEPT) and late_effects.get_outcome_after_undo(self) is not None:
+            return State.NEEDS_A_PERSON  # the tool answered after this undo was dispatched, so its effect may remain
         if self.is_finishing and state is State.BEING_UNDONE:
-            return State.RUNNING  # the agent defers the undo during forward recovery
+            return State.RUNNING
         return state
 
     def _transition_to(self, state: State | None, at_ms: int) -> bool:
@@ -271,30 +198,17 @@ class CallView(CallData):
         if state is State.NEEDS_A_PERSON:
             self.has_needed_a_person = True
         elif state.is_open and not self.state.is_open:
-            self.has_needed_a_person = False  # a late effect has reopened the call
+            self.has_needed_a_person = False  # an orphaned effect has reopened the call
         self.state = state
         self.changed_at_ms = at_ms
         self.has_state = True
         return True
 
 
-def _is_request_to_recover_or_undo(timeout: Decision) -> bool:
-    """Return whether a client sent this Timeout event to choose what happens next, and not because time ran out."""
-    if timeout.cause not in (Cause.CANCELLED, Cause.OPERATOR):
-        return False
-    # `epochfence resolve` also sends one, but only to get a fresh epoch in which to close the call.
-    return not resolutions.opens_operator_epoch(timeout)
-
-
-def _describe_abort(decision: Decision) -> str:
+def _describe_why_given_up(decision: Decision) -> str:
     if decision.cause is not None:
-        return _ABORT_REASON_BY_TIMEOUT_CAUSE.get(decision.cause, "unknown")
+        return _GIVEN_UP_WHY.get(decision.cause, "unknown")
     return reason_codes.parse_safe_reason_code(decision.input.event_id) or "unknown"
-
-
-def _drops_arguments_on_commit(decision: Decision) -> bool:
-    """Rules version 1 drops a call's arguments on commit, so it cannot dispatch an undo for a later effect."""
-    return decision.rules_version == 1
 
 
 def _describe_error(decision: Decision) -> str | None:

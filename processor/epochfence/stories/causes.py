@@ -1,39 +1,48 @@
-"""Groups calls by what went wrong: with a phrase for reports, or a key for the console and `resolve --cause`.
+"""Groups calls by what went wrong, so that an outage shows as a few causes however many calls it affects.
 
-A phrase has up to three parts: why the call was aborted, what hinders its undo, and whether an operator closed it. For
-example: "timed out, then succeeded; the undo fails: no booking #". A successful call has one only if the agent ("the
-fence" in the texts) recovered its result after a timeout or an error.
+Say a booking is given up after a timeout, and succeeds late. Its undo raises `RuntimeError("no booking 4711")` until
+the call needs a person, who can undo it by hand or keep the booking (KEPT). Its cause has three forms, all without ids:
 
-A key contains no ids or messages, so an outage produces only a few keys however many calls it affects. A narrow key,
-such as `undo-failed-RuntimeError.5d41c0`, appends a digest of the message to separate errors of the same class.
+    cause_key             undo-failed-RuntimeError
+    narrow_cause_key      undo-failed-RuntimeError.<digest of the message>
+    format_group_reason   timed out, then succeeded; the undo fails: RuntimeError: no booking #
+
+The keys select calls in the console and in `resolve --cause`. The phrase is for reports.
 """
 
 import re
 from hashlib import sha256
 
+from epochfence.protocol.conventions.failed_undos import UndoFailure
 from epochfence.protocol.conventions.relations import ROLLBACK, get_group_kind
 from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.stories.call_data import AbortCause
+from epochfence.stories import forward_recovery
+from epochfence.stories.call_data import GiveUpCause
 from epochfence.stories.call_view import CallView
+from epochfence.stories.late_effects import get_outcome_after_undo
 from epochfence.stories.narrative import (
     LATE_VERB_BY_OUTCOME,
-    describe_missing_result,
-    describe_result_source,
+    describe_missing_answer,
     is_rolled_back_success,
-    saw_call_open,
+    was_read_from_start,
 )
 from epochfence.stories.states import State
 
 _LONG_NUMBERS = re.compile(r"\b(?=\w*[0-9])\w{4,}(?:-\w+)*")
 _CALL_ID_IN_REFUSAL = re.compile(r" \(\S*/\S*\)(?= was not undone)")  # as in "book (shop/17) was not undone"
 _LATE_NOUN_BY_OUTCOME: dict[Outcome | None, str] = {Outcome.SUCCESS: "a late effect", Outcome.UNKNOWN: "a late error"}
-_TEXT_BY_ABORT_CAUSE: dict[str | None, str] = {
-    AbortCause.TIMEOUT: "timed out",
-    AbortCause.WATCHDOG: "ended by the watchdog",
-    AbortCause.CANCELLED: "cancelled",
-    AbortCause.OPERATOR: "ended by an operator",
-    AbortCause.ROLLBACK: "taken back",
+_TEXT_BY_GIVE_UP_CAUSE: dict[str | None, str] = {
+    GiveUpCause.TIMEOUT: "timed out",
+    GiveUpCause.WATCHDOG: "ended by the watchdog",
+    GiveUpCause.CANCELLED: "cancelled",
+    GiveUpCause.OPERATOR: "ended by an operator",
+    GiveUpCause.ROLLBACK: "taken back",
+}
+_TEXT_BY_OUTCOME_AFTER_UNDO = {
+    Outcome.SUCCESS: "an effect came after the undo",
+    Outcome.UNKNOWN: "an error came after the undo",
+    None: "no undo has succeeded",
 }
 _ERROR_CLASS = re.compile(r"([A-Z][A-Za-z]{0,50}[a-z]|[A-Za-z_]\w{0,50}(?:Error|Exception))(?:$|[:, ])", re.ASCII)
 """Matches an exception name at the start of an undo's error. Strict, because the text could start with an id."""
@@ -44,14 +53,14 @@ _DIGEST_LENGTH = 6
 
 
 def cause_key(view: CallView) -> str:
-    """Return a shell-safe key for why the call was escalated, such as `undo-failed-RuntimeError`."""
-    if view.is_only_flagged:  # a late effect that rules version 1 cannot undo
+    """Return a shell-safe key for why the call needs a person, such as `undo-failed-RuntimeError`."""
+    if view.is_only_flagged:  # an old processor has dropped the arguments that the undo needs
         return "undo-by-hand"
     if not view.has_undo:
         return "no-undo"
-    if view.is_reported:  # the tool reported an effect after the call had committed
+    if get_outcome_after_undo(view):
         return "effect-after-undo"
-    if not view.can_be_undone:
+    if view.undo_failure is UndoFailure.INNER_NO_UNDO:
         return "inner-call-no-undo"
     if view.refusal is not None:
         return "undo-refused"
@@ -62,8 +71,8 @@ def cause_key(view: CallView) -> str:
 
 
 def describe_escalation(view: CallView) -> str:
-    """Describe the cause. A failing undo takes precedence over the reason why the call was aborted."""
-    if not view.has_undo or not view.undo_error or view.is_reported:
+    """Describe the cause. A failing undo takes precedence over the reason why the call was given up."""
+    if not view.has_undo or not view.undo_error or get_outcome_after_undo(view):
         return format_group_reason(view)
     if view.refusal is not None:
         return f"the undo was refused: {view.refusal}"
@@ -91,33 +100,27 @@ def format_group_reason(view: CallView) -> str:
     if view.state is State.RUNNING:
         return ""
     if view.is_success:
-        return _summarize_forward_recovery(view)
+        return forward_recovery.summarize(view)  # "" unless the agent had to recover a lost answer
     if view.state is State.FAILED and not view.is_answered:
         return "cancelled before it began"
     if view.state is State.FAILED:
         return _LONG_NUMBERS.sub("#", view.tool_error or "no effect")
     resolution = "closed by an operator" if view.closed_by is Closer.PERSON and not view.state.is_open else ""
-    parts = filter(None, (_summarize_abort(view), _summarize_undo_problem(view), resolution))
+    parts = filter(None, (_summarize_why_given_up(view), _summarize_undo_problem(view), resolution))
     return _LONG_NUMBERS.sub("#", "; ".join(parts))
 
 
-def _summarize_forward_recovery(view: CallView) -> str:
-    if view.finished_by is None:
-        return ""
-    verb = "finished" if view.state is State.DONE else "kept"
-    return f"{verb} by the fence, with {describe_result_source(view)}"
-
-
-def _summarize_abort(view: CallView) -> str:
-    if is_rolled_back_success(view) or get_group_kind(view.call_id, view.tool) == ROLLBACK:
-        return _TEXT_BY_ABORT_CAUSE[AbortCause.ROLLBACK]
-    if view.given_up_by == AbortCause.ERROR:
+def _summarize_why_given_up(view: CallView) -> str:
+    is_rollback_request = get_group_kind(view.call_id, view.tool) == ROLLBACK  # these are logged as calls too
+    if is_rolled_back_success(view) or is_rollback_request:
+        return _TEXT_BY_GIVE_UP_CAUSE[GiveUpCause.ROLLBACK]
+    if view.given_up_by == GiveUpCause.ERROR:
         return view.tool_error or "error"
-    if view.given_up_by not in _TEXT_BY_ABORT_CAUSE:  # no abort is in the part of the log that was read
+    if view.given_up_by not in _TEXT_BY_GIVE_UP_CAUSE:  # not in the part of the log that was read
         return _LATE_NOUN_BY_OUTCOME.get(view.tool_outcome, "given up earlier")
     if view.state in (State.NEEDS_A_PERSON, State.KEPT) and view.tool_outcome in LATE_VERB_BY_OUTCOME:
-        return f"{_TEXT_BY_ABORT_CAUSE[view.given_up_by]}, then {LATE_VERB_BY_OUTCOME[view.tool_outcome]}"
-    return _TEXT_BY_ABORT_CAUSE[view.given_up_by]
+        return f"{_TEXT_BY_GIVE_UP_CAUSE[view.given_up_by]}, then {LATE_VERB_BY_OUTCOME[view.tool_outcome]}"
+    return _TEXT_BY_GIVE_UP_CAUSE[view.given_up_by]
 
 
 def _summarize_undo_problem(view: CallView) -> str:
@@ -128,11 +131,7 @@ def _summarize_undo_problem(view: CallView) -> str:
     if view.undo_failures and view.state.is_open:
         return f"the undo fails: {view.undo_error}" if view.undo_error else "the undo fails"
     if view.state is State.NEEDS_A_PERSON:
-        if view.is_reported and view.tool_outcome is Outcome.SUCCESS:
-            return "an effect came after the undo"
-        if view.is_reported:
-            return "an error came after the undo"
-        return "no undo has succeeded"
-    if view.state is State.UNDONE and not view.is_answered and saw_call_open(view):
-        return describe_missing_result(view)
+        return _TEXT_BY_OUTCOME_AFTER_UNDO[get_outcome_after_undo(view)]
+    if view.state is State.UNDONE and not view.is_answered and was_read_from_start(view):
+        return describe_missing_answer(view)
     return ""

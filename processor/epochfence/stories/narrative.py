@@ -1,4 +1,4 @@
-"""Tells an operator what happened to a tool call, claiming only what the log proves.
+"""Tells a person what happened to a tool call, claiming only what the log proves.
 
 The text follows the tool's name and has four parts, each "" if it does not apply:
 
@@ -7,34 +7,31 @@ The text follows the tool's name and has four parts, each "" if it does not appl
     _describe_effect          An effect may stand.
     _describe_related_calls   Earlier calls that are taken back with it wait for this undo.
 
-A call is RUNNING, and then DONE, FAILED or aborted. An aborted call is BEING_UNDONE, and then UNDONE, KEPT (its effect
-stays) or NEEDS_A_PERSON. With *forward recovery*, the agent ("the fence" in the texts) tries to obtain the result
-instead of undoing the call. If that succeeds, the call ends as DONE or KEPT.
+A call is RUNNING, and then DONE, FAILED or given up, as after this timeout. One that is given up is BEING_UNDONE, and
+then UNDONE, KEPT (its effect stays) or NEEDS_A_PERSON. Some tools use *forward recovery* instead of an undo: the agent
+keeps trying to get their answer.
+
+Transactions and rollbacks are logged as calls too. They run no tool, and only group other calls.
 """
 
-from epochfence.protocol.conventions.finishing import ResultSource
 from epochfence.protocol.conventions.relations import ROLLBACK, get_group_kind, is_undo
-from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.stories.call_data import AbortCause
+from epochfence.stories import forward_recovery
+from epochfence.stories.call_data import GiveUpCause
 from epochfence.stories.call_view import CallView
+from epochfence.stories.late_effects import get_outcome_after_undo
 from epochfence.stories.states import State
 from epochfence.text.printable import printable
 
 LATE_VERB_BY_OUTCOME = {Outcome.SUCCESS: "succeeded", Outcome.FAILURE: "failed without an effect"}
-_TEXT_BY_PARENT_STATE = {
+_TEXT_BY_OUTER_CALL_STATE = {
     State.BEING_UNDONE: "The call around it is being undone, and its own undo has not begun.",
     State.NEEDS_A_PERSON: "The call around it needs a person.",
 }
-_TEXT_BY_BLOCK_STATE = {  # a block is a transaction or rollback, which only groups other calls
+_TEXT_BY_GROUP_STATE = {
     State.BEING_UNDONE: "Its calls are being undone.",
     State.UNDONE: "It has ended. Each of its calls has an outcome of its own.",
     State.NEEDS_A_PERSON: "The effect of one of its calls may stand.",
-}
-_TEXT_BY_RESULT_SOURCE = {
-    ResultSource.LATE_ANSWER: "its late answer",
-    ResultSource.ANOTHER_TRY: "another try",
-    ResultSource.LOOKUP: "the answer that its lookup found",
 }
 
 
@@ -43,17 +40,149 @@ def describe_history(view: CallView) -> str:
     return " ".join(filter(None, parts))
 
 
+def _describe_tool(view: CallView) -> str:
+    if is_rolled_back_success(view):
+        return "succeeded, and its undo was asked for later."
+    if get_group_kind(view.call_id, view.tool) == ROLLBACK:
+        return "was asked for."
+    if view.state is State.RUNNING and not forward_recovery.replaces_undo(view):
+        return "is running."
+    if view.state is State.KEPT and forward_recovery.replaces_undo(view):
+        return f"{_describe_error(view) if view.given_up_by == GiveUpCause.ERROR else _describe_giving_up(view)}."
+    if view.state is State.DONE:
+        return f"succeeded{_format_elapsed(view, view.answered_at_ms)}."
+    if view.state is State.FAILED:
+        if not view.is_answered:  # FAILED, yet the tool reported no failure
+            return "was cancelled before it began."
+        return _end_sentence("failed without an effect", view.tool_error)
+    return _describe_given_up_tool(view)
+
+
+def _describe_given_up_tool(view: CallView) -> str:
+    if view.given_up_by == GiveUpCause.ERROR and view.tool_outcome is not Outcome.SUCCESS:
+        return _end_sentence(_describe_error(view), view.tool_error)
+    if view.did_not_start:
+        return f"{_describe_giving_up(view)} and did not start."
+    return _end_sentence(_describe_giving_up(view) + _describe_late_answer(view), view.tool_error)
+
+
+def _describe_error(view: CallView) -> str:
+    return f"ended with an error{_format_elapsed(view, view.given_up_at_ms)}"
+
+
+def _describe_giving_up(view: CallView) -> str:
+    elapsed = _format_elapsed(view, view.given_up_at_ms)
+    if view.given_up_by == GiveUpCause.TIMEOUT:
+        return f"timed out{elapsed}"
+    if view.given_up_by == GiveUpCause.WATCHDOG:
+        return f"was ended by the watchdog{elapsed}"
+    if view.given_up_by == GiveUpCause.CANCELLED:
+        return f"was cancelled{elapsed}"
+    return f"was given up{elapsed}"
+
+
+def _describe_late_answer(view: CallView) -> str:
+    """Return a clause on what the tool did after it was given up, such as ` and succeeded 2 s later`."""
+    if view.answered_at_ms is None:
+        return " and has not answered" if was_read_from_start(view) and view.has_tool else ""
+    delay = ""
+    if view.given_up_at_ms is not None:
+        delay = f"{format_rounded_duration(view.answered_at_ms - view.given_up_at_ms)} "
+    return f" and {LATE_VERB_BY_OUTCOME.get(view.tool_outcome or Outcome.UNKNOWN, 'ended with an error')} {delay}later"
+
+
+def _describe_undo(view: CallView) -> str:
+    if forward_recovery.replaces_undo(view):
+        return ""
+    if not view.has_undo:
+        involves_person = view.state in (State.NEEDS_A_PERSON, State.KEPT) or view.resolved_by is not None
+        if involves_person:
+            return "The tool has no undo."
+        return ""  # left to `_describe_effect`
+    was_given_up = view.given_up_by is not None
+    if was_given_up and (outcome := get_outcome_after_undo(view)):
+        return "The success came after the undo." if outcome is Outcome.SUCCESS else "The error came after the undo."
+    if not view.undo_failures:
+        if was_given_up and view.state is State.NEEDS_A_PERSON:
+            return "No undo has succeeded since."
+        return ""
+    return _describe_undo_failures(view)
+
+
+def _describe_undo_failures(view: CallView) -> str:
+    if view.refusal is not None:
+        return _end_sentence("The undo was refused", view.refusal)
+    times = "once" if view.undo_failures == 1 else f"{view.undo_failures:,} times"
+    if view.state.is_open:
+        return _end_sentence(f"The undo has failed {times}", view.undo_error)
+    return _end_sentence(f"The undo failed {times}", view.undo_error)
+
+
+def _describe_effect(view: CallView) -> str:
+    recovery = forward_recovery.describe(view, elapsed=_format_elapsed(view, view.changed_at_ms))
+    return recovery or _describe_manual_resolution(view) or _describe_inferred_effect(view)
+
+
+def _describe_manual_resolution(view: CallView) -> str:
+    name = printable(view.resolved_by or "A person")
+    if name.startswith("operator "):  # capitalize this word, but never a user name
+        name = f"O{name[1:]}"
+    if view.state is State.KEPT:
+        return _end_sentence(f"{name} decided that the effect stays", view.note)
+    if view.state is not State.UNDONE or view.resolved_by is None:
+        return ""
+    if view.tool_outcome is Outcome.SUCCESS or not view.has_tool:
+        return _end_sentence(f"{name} recorded that the effect is gone", view.note)
+    return _end_sentence(f"{name} recorded that no effect stands", view.note)
+
+
+def _describe_inferred_effect(view: CallView) -> str:
+    if view.state is not State.DONE and get_group_kind(view.call_id, view.tool) is not None:
+        return _TEXT_BY_GROUP_STATE.get(view.state, "")
+    if view.tool_outcome is Outcome.FAILURE and view.state not in (State.FAILED, State.RUNNING):
+        return "By this answer, there is nothing to undo."
+    if view.state is State.UNDONE and not view.has_undo:
+        return "No effect was found."
+    if view.state is State.UNDONE:
+        may_land_after_undo = not view.is_answered and was_read_from_start(
+            view
+        )  # an exception is not a definite answer
+        return f"It is undone, but {describe_missing_answer(view)}." if may_land_after_undo else "It is undone."
+    if view.state is State.BEING_UNDONE:
+        return "It is being undone." if view.has_undo else "An effect may stand, and the tool has no undo."
+    return _describe_remaining_effect(view) if view.state is State.NEEDS_A_PERSON else ""
+
+
+def _describe_remaining_effect(view: CallView) -> str:
+    has_succeeded = view.tool_outcome is Outcome.SUCCESS or is_undo(view.call_id)  # only successes get undo calls
+    if not has_succeeded or get_outcome_after_undo(view):
+        return "An effect may stand."
+    # An undo may have done its work before it failed, or without reporting back.
+    return "The effect stands, as far as the log knows." if view.has_undo else "The effect stands."
+
+
+def describe_missing_answer(view: CallView) -> str:
+    if view.tool_outcome is Outcome.UNKNOWN:
+        return "the tool never said whether it had an effect"
+    return "the tool never answered"
+
+
+def _describe_related_calls(view: CallView) -> str:
+    if view.is_success and view.outer_state is not None:
+        return _TEXT_BY_OUTER_CALL_STATE[view.outer_state]
+    is_stuck = view.state.is_open and view.undo_failures and view.refusal is None and view.has_undo
+    if is_stuck and view.holds_up_others:
+        return "Earlier calls that are taken back with it wait for this undo."
+    return ""
+
+
 def is_rolled_back_success(view: CallView) -> bool:
     """A success is rolled back by a separate undo call. The view may be of either of the two."""
-    return view.given_up_by == AbortCause.ROLLBACK or is_undo(view.call_id)
+    return view.given_up_by == GiveUpCause.ROLLBACK or is_undo(view.call_id)
 
 
-def _is_kept_by_forward_recovery(view: CallView) -> bool:
-    return view.kept_by is Closer.FENCE
-
-
-def saw_call_open(view: CallView) -> bool:
-    """If reading began after the call opened, a missing result does not prove that the tool never answered."""
+def was_read_from_start(view: CallView) -> bool:
+    """If reading began after the call opened, a missing answer does not prove that the tool never answered."""
     return view.opened_at_ms is not None
 
 
@@ -76,154 +205,3 @@ def _format_elapsed(view: CallView, at_ms: int | None) -> str:
     if at_ms is None or view.opened_at_ms is None:
         return ""
     return f" after {format_rounded_duration(at_ms - view.opened_at_ms)}"
-
-
-def _describe_tool(view: CallView) -> str:
-    if is_rolled_back_success(view):
-        return "succeeded, and its undo was asked for later."
-    if get_group_kind(view.call_id, view.tool) == ROLLBACK:
-        return "was asked for."
-    if view.state is State.RUNNING and not view.is_under_way:
-        return "is running."
-    if _is_kept_by_forward_recovery(view):
-        return f"{_describe_error(view) if view.given_up_by == AbortCause.ERROR else _describe_abort(view)}."
-    if view.state is State.DONE:
-        return f"succeeded{_format_elapsed(view, view.answered_at_ms)}."
-    if view.state is State.FAILED:
-        if not view.is_answered:  # FAILED, yet the tool reported no failure
-            return "was cancelled before it began."
-        return _end_sentence("failed without an effect", view.tool_error)
-    return _describe_aborted_tool(view)
-
-
-def _describe_aborted_tool(view: CallView) -> str:
-    if view.given_up_by == AbortCause.ERROR and view.tool_outcome is not Outcome.SUCCESS:
-        return _end_sentence(_describe_error(view), view.tool_error)
-    if view.did_not_start:
-        return f"{_describe_abort(view)} and did not start."
-    return _end_sentence(_describe_abort(view) + _describe_late_result(view), view.tool_error)
-
-
-def _describe_error(view: CallView) -> str:
-    return f"ended with an error{_format_elapsed(view, view.given_up_at_ms)}"
-
-
-def _describe_abort(view: CallView) -> str:
-    elapsed = _format_elapsed(view, view.given_up_at_ms)
-    if view.given_up_by == AbortCause.TIMEOUT:
-        return f"timed out{elapsed}"
-    if view.given_up_by == AbortCause.WATCHDOG:
-        return f"was ended by the watchdog{elapsed}"
-    if view.given_up_by == AbortCause.CANCELLED:
-        return f"was cancelled{elapsed}"
-    return f"was given up{elapsed}"
-
-
-def _describe_late_result(view: CallView) -> str:
-    """Return a clause on what the tool did after the abort, such as ` and succeeded 2 s later`."""
-    if view.answered_at_ms is None:
-        return " and has not answered" if saw_call_open(view) and view.has_tool else ""
-    delay = ""
-    if view.given_up_at_ms is not None:
-        delay = f"{format_rounded_duration(view.answered_at_ms - view.given_up_at_ms)} "
-    return f" and {LATE_VERB_BY_OUTCOME.get(view.tool_outcome or Outcome.UNKNOWN, 'ended with an error')} {delay}later"
-
-
-def _describe_undo(view: CallView) -> str:
-    if _is_kept_by_forward_recovery(view) or view.is_under_way:
-        return ""  # forward recovery runs no undo
-    if not view.has_undo:
-        involves_operator = view.state in (State.NEEDS_A_PERSON, State.KEPT) or view.resolved_by is not None
-        if involves_operator:
-            return "The tool has no undo."
-        return ""  # left to `_describe_effect`
-    was_aborted = view.given_up_by is not None
-    if was_aborted and view.is_reported:  # a late effect that no undo has covered
-        if view.tool_outcome is Outcome.SUCCESS:
-            return "The success came after the undo."
-        return "The error came after the undo."
-    if not view.undo_failures:
-        if was_aborted and view.state is State.NEEDS_A_PERSON:
-            return "No undo has succeeded since."
-        return ""
-    return _describe_undo_failures(view)
-
-
-def _describe_undo_failures(view: CallView) -> str:
-    if view.refusal is not None:
-        return _end_sentence("The undo was refused", view.refusal)
-    times = "once" if view.undo_failures == 1 else f"{view.undo_failures:,} times"
-    if view.state.is_open:
-        return _end_sentence(f"The undo has failed {times}", view.undo_error)
-    return _end_sentence(f"The undo failed {times}", view.undo_error)
-
-
-def _describe_effect(view: CallView) -> str:
-    return _describe_forward_recovery(view) or _describe_operator_resolution(view) or _describe_inferred_effect(view)
-
-
-def _describe_forward_recovery(view: CallView) -> str:
-    if view.is_under_way:
-        return "The fence waits for its outcome."
-    if view.finished_by is None or not view.is_success:
-        return ""
-    if view.state is State.DONE:
-        return f"It was in doubt, and the fence finished it with {describe_result_source(view)}."
-    return f"The fence kept it{_format_elapsed(view, view.changed_at_ms)}, with {describe_result_source(view)}."
-
-
-def describe_result_source(view: CallView) -> str:
-    assert view.finished_by is not None
-    source = _TEXT_BY_RESULT_SOURCE[view.finished_by]
-    return f"{source}, resent after its lookup found nothing" if view.is_resent else source
-
-
-def _describe_operator_resolution(view: CallView) -> str:
-    operator = printable(view.resolved_by or "A person")
-    if operator.startswith("operator "):  # capitalize this word, but never a user name
-        operator = f"O{operator[1:]}"
-    if view.state is State.KEPT:
-        return _end_sentence(f"{operator} decided that the effect stays", view.note)
-    if view.state is not State.UNDONE or view.resolved_by is None:
-        return ""
-    if view.tool_outcome is Outcome.SUCCESS or not view.has_tool:  # transactions and rollbacks have no tool
-        return _end_sentence(f"{operator} recorded that the effect is gone", view.note)
-    return _end_sentence(f"{operator} recorded that no effect stands", view.note)
-
-
-def _describe_inferred_effect(view: CallView) -> str:
-    if view.state is not State.DONE and get_group_kind(view.call_id, view.tool) is not None:
-        return _TEXT_BY_BLOCK_STATE.get(view.state, "")
-    if view.tool_outcome is Outcome.FAILURE and view.state not in (State.FAILED, State.RUNNING):
-        return "By this answer, there is nothing to undo."
-    if view.state is State.UNDONE and not view.has_undo:
-        return "No effect was found."
-    if view.state is State.UNDONE:
-        may_land_after_undo = not view.is_answered and saw_call_open(view)
-        return f"It is undone, but {describe_missing_result(view)}." if may_land_after_undo else "It is undone."
-    if view.state is State.BEING_UNDONE:
-        return "It is being undone." if view.has_undo else "An effect may stand, and the tool has no undo."
-    return _describe_escalated_effect(view) if view.state is State.NEEDS_A_PERSON else ""
-
-
-def _describe_escalated_effect(view: CallView) -> str:
-    has_succeeded = view.tool_outcome is Outcome.SUCCESS or is_undo(view.call_id)  # only successes get undo calls
-    if not has_succeeded or view.is_reported:
-        return "An effect may stand."
-    # An undo may have done its work before it failed, or without reporting a result.
-    return "The effect stands, as far as the log knows." if view.has_undo else "The effect stands."
-
-
-def describe_missing_result(view: CallView) -> str:
-    if view.tool_outcome is Outcome.UNKNOWN:
-        return "the tool never said whether it had an effect"
-    return "the tool never answered"
-
-
-def _describe_related_calls(view: CallView) -> str:
-    if view.is_success and view.outer_state is not None:
-        return _TEXT_BY_PARENT_STATE[view.outer_state]
-    is_stuck = view.state.is_open and view.undo_failures and view.refusal is None and view.has_undo
-    if is_stuck and view.holds_up_others:
-        return "Earlier calls that are taken back with it wait for this undo."
-    return ""

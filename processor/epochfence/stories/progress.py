@@ -1,7 +1,17 @@
 """Tracks an unfinished call, so that clients can schedule its recovery and undo retries.
 
-The processor *dispatches* a booking, then its undo after a timeout, and the undo again if that fails. Each dispatch
-uses one of the call's limited *epochs*. Every replica passes these decisions to `apply`, so any of them can take over.
+Every replica passes the processor's decisions to `apply`, so any of them can take over. Take a slow booking:
+
+    event                   verdict   the processor
+    ToolCall                OPEN      dispatches the tool, as epoch 1
+    Timeout                 FENCE     aborts the call and dispatches its undo, as epoch 2
+    Compensation fails      FENCE     dispatches the undo again, as epoch 3
+    Compensation succeeds   COMMIT    records the call as undone
+    Result of epoch 1       REJECT    learns that the booking exists after all, and dispatches the undo, as epoch 4
+    Compensation succeeds   SETTLE    records that this booking is gone
+
+The rejected result leaves an *orphaned effect*, and the call is *unsettled* from then until the SETTLE. Epochs are
+limited. If an undo fails in the last one, the verdict is ESCALATE.
 
 Times are those of the decisions, because deadlines and backoffs start when an event is decided, not when it is sent.
 """
@@ -16,12 +26,12 @@ from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, St
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class CallProgress:
-    """A call's progress until `ends_call` is true. A *late effect* is a success that arrives after the abort."""
+    """A call's progress until `ends_call` is true."""
 
     opened_at_ms: int | None = None
     """None if reading started after the call opened."""
     recovers_forward: bool = False
-    """Whether the call is known to have `in_doubt="finish"`: a late success is then kept instead of undone."""
+    """Whether the call is known to use forward recovery, which keeps a late success instead of undoing it."""
     aborted_at_ms: int | None = None
     is_cancelled: bool = False
     """Whether the caller or an operator no longer wants the effect."""
@@ -29,7 +39,7 @@ class CallProgress:
     has_failed_late: bool = False
     """Whether the latest result arrived after the abort and reported that its attempt had no effect."""
     has_unhandled_result: bool = False
-    """Whether a late effect needs an undo, but the call has run out of epochs."""
+    """Whether an orphaned effect needs an undo, but the call has run out of epochs."""
     is_escalated: bool = False
     undo_failures: int = 0
     """Failed attempts since the undo was last requested."""
@@ -63,10 +73,11 @@ class CallProgress:
 
     def _apply_result(self, decision: Decision, at_ms: int) -> None:
         self.last_result_at_ms = at_ms
-        self.recovers_forward |= parse_result_source(decision) is not None
-        is_late = decision.verdict is Verdict.REJECT and decision.epoch == 1  # epoch 1 is the tool's first dispatch
+        is_recovered_result = parse_result_source(decision) is not None
+        self.recovers_forward |= is_recovered_result  # in case reading started after the call opened
+        is_late = decision.verdict is Verdict.REJECT and decision.epoch == 1
         had_no_effect = decision.outcome is Outcome.FAILURE
-        self.has_failed_late = is_late and had_no_effect and not _has_late_effect_to_undo(decision)
+        self.has_failed_late = is_late and had_no_effect and not decision.unsettled
         self.has_unhandled_result |= is_out_of_epochs(decision)
 
     def _apply_undo_failure(self, decision: Decision, at_ms: int) -> None:
@@ -78,22 +89,17 @@ class CallProgress:
 
 
 def _is_undo_failure(decision: Decision) -> bool:
-    """The processor answers a failed undo with a new epoch (FENCE) or, if none is left, by escalating the call."""
     return decision.event is EventType.COMPENSATION and decision.verdict in (Verdict.FENCE, Verdict.ESCALATE)
 
 
-def _has_late_effect_to_undo(decision: Decision) -> bool:
-    return decision.unsettled
-
-
 def ends_call(decision: Decision) -> bool:
-    """Whether the call got its outcome (COMMIT) or had a late effect undone (SETTLE), and nothing is left to undo."""
-    return decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not _has_late_effect_to_undo(decision)
+    """Whether the call now has its outcome, and nothing is left to undo."""
+    return decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not decision.unsettled
 
 
 def is_out_of_epochs(decision: Decision) -> bool:
-    """Whether the decision reports a late effect, and could not dispatch its undo because no epoch was left."""
-    return decision.orphaned_effect and _has_late_effect_to_undo(decision) and decision.dispatch is None
+    """Whether this decision finds an orphaned effect that is due an undo, yet dispatches none."""
+    return decision.orphaned_effect and decision.unsettled and decision.dispatch is None
 
 
 def is_new_undo_request(decision: Decision) -> bool:

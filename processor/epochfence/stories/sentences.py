@@ -16,9 +16,7 @@ from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.bodies import get_call_arguments
 from epochfence.stories.call_view import CallView
 from epochfence.stories.commands import suggest_commands
-from epochfence.stories.narrative import (
-    describe_history,
-)
+from epochfence.stories.narrative import describe_history
 from epochfence.stories.states import State
 from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
@@ -47,10 +45,10 @@ def describe_orphan(outcome: Outcome | None) -> str:
 
 
 def format_headline(view: CallView) -> str:
-    """Return the state in a few words, including who kept or recovered the call."""
+    """Return the state in a few words, including who chose to keep the effect instead of undoing it."""
     if view.kept_by is not None:
         return _KEPT_HEADLINES[view.kept_by]
-    if view.state is State.DONE and view.is_finished:
+    if view.state is State.DONE and view.is_finished:  # its result was lost or late, and had to be recovered
         return "done, finished by the fence"
     if view.is_under_way:
         return "running, the fence waits for its answer"
@@ -65,11 +63,10 @@ def format_call_summary(view: CallView) -> str:
         return f"{_format_tool_name(view)} {name} {describe_history(view)}"
     if subject := find_subject(view):
         return f"{_format_tool_name(view)} for {subject} {describe_history(view)}"
-    return format_cause(view)
+    return format_summary_without_arguments(view)
 
 
-def format_cause(view: CallView) -> str:
-    """Return the summary without any arguments."""
+def format_summary_without_arguments(view: CallView) -> str:
     return f"{_format_tool_name(view)} {describe_history(view)}"
 
 
@@ -77,7 +74,8 @@ def format_alert(view: CallView) -> str:
     """Return a one-line alert with suggested commands and no arguments."""
     location = "" if view.conversation is None else f" in conversation {printable(view.conversation)}"
     steps = "".join(f" {step.when}: `{step.command}`." for step in suggest_commands(view))
-    return f"{view.state.capitalize()}: call {printable(view.call_id)}{location}. {format_cause(view)}{steps}"
+    summary = format_summary_without_arguments(view)
+    return f"{view.state.capitalize()}: call {printable(view.call_id)}{location}. {summary}{steps}"
 
 
 def find_subject(view: CallView) -> str:

@@ -1,12 +1,14 @@
-"""Maps the protocol's statuses and flags to the seven call states that users see.
+"""Maps the processor's status of a call to one of the seven states that users see.
 
-Each status has one state, except COMMITTED. That only means that a result or an undo was accepted, and it is permanent:
+Each status has one state, except COMMITTED. That only means that a result or an undo was accepted, and it is permanent,
+whatever happens next. Attempts are numbered by *epoch*:
 
-    a booking times out, and its undo finds nothing to cancel     COMMITTED   undone
-    it goes through late, so a second undo starts: a *clean-up*   COMMITTED   being undone
-    the clean-up fails until no attempt is left                   COMMITTED   needs a person
+    epoch 1   a booking is sent                                       INFLIGHT    running
+    epoch 2   it has timed out, and its undo finds nothing to cancel  COMMITTED   undone
+    epoch 3   it goes through late, so a second undo starts           COMMITTED   being undone
+    ...       that undo fails until `max_epochs` is reached           COMMITTED   needs a person
 
-Each attempt at the tool or an undo has a number, its *epoch*. `live_epoch` is the newest.
+The late booking is an *orphaned effect*. The second undo is its *cleanup*, and *settles* the call if it succeeds.
 """
 
 from enum import StrEnum
@@ -14,7 +16,7 @@ from enum import StrEnum
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.resolutions import keeps_effect, opens_operator_epoch, was_kept
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.records import CallRecord
+from epochfence.protocol.records import CallRecord, may_have_unwanted_effect
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
 
 
@@ -68,59 +70,54 @@ def state_after(decision: Decision) -> State | None:
     """
     if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
         return None  # there is no call, or the event was meant for another call with the same id
-    reports_late_effect = decision.orphaned_effect
-    if decision.verdict is Verdict.REJECT and not reports_late_effect:
+    if decision.verdict is Verdict.REJECT and not decision.orphaned_effect:
         return None
     if decision.event is EventType.TIMEOUT and opens_operator_epoch(decision):
-        return None  # it only prepares for an operator's resolution, which follows
+        return None  # no real timeout: an operator needs a fresh epoch in which to close the call by hand
     if decision.status is not Status.COMMITTED:
         return _STATE_BY_STATUS.get(decision.status, State.NEEDS_A_PERSON)
     return _committed_state_after(decision)
 
 
 def _committed_state_after(decision: Decision) -> State:
-    starts_cleanup = decision.dispatch is not None
-    if starts_cleanup:
+    if decision.dispatch is not None:  # after the commit, only cleanups are dispatched
         return State.BEING_UNDONE
-    effect_may_remain = decision.unsettled or decision.orphaned_effect
-    if decision.verdict is Verdict.ESCALATE or effect_may_remain:
-        return State.NEEDS_A_PERSON
+    if decision.verdict is Verdict.ESCALATE or decision.unsettled or decision.orphaned_effect:
+        return State.NEEDS_A_PERSON  # an earlier or a new effect may remain, and no cleanup has started
     if decision.event is EventType.COMPENSATION:
         return State.KEPT if keeps_effect(decision) else State.UNDONE
     return State.DONE if decision.committed_outcome is Outcome.SUCCESS else State.FAILED
 
 
 def state_of_record(record: CallRecord) -> State:
-    """Return a call's state from its record in the epoch table.
+    """Return a call's state from the record that the processor stores for it.
 
-    The record does not show whether the final clean-up attempt has failed, so that attempt already counts as escalated.
+    The record does not show whether the final cleanup attempt has failed, so that attempt already counts as escalated.
     """
     if record.status is not Status.COMMITTED:
         return _STATE_BY_STATUS.get(record.status, State.NEEDS_A_PERSON)
     if record.committed_outcome is Outcome.SUCCESS:
         return State.DONE
-    has_attempts_left = record.live_epoch < record.max_epochs
-    if is_cleaning_up(record) and has_attempts_left:
+    has_epochs_left = record.live_epoch < record.max_epochs
+    if cleanup_covers_latest_effect(record) and has_epochs_left:
         return State.BEING_UNDONE
-    effect_may_remain = record.cleanup_in_flight or record.may_stand or record.has_flagged_effect
-    if effect_may_remain:
+    if record.cleanup_in_flight or may_have_unwanted_effect(record):
         return State.NEEDS_A_PERSON
-    was_cleaned_up = record.settled_epoch is not None
-    if record.committed_by is CommittedBy.RESULT and not was_cleaned_up:
-        return State.FAILED
+    if record.committed_by is CommittedBy.RESULT and record.settled_epoch is None:
+        return State.FAILED  # the tool reported a failure, and no cleanup followed
     return State.KEPT if was_kept(record) else State.UNDONE
 
 
-def is_cleaning_up(record: CallRecord) -> bool:
-    """Whether a clean-up is pending. One that started before the latest effect may miss it, and does not count."""
-    latest_effect_epoch = record.orphan_epoch
-    return record.cleanup_in_flight and latest_effect_epoch != record.live_epoch
+def cleanup_covers_latest_effect(record: CallRecord) -> bool:
+    """Whether a cleanup is in flight that started after the latest orphaned effect, and so cannot miss it."""
+    orphan_arrived_during_cleanup = record.orphan_epoch == record.live_epoch
+    return record.cleanup_in_flight and not orphan_arrived_during_cleanup
 
 
 def state_after_rollback(undo_state: State) -> State:
     """Return the state of a successful call, given the state of the separate call that rolls it back."""
     if undo_state is State.RUNNING:
         return State.BEING_UNDONE
-    if undo_state is State.FAILED:
+    if undo_state is State.FAILED:  # the rollback did nothing, so the success still holds
         return State.DONE
     return undo_state

@@ -1,7 +1,11 @@
-"""`Story`, the operator-facing summary of one tool call.
+"""`Story` tells an operator what happened to one tool call, as text or JSON. For a booking that timed out:
 
-It extends `CallView`, the state derived from the call's decisions, with text and JSON renderings. Arguments and results
-("bodies") may be sensitive, so `str()` and the default JSON omit them.
+    headline   being undone
+    sentence   book for order 4711 timed out after 5 s and has not answered. It is being undone.
+    cause      book timed out after 5 s and has not answered. It is being undone.
+
+The base class, `CallView`, collects the facts from the log. The bodies of the request and the answer may be sensitive,
+so `str()` and the default JSON omit them.
 """
 
 from hashlib import sha256
@@ -18,22 +22,22 @@ class Story(CallView):
     """A readable summary of one call. `str()` returns a one-line alert that contains no arguments."""
 
     __slots__ = ()
-    KEEPS_BODIES = True
+    KEEPS_BODIES = True  # `CallView` discards the arguments and the answer by default
 
     @property
     def headline(self) -> str:
-        """The state in a few words. It says whether a fence or an operator has kept the call."""
+        """The state in a few words, such as "being undone"."""
         return sentences.format_headline(self)
 
     @property
     def sentence(self) -> str:
-        """The full summary in a few sentences. It may include one argument, such as an order number."""
+        """What happened, in full. It may include one argument, such as an order number."""
         return sentences.format_call_summary(self)
 
     @property
     def cause(self) -> str:
         """Why the call is in its state, without any arguments."""
-        return sentences.format_cause(self)
+        return sentences.format_summary_without_arguments(self)
 
     @property
     def command(self) -> str | None:
@@ -42,56 +46,53 @@ class Story(CallView):
 
     @property
     def uuid(self) -> str | None:
-        """The `this_call().uuid` of the call's tool, or None if no tool got one."""
+        """The UUID that the tool was given for its request, to search the backend for. None if it got none."""
         return get_backend_uuid(self)
 
     @property
     def dedup_key(self) -> str:
-        """A 32-digit hex key shared by this call's firing and resolved alerts, across replicas and `watch`."""
+        """A 32-digit hex key shared by this call's firing and resolved alerts, whichever process sends them."""
         return sha256(f"{self.tool}\0{self.undo_call_id or self.call_id}".encode()).hexdigest()[:32]
 
     def to_json(self, *, bodies: bool = False) -> dict[str, Any]:
-        """Return a flat dict. `bodies` adds the arguments, result, sentence, idempotency key and UUID."""
-        return summary_to_json(self, bodies=bodies)
+        """Return a flat dict. `bodies` adds the sensitive fields. docs/reference/audit-formats.md lists all keys."""
+        fields = {
+            "call_id": self.call_id,
+            "incarnation": self.incarnation,  # tells apart calls that reuse an id
+            "tool": self.tool,
+            "outcome": str(self.state),
+            "conversation": self.conversation,
+            "outer": self.outer,  # the id of the call that this one is nested in
+            "labels": self.labels,
+            "cause": sentences.format_summary_without_arguments(self),
+            "command": first_command(self),
+            "opened_at_ms": self.opened_at_ms,
+            "changed_at_ms": self.changed_at_ms,
+            "answered_at_ms": self.answered_at_ms,
+            "answered": self.is_answered,
+            "given_up_by": self.given_up_by,  # such as "timeout" or "operator"
+            "tool_error": self.tool_error,
+            "undo_failures": self.undo_failures,
+            "undo_error": self.undo_error,
+            "undo_call_id": self.undo_call_id,
+            "resolved_by": self.resolved_by,
+            "note": self.note,
+            "kept_by": None if self.kept_by is None else str(self.kept_by),  # who chose not to undo the effect
+            "finished_by": None if self.finished_by is None else str(self.finished_by),  # such as "another try"
+        }
+        if not bodies:
+            return fields
+        return {
+            **fields,
+            "sentence": sentences.format_call_summary(self),
+            "idempotency_key": self.idempotency_key,
+            "uuid": get_backend_uuid(self),
+            "arguments": get_call_arguments(self),
+            "answer": get_call_result(self),
+        }
 
     def __str__(self) -> str:
         return sentences.format_alert(self)
 
 
-CallSummary = Story  # `Story` is the released name and must stay. Internal code uses `CallSummary`.
-
-
-def summary_to_json(view: CallView, *, bodies: bool) -> dict[str, Any]:
-    """Return the summary as a flat dict. docs/reference/audit-formats.md lists the fields."""
-    fields = {
-        "call_id": view.call_id,
-        "incarnation": view.incarnation,
-        "tool": view.tool,
-        "outcome": str(view.state),
-        "conversation": view.conversation,
-        "outer": view.outer,
-        "labels": view.labels,
-        "cause": sentences.format_cause(view),
-        "command": first_command(view),
-        "opened_at_ms": view.opened_at_ms,
-        "changed_at_ms": view.changed_at_ms,
-        "answered_at_ms": view.answered_at_ms,
-        "answered": view.is_answered,
-        "given_up_by": view.given_up_by,
-        "tool_error": view.tool_error,
-        "undo_failures": view.undo_failures,
-        "undo_error": view.undo_error,
-        "undo_call_id": view.undo_call_id,
-        "resolved_by": view.resolved_by,
-        "note": view.note,
-        "kept_by": None if view.kept_by is None else str(view.kept_by),
-        "finished_by": None if view.finished_by is None else str(view.finished_by),
-    }
-    if not bodies:
-        return fields
-    sensitive_fields = {
-        "sentence": sentences.format_call_summary(view),
-        "idempotency_key": view.idempotency_key,
-        "uuid": get_backend_uuid(view),
-    }
-    return fields | sensitive_fields | {"arguments": get_call_arguments(view), "answer": get_call_result(view)}
+CallSummary = Story

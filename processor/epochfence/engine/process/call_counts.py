@@ -22,7 +22,7 @@ from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.stories import State, state_of_record
-from epochfence.stories.states import is_cleaning_up
+from epochfence.stories.states import cleanup_covers_latest_effect
 
 MAX_TOOL_LABELS: Final = 50
 """Limits label cardinality, because senders choose the tool names."""
@@ -44,9 +44,9 @@ class CallCounts:
         """Tools that ever had an unwanted effect. They keep being reported, as 0, so that alerts resolve."""
         self._observe(records, is_restored=True)
 
-    def on_commit(self, table_changes: TableChanges, escalated: Iterable[tuple[str, int]] = ()) -> None:
-        """Apply a committed transaction. `escalated` has a (call_id, epoch) per ESCALATE ("no attempts left")."""
-        self._last_escalation_epochs.update(escalated)
+    def on_commit(self, table_changes: TableChanges, exhausted_attempts: Iterable[tuple[str, int]] = ()) -> None:
+        """Apply a committed transaction. `exhausted_attempts` has a (call_id, epoch) per ESCALATE decision."""
+        self._last_escalation_epochs.update(exhausted_attempts)
         self._observe(table_changes.changed.values(), is_restored=False)
         for call_id in table_changes.expired:  # only closed calls expire
             self._tool_by_unwanted_call.pop(call_id, None)
@@ -84,7 +84,10 @@ class CallCounts:
     def _needs_operator(self, record: CallRecord) -> bool:
         # A clean-up undoes a late effect of a committed call. Its record looks the same whether the last attempt is
         # running or has failed, so only an ESCALATE decision in that epoch shows that an operator is needed.
-        if is_cleaning_up(record) and self._last_escalation_epochs.get(record.call_id) != record.live_epoch:
+        if (
+            cleanup_covers_latest_effect(record)
+            and self._last_escalation_epochs.get(record.call_id) != record.live_epoch
+        ):
             return False
         return state_of_record(record) is State.NEEDS_A_PERSON
 
