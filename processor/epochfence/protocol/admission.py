@@ -23,9 +23,9 @@ from epochfence.protocol.events import (
 from epochfence.protocol.vocabulary import RULES_VERSION, Policy, Reason
 
 RETAIN_UNTIL_ARCHIVED_MS: Final = 36_500 * 86_400_000
-"""The `retention_ms` (100 years) of a log whose calls expire only by archiving. The fold does not special-case it."""
+"""The `retention_ms` (100 years) of a log whose calls expire only by archiving. It is not a special case."""
 MIN_ARCHIVE_AGE_MS: Final = 86_400_000
-"""Such a log still retains each call and ledger for at least this long."""
+"""Such a log still retains each call and ledger (a client's append-only list) for at least this long."""
 
 
 class Parameters(NamedTuple):

@@ -241,8 +241,8 @@ class Decision:
     def reports_effect(self) -> bool:
         """Whether a late result for this committed call is left to an operator. Always false under rules version 1.
 
-        Its effect may have survived the earlier undo. A call opened with `orphans = COMPENSATE` would be `unsettled`
-        and undone again, so this one has `orphans = REPORT`.
+        Its effect may have survived the earlier undo. Each call chooses whether such effects are undone again or only
+        reported. One that chose the undo would now be `unsettled`.
         """
         return (
             self.orphaned_effect

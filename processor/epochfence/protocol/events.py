@@ -60,10 +60,10 @@ class ToolCall:
     arguments: bytes | None
     idempotency_key: str
     timeout_ms: int
-    policy: Policy
-    orphans: Orphans
+    policy: Policy  # after a timeout: undo or retry
+    orphans: Orphans  # after a late result that may have left an effect: undo or only report
     max_epochs: int
-    runner: str
+    runner: str  # the program that may run the tool
     source: str
     occurred_at_ms: int
     labels: dict[str, str] = field(default_factory=dict)

@@ -106,6 +106,7 @@ def _start_epoch(record: CallRecord, kind: Kind, origin: Input) -> Dispatch:
     ):
         # This is the first compensation, or an orphan arrived after the current idempotency key was sent. Its effect
         # may be newer than that undo, so use a new key that the compensator will not deduplicate.
+        # `record.compensation_key` is derived from `key_number`.
         record.key_number += 1
         record.key_first_epoch = record.live_epoch
         record.first_ok_execution = None

@@ -172,7 +172,7 @@ def _build_record(
     origin: Input,
     seq: int,
 ) -> CallRecord:
-    """Encode a ledger's state as a CallRecord. `closed_at_ms` only times expiry. `end_transaction` sets it."""
+    """Encode a ledger's state as a CallRecord. `Partition.end_transaction` sets `closed_at_ms`, to time expiry."""
     record = cancelled(event, origin, seq)  # serves as a blank record
     record.call_id = to_table_key(event.call_id)
     record.tool = _PLACEHOLDER_TOOL
@@ -220,7 +220,15 @@ def fold_ledger(
         # A read with `keep_ms` changes nothing, but returning a record makes the caller extend the retention.
         new_state = ledger
     # The rejection only serves as a blank decision.
-    decision = build_stateless_rejection(None, event.call_id, origin, seq, Reason.NONE, False, rules_version)
+    decision = build_stateless_rejection(
+        event=None,
+        call_id=event.call_id,
+        origin=origin,
+        seq=seq,
+        reason=Reason.NONE,
+        orphaned_effect=False,
+        rules_version=rules_version,
+    )
     decision.event, decision.verdict = EventType.UNRECOGNIZED, Verdict.UNRECOGNIZED
     header = _format_header(verdict, ledger if new_state is None else new_state, ledger.newest_seq, parameters)
     decision.payload = header + (event.arguments or b"") if verdict is LedgerVerdict.APPENDED else header

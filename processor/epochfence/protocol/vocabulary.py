@@ -22,7 +22,7 @@ class EventType(StrEnum):
     TIMEOUT = "TIMEOUT"
     RESULT = "RESULT"
     COMPENSATION = "COMPENSATION"
-    NONE = "NONE"
+    NONE = "NONE"  # there is no event, as when the input cannot be decoded
     UNRECOGNIZED = "UNRECOGNIZED"
 
 
@@ -58,8 +58,8 @@ class Outcome(StrEnum):
     SUCCESS = "SUCCESS"
     FAILURE = "FAILURE"  # the tool definitely had no effect
     UNKNOWN = "UNKNOWN"  # it may have had an effect
-    OK = "OK"
-    FAILED = "FAILED"
+    OK = "OK"  # the undo succeeded
+    FAILED = "FAILED"  # the undo failed
     UNRECOGNIZED = "UNRECOGNIZED"
 
 

@@ -1,14 +1,19 @@
-"""How finishing (forward recovery) is recorded in the log.
+"""Write and read the markers that forward recovery leaves in the log.
 
-A call is in doubt when it has no result but may have had an effect. A `Fence` can finish such a call, by retrying it or
-looking up its effect, instead of undoing it. The steps are marked in event ids, as `CODE/NONCE DETAIL`:
+A call is *in doubt* when it has no result but may have had an effect, like an email whose request timed out. With
+forward recovery, the agent obtains the result instead of undoing the call. The processor knows nothing of this, but its
+decision on each event repeats the event's id. So the agent puts markers in the ids, as `CODE/NONCE DETAIL`:
 
-1. The ToolCall has the label `~finish`. Its id also has the detail `finish`, because decisions do not carry labels.
-2. If a result is recovered while the caller is still waiting, a SUCCESS commits with the code `finished` and a
-   `ResultSource` value as its detail. A result that arrived on time has no code.
-3. Otherwise the call is fenced, but not undone. Finishing continues until a cancellation or a failed compensation.
-4. A result recovered after that is sent with the same code. It is rejected as stale, and the rejection passes it to the
-   compensator as evidence. The `Fence` then closes the call as kept, with an OK whose detail is that decision's `seq`.
+    1. the call opens                    .../3f9a finish
+    2. a lookup recovers its result      finished/c41d lookup
+    3. the agent keeps the effect        kept by the fence/07be 42
+
+If the caller is still waiting, step 2 closes the call. Otherwise the call has been aborted, and the processor rejects
+the result and asks for an undo, here in decision 42. The agent runs none, and replies with step 3 instead.
+
+Recovery continues until it succeeds, the call is cancelled, or an undo is reported as failed.
+
+The `format_*` functions return CODE and DETAIL on two lines, from which clients/round_trip.py builds the id.
 """
 
 from collections.abc import Mapping
@@ -22,12 +27,12 @@ from epochfence.protocol.vocabulary import Outcome, Verdict
 
 FINISH_DETAIL = "finish"
 _RESENT_SUFFIX = ", resent after its lookup found nothing"
-_FINISHING_CALL_SUFFIX = f" {FINISH_DETAIL}"
-_FINISHED_PREFIX = f"{ReasonCode.FINISHED}/"
+_RECOVERY_ENABLED_SUFFIX = f" {FINISH_DETAIL}"
+_RECOVERED_PREFIX = f"{ReasonCode.FINISHED}/"
 
 
 class FinishLabel(StrEnum):
-    """Values of the `~finish` label: whether the tool has an undo. A finishing call's `max_epochs` does not tell."""
+    """The value of `FINISH_LABEL`, a label on the event that opens the call."""
 
     UNDO = "undo"
     NO_UNDO = "no undo"
@@ -44,9 +49,9 @@ class ResultSource(StrEnum):
 class DoubtResolution(StrEnum):
     """How an in-doubt call was resolved with its effect left in place. The values are metric labels."""
 
-    FINISHED = "finished"
-    KEPT_BY_FENCE = "kept_by_fence"
-    KEPT_BY_PERSON = "kept_by_person"
+    FINISHED = "finished"  # closed by step 2
+    KEPT_BY_FENCE = "kept_by_fence"  # closed by step 3
+    KEPT_BY_PERSON = "kept_by_person"  # closed by hand, with `epochfence resolve`
 
 
 def uses_forward_recovery(labels: Mapping[str, str]) -> bool:
@@ -54,17 +59,18 @@ def uses_forward_recovery(labels: Mapping[str, str]) -> bool:
 
 
 def opens_with_forward_recovery(open_decision: Decision) -> bool:
-    return open_decision.input.event_id.endswith(_FINISHING_CALL_SUFFIX)
+    """Read the marker of step 1, which is needed because decisions do not repeat labels."""
+    return open_decision.input.event_id.endswith(_RECOVERY_ENABLED_SUFFIX)
 
 
 def format_finished_reason(result_source: ResultSource, *, is_resent: bool = False) -> str:
-    """Build the event id's code and detail, one per line, for a SUCCESS that resolves an in-doubt call."""
+    """Build the marker of step 2."""
     return f"{ReasonCode.FINISHED}\n{result_source}{_RESENT_SUFFIX if is_resent else ''}"
 
 
 def parse_result_source(success_decision: Decision) -> ResultSource | None:
     """Return how the result was recovered, or None if it arrived on time."""
-    if not success_decision.input.event_id.startswith(_FINISHED_PREFIX):
+    if not success_decision.input.event_id.startswith(_RECOVERED_PREFIX):
         return None
     detail = parse_event_reason(success_decision.input.event_id).detail.removesuffix(_RESENT_SUFFIX)
     return next((result_source for result_source in ResultSource if result_source == detail), None)
@@ -76,13 +82,13 @@ def is_resent(success_decision: Decision) -> bool:
 
 
 def format_kept_reason(result_seq: int) -> str:
-    """Build the event id's code and detail for the compensation OK with which a `Fence` keeps a late result."""
+    """Build the marker of step 3. `result_seq` is the sequence number of the decision that holds the result."""
     return f"{ReasonCode.KEPT_BY_FENCE}\n{result_seq}"
 
 
-def parse_kept_result_seq(ok_decision: Decision) -> int | None:
-    """Return the `seq` of the decision that carries the kept result as evidence, or None for any other OK."""
-    code, detail = parse_event_reason(ok_decision.input.event_id)
+def parse_kept_result_seq(undo_reply: Decision) -> int | None:
+    """Return the `result_seq` of step 3, or None if the reply has no such marker."""
+    code, detail = parse_event_reason(undo_reply.input.event_id)
     if code != ReasonCode.KEPT_BY_FENCE or not (detail.isascii() and detail.isdigit()):
         return None
     return int(detail)
@@ -90,9 +96,10 @@ def parse_kept_result_seq(ok_decision: Decision) -> int | None:
 
 def classify_doubt_resolution(decision: Decision) -> DoubtResolution | None:
     """Return how the decision resolves an in-doubt call while keeping its effect, or None if it does not."""
-    if decision.verdict is not Verdict.COMMIT and decision.verdict is not Verdict.SETTLE:
+    closes_call = decision.verdict is Verdict.COMMIT or decision.verdict is Verdict.SETTLE  # at first, or once reopened
+    if not closes_call:
         return None
-    if decision.outcome is Outcome.SUCCESS:
+    if decision.outcome is Outcome.SUCCESS:  # a tool reports SUCCESS, whereas a reply to an undo request says OK
         return None if parse_result_source(decision) is None else DoubtResolution.FINISHED
     if decision.outcome is not Outcome.OK:
         return None

@@ -9,6 +9,9 @@ Where a label is missing, the functions here fall back on the call_id:
     key/again/<first id>/<run number>                     a rerun of a call that left no effect
     undo/<call_id>                                        rolls back that successful call
     <kind>-sha256/<digest>                                replaces an id that would be too long
+
+In `step/trip-7/msg-2/call_9/0`, the step names the model's message, and the ordinal tells apart calls that share the
+other parts. Slashes within a part are percent-encoded.
 """
 
 import re
@@ -63,6 +66,7 @@ def is_undo(call_id: str) -> bool:
 def get_group_kind(call_id: str, tool: str) -> str | None:
     """Return TRANSACTION or ROLLBACK for these built-in calls, which group other calls, and otherwise None."""
     kind = call_id.partition("/")[0].removesuffix("-sha256")
+    # A tool's name starts with its agent's, as in "shop/rollback".
     return kind if kind in (TRANSACTION, ROLLBACK) and tool.rpartition("/")[2] == kind else None
 
 

@@ -1,8 +1,18 @@
-"""Build and read the metadata that links a request in a conversation's ledger to the chat history.
+"""Build and read the JSON metadata that says where in a chat history a tool call came from.
 
-For example, a model's call of `book` has `{"path": [["1a2b", "call_7", "book"]], "direct": true, "inside": 0}`.
-Applications can store any keys of their own (`Request.note`), so the metadata stays a mapping, and each key is read
-only when it is needed.
+Each request to run a *fenced* tool (one that this library guards) is logged with this metadata. It is used later to
+tell whether the model has seen the result, and which calls to roll back when the user edits a message.
+
+Say the model calls `plan_trip`, whose sub-agent calls `book`, whose own code calls `charge`. All three are fenced, but
+only the first two are *model calls*, which a model sent and which appear in a chat history:
+
+    request     path                is_direct   tool_depth
+    plan_trip   [plan_trip]         True        0
+    book        [plan_trip, book]   True        1
+    charge      [plan_trip, book]   False       2
+
+The first row is stored as `{"path": [["1a2b", "call_7", "plan_trip"]], "direct": true, "inside": 0}`. Applications may
+supply metadata with any keys of their own, so it stays a mapping, any key may be missing, and each is read on demand.
 """
 
 from collections.abc import Sequence
@@ -12,7 +22,6 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from epochfence.protocol.conventions.json_mapping import Fields
 
 IS_AWAITED: Final = "is_awaited"
-"""The key of `RequestView.is_awaited`. It is never stored."""
 
 _Value = TypeVar("_Value")
 _REQUIRED: Final[Any] = object()
@@ -35,9 +44,9 @@ class MetadataKey(Generic[_Value]):
 
 
 class ModelCallRef(NamedTuple):
-    """A tool call as the model sent it. `site_id` is a short hash of its identity."""
+    """A tool call as the model sent it."""
 
-    site_id: str
+    site_id: str  # a hash of our own id for the call ("" if unknown), needed because models reuse tool_call_ids
     tool_call_id: str
     name: str
 
@@ -47,19 +56,20 @@ class RequestMetadata:
     metadata: Fields
 
     is_direct = MetadataKey[bool]("direct")
-    """Whether the fenced call is itself the last call in `path`, rather than made by its code."""
+    """Whether a model called this tool directly, so that it is the last item of `path`."""
     tool_depth = MetadataKey[int]("inside", 0)
     """The length of `path` at the innermost enclosing fenced tool, or 0 if there is none."""
     step_tool_call = MetadataKey[Sequence[str]]("tool_call", ("", ""))
-    """The tool_call_id and tool name of a request made in `fence.step`."""
+    """(tool_call_id, tool name). Replaces `path` in a hand-written agent loop, which wraps calls in `fence.step`."""
     run_id = MetadataKey[str | None]("run", None)
-    """The id of the exclusive run that made the request."""
-    turn_id = MetadataKey[str | None]("turn_id", None)
-    """The digest of the chat turn's id, as in `TurnMark.turn`."""
+    """The agent run that made the request, if only one run at a time may use the conversation."""
+
+    # The chat turn: a user message, and all that the agent does to answer it.
+    turn_id = MetadataKey[str | None]("turn_id", None)  # stored hashed
     is_turn_declared = MetadataKey[bool]("declared", default=False)
-    """Whether the application supplied that id. If not, the digests below identify the turn (see `TurnFingerprint`)."""
-    turn_digest = MetadataKey[str | None]("turn", None)
-    message_digest = MetadataKey[str | None]("message", None)
+    """Whether the application declared that id. If not, the turn is recognized by these digests:"""
+    turn_digest = MetadataKey[str | None]("turn", None)  # of the user's messages up to and including this one
+    message_digest = MetadataKey[str | None]("message", None)  # of the agent framework's id for this message
     attachments_digest = MetadataKey[str]("attachments", "")
 
     @property
@@ -85,18 +95,18 @@ class RequestMetadata:
 
 @dataclass(frozen=True)
 class RequestView(RequestMetadata):
-    """Typed access to a dict of the public API: a request's metadata, or its whole ledger entry.
+    """Typed access to a plain dict: either the metadata, or the whole logged request, which has more keys beside it.
 
-    Only a whole entry has the attributes declared here.
+    The attributes below need the whole request, such as `{"call": ..., "outer": ..., "step": ..., "path": ...}`.
     """
 
     metadata: Fields
 
     call_id = MetadataKey[str]("call")
     parent_id = MetadataKey[str | None]("outer", None)
-    step = MetadataKey[str | None]("step", None)
+    step = MetadataKey[str | None]("step", None)  # names the model message or `fence.step` block
     is_awaited = MetadataKey[bool](IS_AWAITED, default=False)
-    """Whether the caller got no final outcome, so that a later turn will report it anyway."""
+    """Whether the caller was left awaiting the outcome. Not stored: `CallRequested.to_request_dict` adds it."""
 
 
 def build_model_call_metadata(path: Sequence[ModelCallRef], tool_depth: int, *, is_direct: bool) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from epochfence.protocol.conventions.ledgers.base import Ledger, drop_none, fit_
 
 @dataclass(frozen=True, slots=True)
 class TurnMark:
-    """The start or end of one attempt at a chat turn. `turn` and `previous_turn` are digests of turn ids."""
+    """The start or end of one run of a chat turn. `turn` and `previous_turn` are digests of turn ids."""
 
     turn: str
     agent: str
@@ -26,11 +26,11 @@ class TurnMark:
     """Whether the application supplied the ids. If not, `turn` is the framework's and `previous_turn` is unknown."""
     is_end: bool = False
     bookmark: str | None = None
-    """On end marks: how far the model had been informed."""
+    """On end marks: the position up to which the model had seen the calls."""
     adopted_call_ids: tuple[str, ...] = ()
     """Calls that were logged without a turn id, and count as part of this turn from now on."""
     run_id: str | None = None
-    """A random id, set if this attempt supersedes the earlier runs in its conversation."""
+    """A random id, set if this run supersedes the earlier runs in its conversation."""
 
     def to_fields(self) -> dict[str, Any]:
         fields = drop_none(agent=self.agent, after=self.previous_turn, declared=self.is_declared or None)
@@ -63,7 +63,7 @@ class TurnFingerprint(MappedEntry):
     text_digest: Annotated[str, JsonKey("text")]
     previous_turn_digest: Annotated[str, JsonKey("base")]
     bookmark: str | None = None
-    """How far the model had been informed."""
+    """The position up to which the model had seen the calls."""
     end_bookmark: Annotated[str | None, JsonKey("end")] = None
     """The position at the end of the turn, which may include a call that the model never saw."""
     reply_digest: Annotated[str, JsonKey("reply")] = ""
