@@ -25,7 +25,7 @@ from epochfence.simulation.seal_model import (
     PARTITIONS,
     ModelCluster,
     ModelDecision,
-    ModelSlot,
+    ModelProcessor,
     RefusedError,
     SealRules,
     WrongError,
@@ -139,7 +139,7 @@ def test_a_checkpoint_that_names_the_one_before_protects_readers_from_a_slot_tha
 
     def judged_by_readers(rules: SealRules) -> Iterator[LateEndTxnScenario]:
         for story in stories(rules):
-            story.readers.check_slot_state = lambda slot, readers=story.readers: readers.poll()  # type: ignore[method-assign]
+            story.readers.check_processor_state = lambda slot, readers=story.readers: readers.poll()  # type: ignore[method-assign]
             yield story
 
     doubled = "an input is decided twice or never"
@@ -166,9 +166,9 @@ def lose(cluster: ModelCluster, number: str, transactions: int) -> None:
 
 def decided(rules: SealRules, *transactions: tuple[tuple[int, int], str]) -> ModelCluster:
     cluster = ModelCluster()
-    slot = ModelSlot(cluster, rules)
+    slot = ModelProcessor(cluster, rules)
     for counts, tables in transactions:
-        for step in slot.plan_requests(slot.prepare_writes(counts, tables), "up", "first"):
+        for step in slot.plan_requests(slot.prepare_writes(counts, tables), "ascending", "first"):
             slot.send_request(*step)
     return cluster
 
@@ -184,22 +184,22 @@ def test_a_start_refuses_where_decisions_are_lost() -> None:
         lose(cluster, "1", 2)
         if rules == ALL_RULES:
             with pytest.raises(RefusedError, match="lost"):
-                ModelSlot(cluster, rules)
+                ModelProcessor(cluster, rules)
             continue
-        slot = ModelSlot(cluster, rules)
+        slot = ModelProcessor(cluster, rules)
         cluster.marker_count += 1
         with pytest.raises(WrongError, match="counts no more"):
-            readers.check_slot_state(slot)
+            readers.check_processor_state(slot)
 
 
 def test_the_loss_of_the_very_newest_transaction_is_told_once_the_table_was_written_after_it() -> None:
     cluster = decided(ALL_RULES, ONE_EACH, ONE_EACH)
     lose(cluster, "1", 1)
-    ModelSlot(cluster, ALL_RULES)  # a known limit
+    ModelProcessor(cluster, ALL_RULES)  # a known limit
     cluster = decided(ALL_RULES, ONE_EACH, ONE_EACH, ((0, 0), "01"))
     lose(cluster, "1", 1)
     with pytest.raises(RefusedError, match="lost"):
-        ModelSlot(cluster, ALL_RULES)
+        ModelProcessor(cluster, ALL_RULES)
 
 
 # ---- the product reads as the model does -------------------------------------------------------------------------

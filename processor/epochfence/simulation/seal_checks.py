@@ -18,7 +18,7 @@ from epochfence.simulation.seal_model import (
     PARTITIONS,
     ModelCluster,
     ModelDecision,
-    ModelSlot,
+    ModelProcessor,
     SealRules,
     WrongError,
     apply_decision,
@@ -83,7 +83,7 @@ class ReaderChecks:
                 return newest
         return None
 
-    def check_slot_state(self, slot: ModelSlot) -> None:
+    def check_processor_state(self, processor: ModelProcessor) -> None:
         """Check that a processor's in-memory state matches a replay of the sealed log, unless a transaction is open."""
         self.poll()
         if any(entry.state == "open" for log in self.cluster.logs.values() for entry in log):
@@ -93,6 +93,6 @@ class ReaderChecks:
             for decision in sealed_log:
                 apply_decision(hash_by_call, decision)
             last_checkpoint = sealed_log[-1].checkpoint if sealed_log else INITIAL_CHECKPOINT
-            state = slot.states[partition_id]
+            state = processor.states[partition_id]
             if state.checkpoint != last_checkpoint or state.hash_by_call != hash_by_call:
                 raise WrongError("a slot goes on from something else than the sealed log")

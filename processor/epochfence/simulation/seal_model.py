@@ -11,9 +11,9 @@ until a checkpoint *seals* them. Here they discard 4 and 5, and deliver 4', 5' a
 
 seal_scenarios.py drives the model as follows, and injects faults between the requests:
 
-1. A `ModelSlot` (one processor) starts, and `restore` loads its state from the `ModelCluster` (the brokers).
+1. A `ModelProcessor` starts, and `restore` loads its state from the `ModelCluster` (the brokers).
 2. `prepare_writes` decides some inputs, and `plan_requests` turns the records into the requests of a transaction.
-3. `send_request` sends them one by one. A failure leads to `abort`, or to a new `ModelSlot`.
+3. `send_request` sends them one by one. A failure leads to `abort`, or to a new `ModelProcessor`.
 4. After each request, seal_checks.py verifies what consumers see, using the production `Seal`.
 """
 
@@ -29,7 +29,7 @@ from epochfence.protocol import decisions as stored
 from epochfence.protocol.seal import Seal, SealHead
 
 CALL_COUNT = 4
-PARTITIONS = "01"
+PARTITIONS = ("0", "1")
 OFFSETS = "offsets"
 """The consumer group's offsets, modelled as one more partition in the transaction."""
 
@@ -114,7 +114,7 @@ class SealRules(NamedTuple):
     restore_after_abort: bool = True
     """Reload the state from the log after an abort, since a delayed commit may have committed some of the records."""
     offsets_carry_seq: bool = True
-    """Detect loss by the checkpoint seq stored with the group's offsets. See `ModelSlot._check_for_loss`."""
+    """Detect loss by the checkpoint seq stored with the group's offsets. See `ModelProcessor._check_for_loss`."""
     detect_lost_decisions: bool = True
     tombstone_checkpoint: bool = True
     """Delete the table's checkpoint before writing rows, so that a partial write leaves none."""
@@ -279,14 +279,14 @@ def _decide_inputs(state: CommittedState, count: int, attempt: int) -> tuple[lis
     return decisions, CommittedState(checkpoint, hash_by_call, dirty_calls)
 
 
-class ModelSlot:
+class ModelProcessor:
     """One processor process, whose `name` is its transactional id. `states` is its in-memory state.
 
     It owns two partitions. Each has a log of decisions ("decisions0"), which is the source of truth, and a compacted
     snapshot of each call's state ("table0"). The snapshot may lag, and its "checkpoint" row says how far it goes.
     """
 
-    attempts = 0  # counts the transactions of all slots, to make each decision unique
+    attempts = 0  # counts the transactions of all processors, to make each decision unique
 
     def __init__(self, cluster: ModelCluster, rules: SealRules, name: str = "a") -> None:
         self.cluster = cluster
@@ -350,16 +350,16 @@ class ModelSlot:
                 apply_decision(hash_by_call, decision)
         return hash_by_call
 
-    def prepare_writes(self, input_counts: Sequence[int], table_partitions: str) -> dict[str, list[Any]]:
+    def prepare_writes(self, input_counts: Sequence[int], tables_to_write: Sequence[str]) -> dict[str, list[Any]]:
         """Decide `input_counts[i]` inputs in partition i, and return the records to write, keyed by log name."""
-        ModelSlot.attempts += 1
+        ModelProcessor.attempts += 1
         writes: dict[str, list[Any]] = {}
         self.pending_states = {}
         for partition_id, count in zip(PARTITIONS, input_counts, strict=True):
-            decisions, state = _decide_inputs(self.states[partition_id], count, ModelSlot.attempts)
+            decisions, state = _decide_inputs(self.states[partition_id], count, ModelProcessor.attempts)
             if decisions:
                 writes["decisions" + partition_id] = decisions
-            if partition_id in table_partitions and state.dirty_calls:  # the other partitions defer their table write
+            if partition_id in tables_to_write and state.dirty_calls:  # the other partitions defer their table write
                 tombstone = [("checkpoint", None)] if self.rules.tombstone_checkpoint else []
                 rows = [(call, state.hash_by_call[call]) for call in sorted(state.dirty_calls)]
                 writes["table" + partition_id] = [*tombstone, *rows, ("checkpoint", state.checkpoint)]
@@ -372,8 +372,8 @@ class ModelSlot:
     ) -> list[tuple[str, Any]]:
         """Return the transaction's requests as `(request_type, payload)` pairs.
 
-        `write_order` is "up" or "down" (partition by partition) or "together" (interleaved). `offsets_position` is
-        "first", "last" or "both".
+        `write_order` is "ascending" or "descending" (partition by partition), or "interleaved". `offsets_position` is
+        "first", "last" or "first and last".
         """
         # The new input offset is paired with the previous transaction's seq on purpose: see `_check_for_loss`.
         positions = {
@@ -382,16 +382,16 @@ class ModelSlot:
         }
         commit_offsets = [("add", [OFFSETS]), ("write", (OFFSETS, positions))]
         records: list[tuple[str, Any]] = []
-        if write_order == "together":
+        if write_order == "interleaved":
             rows = zip_longest(*([(partition, value) for value in values] for partition, values in writes.items()))
             records.append(("add", list(writes)))
             records += [("write", row) for round_robin in rows for row in round_robin if row is not None]
         else:
-            # A log's name ends with its partition id, so reversed names sort by partition.
-            for partition in sorted(writes, key=lambda name: name[::-1], reverse=write_order == "down"):
-                records += [("add", [partition]), *(("write", (partition, value)) for value in writes[partition])]
-        before_records = commit_offsets if offsets_position in ("first", "both") else []
-        after_records = commit_offsets if offsets_position in ("last", "both") else []
+            log_names = [topic + partition_id for partition_id in PARTITIONS for topic in ("table", "decisions")]
+            for log_name in sorted(writes, key=log_names.index, reverse=write_order == "descending"):
+                records += [("add", [log_name]), *(("write", (log_name, value)) for value in writes[log_name])]
+        before_records = commit_offsets if offsets_position in ("first", "first and last") else []
+        after_records = commit_offsets if offsets_position in ("last", "first and last") else []
         return [*before_records, *records, *after_records, ("end", "commit")]
 
     def send_request(self, request_type: str, payload: Any) -> None:
@@ -403,7 +403,7 @@ class ModelSlot:
         else:
             log_name, value = payload
             if log_name == OFFSETS and self.generation != self.cluster.generation:
-                raise AbortableError  # the group has given the partitions to another slot
+                raise AbortableError  # the group has given the partitions to another processor
             self.cluster.produce(self.name, self.epoch, log_name, value)
 
     def abort(self) -> None:

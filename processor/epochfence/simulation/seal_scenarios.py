@@ -1,11 +1,15 @@
-"""Fault schedules for the Kafka transaction model in seal_model.py.
+"""Check that readers never act on half of a Kafka transaction, by injecting faults into the model in seal_model.py.
 
-A delayed EndTxn request can end its producer's *next* transaction halfway. The *seal* protocol must hide such partial
-transactions from readers. Two kinds of scenario test that, and raise `WrongError` (a property is violated) or
-`RefusedError` (recovery fails) otherwise:
+In each transaction, a processor consumes inputs from two partitions, writes a decision for each input, and commits its
+consumer offsets. It may also update a partition's state table, or defer that to a later transaction.
+
+A delayed EndTxn request can end the producer's *next* transaction halfway. So the last decision in each partition
+carries a checkpoint that *seals* the ones before it, and readers hold unsealed decisions back.
+
 - `LateEndTxnScenario` enumerates when the request arrives, and whether an abort or crash follows.
-- `RebalanceScenario` randomly combines it with a rebalance between two *slots* (processor instances).
-`SealRules` has a flag for each safeguard of the protocol. All are on, unless a test shows that one is needed.
+- `RebalanceScenario` races it against a rebalance between two processors.
+
+A scenario raises if a reader or processor sees wrong data, or if a processor refuses to restart from the log.
 """
 
 from __future__ import annotations
@@ -21,9 +25,10 @@ from typing import Any, NamedTuple
 from epochfence.simulation.seal_checks import ReaderChecks
 from epochfence.simulation.seal_model import (
     ALL_RULES,
+    PARTITIONS,
     AbortableError,
     ModelCluster,
-    ModelSlot,
+    ModelProcessor,
     ProducerFencedError,
     RefusedError,
     SealRules,
@@ -31,6 +36,11 @@ from epochfence.simulation.seal_model import (
 )
 
 _MAX_REBALANCES = 20_000
+_TICKS_PER_REBALANCE = 40  # one request per tick; longer than any one transaction
+_STEP_BEFORE_COMMIT = 5  # a transaction of two decisions has written records by then, in any write order
+_WRITE_ORDERS = ("ascending", "descending", "interleaved")
+_NO_TABLES, _FIRST_TABLE, _BOTH_TABLES = (), PARTITIONS[:1], PARTITIONS
+_OLD_OWNER, _NEW_OWNER = "a", "b"  # transactional ids
 
 
 class FaultSchedule(NamedTuple):
@@ -39,20 +49,19 @@ class FaultSchedule(NamedTuple):
     late_action: str  # "commit" or "abort"
     arrival_step: int  # the delayed request arrives just before this step
     marker_interval: int  # steps between the transaction markers that it triggers; 0 writes them all immediately
-    write_order: str  # partition by partition ("up", "down"), or interleaved ("together")
+    write_order: str  # of the partitions: one of _WRITE_ORDERS
     offsets_position: str  # whether the consumer offsets are sent "first" or "last"
-    table_partitions: str  # the partitions whose state table is written: "" (neither), "0", or "01" (both)
+    tables_to_write: tuple[str, ...]
     fault: str | None = None  # "abort" or "crash"
     fault_step: int = 0
 
 
 def iter_schedules() -> Iterator[FaultSchedule]:
     """Yield every schedule for a transaction of five decisions."""
-    variants = product(("commit", "abort"), ("up", "down", "together"), ("first", "last"), ("", "0", "01"))
+    variants = product(("commit", "abort"), _WRITE_ORDERS, ("first", "last"), (_NO_TABLES, _FIRST_TABLE, _BOTH_TABLES))
     for action, order, offsets, tables in variants:
-        # 12 requests: 2 register partitions, 5 write decisions, 2 checkpoints, 2 send the offsets, and 1 commits.
-        # Each table adds 5. "together" registers all partitions in one request.
-        step_count = 12 + 5 * len(tables) - (2 if order == "together" else 0)
+        # An upper bound on the number of requests. Interleaving needs fewer, as it registers all partitions at once.
+        step_count = (10 if order == "interleaved" else 12) + 5 * len(tables)
         for arrival, interval in product(range(step_count), (0, 1, 3)):
             schedule = FaultSchedule(action, arrival, interval, order, offsets, tables)
             yield schedule
@@ -62,11 +71,12 @@ def iter_schedules() -> Iterator[FaultSchedule]:
 
 
 class LateEndTxnScenario:
-    """Runs one slot through several transactions, one of which is hit by the delayed EndTxn."""
+    """Runs one processor through several transactions, one of which is hit by the delayed EndTxn."""
 
     def __init__(
         self, schedule: FaultSchedule, rules: SealRules = ALL_RULES, *, verifies_partitions: bool = True
     ) -> None:
+        """`verifies_partitions` is the broker's `transaction.partition.verification.enable`."""
         self.schedule = schedule
         self.rules = rules
         self.cluster = ModelCluster(verifies_partitions=verifies_partitions)
@@ -74,70 +84,70 @@ class LateEndTxnScenario:
         self.restart_processor()
 
     def restart_processor(self) -> None:
-        self.slot = ModelSlot(self.cluster, self.rules)
-        self.readers.check_slot_state(self.slot)
+        self.processor = ModelProcessor(self.cluster, self.rules)
+        self.readers.check_processor_state(self.processor)
 
     def run(self) -> None:
         # Produce the EndTxn that gets delayed: a commit, or else the abort of a second, half-written transaction.
-        self.run_transaction(input_counts=(1, 1), table_partitions="01")
-        late_request = self.slot.epoch, self.schedule.late_action
+        self.run_transaction(input_counts=(1, 1), tables_to_write=_BOTH_TABLES)
+        late_request = self.processor.epoch, self.schedule.late_action
         if self.schedule.late_action == "abort":
-            self.run_transaction(input_counts=(1, 1), table_partitions="", fault=("abort", 5))
+            self.run_transaction(input_counts=(1, 1), tables_to_write=_NO_TABLES, fault=("abort", _STEP_BEFORE_COMMIT))
         # It arrives during this transaction, of 3 inputs in partition 0 and 2 in partition 1.
         fault = self.schedule.fault, self.schedule.fault_step
-        self.run_transaction((3, 2), self.schedule.table_partitions, late_request, fault)
+        self.run_transaction((3, 2), self.schedule.tables_to_write, late_request, fault)
         # Damage may show only later, so keep working. Each restart checks the recovered state.
-        self.run_transaction(input_counts=(1, 1), table_partitions="01")
+        self.run_transaction(input_counts=(1, 1), tables_to_write=_BOTH_TABLES)
         self.restart_processor()
-        self.run_transaction(input_counts=(3, 1), table_partitions="")
-        self.run_transaction(input_counts=(0, 0), table_partitions="01")  # only the deferred table writes
+        self.run_transaction(input_counts=(3, 1), tables_to_write=_NO_TABLES)
+        self.run_transaction(input_counts=(0, 0), tables_to_write=_BOTH_TABLES)  # only the deferred table writes
         self.restart_processor()
 
     def run_transaction(
         self,
         input_counts: tuple[int, int],  # for partitions 0 and 1
-        table_partitions: str,
+        tables_to_write: tuple[str, ...],
         late_request: tuple[int, str] | None = None,
         fault: tuple[str | None, int] = (None, 0),
     ) -> None:
         """Run one transaction, injecting `late_request` (producer epoch, action) and `fault` (kind, step)."""
-        slot = self.slot
-        writes = slot.prepare_writes(input_counts, table_partitions)
-        steps = slot.plan_requests(writes, self.schedule.write_order, self.schedule.offsets_position)
+        processor = self.processor
+        writes = processor.prepare_writes(input_counts, tables_to_write)
+        requests = processor.plan_requests(writes, self.schedule.write_order, self.schedule.offsets_position)
         try:
-            for step_index, step in enumerate(steps):
+            for step, request in enumerate(requests):
                 if late_request is not None:
-                    self._advance_late_request(step_index, *late_request)
-                if fault == ("crash", step_index):
+                    self._advance_late_request(step, *late_request)
+                if fault == ("crash", step):
                     return self.restart_processor()
-                if fault == ("abort", step_index):
+                if fault == ("abort", step):
                     raise AbortableError
-                slot.send_request(*step)
+                processor.send_request(*request)
                 self.readers.poll()
         except AbortableError:
             try:
-                slot.abort()
+                processor.abort()
             except ProducerFencedError:
                 return self.restart_processor()
         except ProducerFencedError:
             return self.restart_processor()
-        return self.readers.check_slot_state(slot)
+        return self.readers.check_processor_state(processor)
 
     def _advance_late_request(self, step: int, epoch: int, action: str) -> None:
         elapsed = step - self.schedule.arrival_step
         interval = self.schedule.marker_interval
         if elapsed == 0:
             try:
-                self.cluster.end_transaction(self.slot.name, epoch, action, flush_markers=interval == 0)
+                self.cluster.end_transaction(self.processor.name, epoch, action, flush_markers=interval == 0)
             except ProducerFencedError:
                 return
         elif elapsed > 0 and interval and elapsed % interval == 0:
-            self.cluster.write_next_marker(self.slot.name)
+            self.cluster.write_next_marker(self.processor.name)
         self.readers.poll()
 
 
 class RebalanceScenario:
-    """Slot a stalls mid-transaction, loses its partitions to slot b, and resumes, while a delayed commit arrives."""
+    """A processor stalls mid-transaction, loses its partitions, and resumes, while a delayed commit arrives."""
 
     def __init__(self, seed: int, rules: SealRules = ALL_RULES) -> None:
         self.rng = Random(seed)
@@ -147,60 +157,63 @@ class RebalanceScenario:
         self.trace: list[str] = []
 
     def run(self) -> None:
-        """Interleave the two slots at random, then restart b and check its recovered state."""
-        old_owner = ModelSlot(self.cluster, self.rules)
-        for step in self._plan_transaction(old_owner, input_counts=(1, 1), table_partitions="01"):
-            old_owner.send_request(*step)
+        """Interleave the two processors at random, then restart the new owner and check its recovered state."""
+        old_owner = ModelProcessor(self.cluster, self.rules, _OLD_OWNER)
+        for request in self._plan_transaction(old_owner, input_counts=(1, 1), tables_to_write=_BOTH_TABLES):
+            old_owner.send_request(*request)
         epoch = old_owner.epoch
-        old_steps = self._plan_transaction(old_owner)
-        rebalance_tick, late_commit_tick = (self.rng.randrange(len(old_steps) + 1) for _ in range(2))
-        new_owner: ModelSlot | None = None
-        new_steps: list[tuple[str, Any]] = []
-        for tick in range(40):
+        old_requests = self._plan_transaction(old_owner)
+        rebalance_tick, late_commit_tick = (self.rng.randrange(len(old_requests) + 1) for _ in range(2))
+        new_owner: ModelProcessor | None = None
+        new_requests: list[tuple[str, Any]] = []
+        for tick in range(_TICKS_PER_REBALANCE):
             if tick == late_commit_tick:
                 self._record("late", "commit")
                 with suppress(ProducerFencedError):
-                    self.cluster.end_transaction("a", epoch, "commit")
+                    self.cluster.end_transaction(old_owner.name, epoch, "commit")
             if tick == rebalance_tick:
                 self._record("moves", "to b")
                 self.cluster.generation += 1
-                new_owner = ModelSlot(self.cluster, self.rules, "b")
-                new_steps = []
-            if old_steps and (new_owner is None or self.rng.random() < 0.4):
-                old_steps = self._run_next_step(old_owner, old_steps)
+                new_owner = ModelProcessor(self.cluster, self.rules, _NEW_OWNER)
+                new_requests = []
+            if old_requests and (new_owner is None or self.rng.random() < 0.4):
+                old_requests = self._send_next_request(old_owner, old_requests)
             elif new_owner is not None:
-                new_steps = self._run_next_step(new_owner, new_steps or self._plan_transaction(new_owner))
-                if not new_steps:
-                    self.readers.check_slot_state(new_owner)
+                new_requests = self._send_next_request(new_owner, new_requests or self._plan_transaction(new_owner))
+                if not new_requests:
+                    self.readers.check_processor_state(new_owner)
             self.readers.poll()
-        self.readers.check_slot_state(ModelSlot(self.cluster, self.rules, "b"))
+        self.readers.check_processor_state(ModelProcessor(self.cluster, self.rules, _NEW_OWNER))
 
     def _plan_transaction(
-        self, slot: ModelSlot, input_counts: tuple[int, int] | None = None, table_partitions: str | None = None
+        self,
+        processor: ModelProcessor,
+        input_counts: tuple[int, int] | None = None,
+        tables_to_write: tuple[str, ...] | None = None,
     ) -> list[Any]:
         rng = self.rng
         input_counts = input_counts or (rng.randrange(1, 4), rng.randrange(3))
-        if table_partitions is None:
-            table_partitions = rng.choice(("", "", "0", "01"))
-        writes = slot.prepare_writes(input_counts, table_partitions)
-        offsets_position = "both" if self.rules.offsets_first_and_last else rng.choice(("first", "last"))
-        return slot.plan_requests(writes, rng.choice(("up", "down", "together")), offsets_position)
+        if tables_to_write is None:
+            tables_to_write = rng.choice((_NO_TABLES, _NO_TABLES, _FIRST_TABLE, _BOTH_TABLES))
+        writes = processor.prepare_writes(input_counts, tables_to_write)
+        offsets_position = "first and last" if self.rules.offsets_first_and_last else rng.choice(("first", "last"))
+        return processor.plan_requests(writes, rng.choice(_WRITE_ORDERS), offsets_position)
 
-    def _run_next_step(self, slot: ModelSlot, steps: list[Any]) -> list[Any]:
-        """Run the first step and return the remaining ones, or an empty list if the transaction aborts."""
-        self._record(slot.name, *steps[0])
+    def _send_next_request(self, processor: ModelProcessor, requests: list[Any]) -> list[Any]:
+        """Send the first request and return the remaining ones, or an empty list if the transaction aborts."""
+        self._record(processor.name, *requests[0])
         try:
-            slot.send_request(*steps[0])
-            return steps[1:]
+            processor.send_request(*requests[0])
+            return requests[1:]
         except AbortableError:
             with suppress(ProducerFencedError):
-                self.cluster.end_transaction(slot.name, slot.epoch, "abort")
+                self.cluster.end_transaction(processor.name, processor.epoch, "abort")
         except ProducerFencedError:
             pass
-        self._record(slot.name, "aborts")
-        if slot.name == "b":
-            slot.epoch = self.cluster.init_producer("b")
-            slot.restore()
+        self._record(processor.name, "aborts")
+        if processor.name == _NEW_OWNER:
+            processor.epoch = self.cluster.init_producer(_NEW_OWNER)
+            processor.restore()
         return []
 
     def _record(self, *parts: Any) -> None:
@@ -216,12 +229,12 @@ def iter_failures(scenarios: Iterable[LateEndTxnScenario | RebalanceScenario]) -
 
 
 class SealExplorationResult(NamedTuple):
-    """Counts of the schedules (`orders`) and rebalances (`races`) run. `broken` counts failures by message."""
+    """The JSON output of `epochfence explore --seal`."""
 
-    orders: int
-    races: int
+    orders: int  # how many orders of events (fault schedules) were run
+    races: int  # how many races with a rebalance were run
     complete: bool
-    broken: dict[str, int]
+    broken: dict[str, int]  # how often each property was broken
 
 
 def explore_seal(limit: int) -> SealExplorationResult:

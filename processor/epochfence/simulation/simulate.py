@@ -35,7 +35,7 @@ class TraceResult:
 
     @property
     def naive_broken(self) -> bool:
-        """Whether the baseline made a ghost write: it accepted a success after releasing the call."""
+        """Whether the baseline made a ghost write: it accepted a success after the call was undone."""
         return has_ghost_write(self.naive)
 
 
@@ -77,7 +77,8 @@ def _find_unopened_calls(
             rejection = find_fault(event, decision.input.timestamp_ms, parameters)
             if rejection is not None:
                 yield Failure(decision.input.offset, f"the call never opened: {rejection.message}")
-    if not any(decision.call_seq for decision in decisions) and not any(type(event) is ToolCall for event in events):
+    has_known_call = any(decision.call_seq for decision in decisions)  # 0 in a decision that belongs to no call
+    if not has_known_call and not any(type(event) is ToolCall for event in events):
         yield Failure(0, "no call ever opened: the trace has no tool_call")
 
 
