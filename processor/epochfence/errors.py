@@ -40,7 +40,7 @@ class EpochfenceError(PortableError):
     """Base class for errors with a one-line, user-facing message."""
 
     exit_code: ClassVar[int] = 1
-    __not_found__: Missing | None = None  # a tool's error is logged with all attributes that do not start with `__`
+    __not_found__: Missing | None = None  # the `__` keeps it out of the log, which stores an error's other attributes
 
 
 _ErrorT = TypeVar("_ErrorT", bound=EpochfenceError)

@@ -25,6 +25,7 @@ WIDTH = 100
 _MIN_TABLE_WIDTH = 77
 """The width of the table without the column "record written"."""
 _COLUMNS = (("time", 6), ("who", 11), ("what", 44), ("record written", 18), ("seat", 4), ("record", 8))
+"""Names and widths. "record written" is a position in the log, and "record" is what the application believes."""
 _STYLES = {StepStyle.PLAIN: "", StepStyle.GOOD: "green", StepStyle.BAD: "bold red"}
 
 
@@ -148,7 +149,8 @@ def _print_conclusion(evidence: DemoEvidence, printer: DemoPrinter) -> None:
     for finding in evidence.proof.findings:
         printer.print(f"  {finding}", "red")
     for head in evidence.proof.heads:
-        printer.print(f"       chain of decisions[{head.partition}] at seq {head.seq}: {head.decisions[:16]}…")
+        chain_hash = head.decisions
+        printer.print(f"       chain of decisions[{head.partition}] at seq {head.seq}: {chain_hash[:16]}…")
     printer.print()
     if evidence.is_proven:
         printer.print("PROVEN: the ghost write happened without the fence, and did not happen with it.", "bold green")

@@ -2,14 +2,15 @@
 
 A snapshot is a Kafka header on a decision. It has an entry for each unfinished call, with the sequence numbers (`seq`)
 of that call's decisions, its *marks*: `[7, 9]` for a booking that opened and timed out. A failed undo that needs
-an operator has a negated seq. In a long streak of those, some are only counted, in the entry's `omitted`.
+an operator has a negated seq: `[7, 9, -12]`. If it keeps failing, some of those marks are left out to save space, and
+the entry's `omitted` counts them.
 
 The processor keeps these entries in memory. After a restart or an aborted transaction, it knows which calls are
 unfinished, but must restore their marks from the log. That can be slow, so the partition keeps deciding meanwhile:
 
 1. The partition's task calls `SnapshotWriter.reset`, which creates entries that collect the marks of new decisions.
 2. `BackgroundRestores` runs `read_entries` in a thread, to find the earlier marks.
-3. The task calls `build_header_if_due` in each transaction. It returns no snapshot until `_finish_restore` has joined
+3. The task calls `build_header_if_due` in each transaction. It returns no snapshot until `_poll_restore` has joined
    the earlier and the new marks.
 """
 
@@ -79,7 +80,7 @@ class SnapshotWriter:
                 entry.add(record.seq)
             else:
                 self._calls_to_restore.append(CallToRestore(record.call_id, record.opened_at_ms, entry))
-        is_snapshot_due_soon = seq >= self._interval  # otherwise `_finish_restore` starts the restore on demand
+        is_snapshot_due_soon = seq >= self._interval  # otherwise `_poll_restore` starts the restore on demand
         if self._calls_to_restore and is_snapshot_due_soon:
             self._restore_future = self._start_restore(self._calls_to_restore, seq)
 
@@ -91,7 +92,7 @@ class SnapshotWriter:
         progress = checkpoint.seq - self._interval_start_seq + self._interval_bytes // 1024
         if progress < interval or available_bytes < MAX_HEADER_BYTES:
             return None
-        if self._calls_to_restore and not self._finish_restore(checkpoint.seq):
+        if self._calls_to_restore and not self._poll_restore(checkpoint.seq):
             return None
         self._begin_interval(checkpoint.seq)
         while True:
@@ -104,7 +105,7 @@ class SnapshotWriter:
         self._interval_start_seq = seq
         self._interval_bytes = 0
 
-    def _finish_restore(self, seq: int) -> bool:
+    def _poll_restore(self, seq: int) -> bool:
         """Merge the restored marks into the index. Return False if the restore is running or must be retried."""
         if self._restore_future is None:
             self._restore_future = self._start_restore(self._calls_to_restore, self._restore_until_seq)

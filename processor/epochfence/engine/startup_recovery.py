@@ -190,7 +190,7 @@ class Recovery:
             name, topic_id = self._decisions_topic, self._topic_metadata.decisions_topic_id
             is_same_topic = table_checkpoint.topic_ids(name)[name] == topic_id
         has_prior_state = table_checkpoint is not None or has_records or max_offset > 0
-        may_be_torn = self._can_assume_no_loss()
+        may_be_torn = self._can_assume_no_loss()  # then a torn first transaction explains any prior state
         if bounds.earliest == 0 and is_same_topic and (may_be_torn or not has_prior_state):
             return
         table_end = f"seq {table_checkpoint.seq}" if table_checkpoint is not None else "an unknown seq"
@@ -253,7 +253,7 @@ class Recovery:
         if first is None:
             return None
         min_seq = self._decisions.peek_seq(first) - 1
-        decode_timeout = self._decoders[TIMEOUTS_INDEX]
+        decode_timeout = self._decoders[TIMEOUTS_INDEX]  # archiving records its cuts in the timeouts topic
         cuts = read_cut_checkpoints(self._history, self._topic_metadata, decode_timeout, self._output_decoder)
         return min((cut for cut in cuts if min_seq <= cut.seq < target.seq), key=lambda cut: cut.seq, default=None)
 

@@ -133,8 +133,10 @@ class TableReplayer:
         if ledger_response is None:  # a call: only its first decision (`call_seq` 1) can create its row
             return logged.call_seq > 1 and call_table.get_record(logged.call_id) is None
         key, created_offset = to_table_key(logged.call_id), ledger_response.state.incarnation
-        if created_offset is None or created_offset >= archive_end or call_table.get_record(key) is not None:
-            return False  # the ledger does not exist, is newer than the archive, or was already restored
+        was_created_in_archive = created_offset is not None and created_offset < archive_end
+        is_row_lost = was_created_in_archive and call_table.get_record(key) is None
+        if not is_row_lost:
+            return False
         if ledger_response.body is None or fold_input.event is None:  # nothing was appended
             return True
         call_table.restore_ledger(reconstruct_ledger_record(ledger_response, fold_input.event, logged.input))

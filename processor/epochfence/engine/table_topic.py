@@ -1,7 +1,7 @@
 """Reads the `epoch-table` topic during recovery, into memory or into a local store.
 
 The topic has the latest record of each call under its call_id. One more row, under CHECKPOINT_KEY, says which decision
-the table is current to. Open calls are decoded; closed (finished) calls stay encoded in a store.
+the table is current to. Records go to a store, where closed (finished) calls stay encoded. Open calls are also decoded.
 """
 
 from collections.abc import Callable, Iterator

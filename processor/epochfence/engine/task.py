@@ -171,7 +171,7 @@ class PartitionTask:
         """Why the next record cannot be decided yet, or None."""
         self.call_count = state.call_count
         """The number of calls in the table after the last commit."""
-        self._unsealed_bytes = 0
+        self._unsealed_bytes = 0  # written since the last checkpoint; used only to schedule snapshots
         self._restart_snapshots()
 
     def _restart_snapshots(self) -> None:
@@ -272,7 +272,8 @@ class PartitionTask:
         call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
         decision = self._partition.decide(event, record.key, call_id, is_routed_correctly, source)
         self._fallback_count += 1
-        if self._snapshot_index is not None and (mark := to_snapshot_mark(decision)):  # 0 if nothing changed
+        # A snapshot refers to a decision by its mark: its signed seq, or 0 if it changed nothing.
+        if self._snapshot_index is not None and (mark := to_snapshot_mark(decision)):
             self._snapshot_index.record_decision(self._partition.calls[decision.call_id], mark)
         if is_sender_fault(decision):
             count_rejections(self._rejection_counts, classify_rejection(decision.reason, source.topic, event))

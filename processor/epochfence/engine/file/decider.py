@@ -257,7 +257,7 @@ class Decider:
         event = build_noop_timeout(partition.partition_id, self.topic_metadata.partition_count, now_ms)
         partition.append_event(TIMEOUTS_INDEX, event.call_id.encode(), encode_event(event), now_ms)
         decisions = partition.flush(steady_ms)
-        partition.on_commit()
+        partition.on_commit()  # ahead of the real commit, so that the next flush uses the new parameters
         return decisions
 
     # ---- the watchdog -----------------------------------------------------------------------------------------------

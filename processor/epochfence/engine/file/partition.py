@@ -107,7 +107,7 @@ class FilePartition:
             self._task.merge.mark_end(input_index)
         while self._task.merge.has_records():
             self._task.decide(_DECIDE_BATCH_SIZE, now_ms, self)
-            if self._task.blocked_by is not None:
+            if self._task.blocked_by is not None:  # the error that keeps the next event from being decided
                 raise ClusterError(str(self._task.blocked_by))
 
     @property
@@ -151,6 +151,7 @@ class FilePartition:
         if self._listener is not None:
             self._listener(self.partition_id, result)
         if self._watchdog is not None:
+            # Events are decided as they are written, so no attempt has spent time in a backlog.
             self._watchdog.observe(table_changes.changed.values(), time.monotonic(), just_started=True)
             self._watchdog.remove_expired(table_changes.expired)
 

@@ -123,7 +123,7 @@ def apply_event(after: CallRecord, event: EventFields, timestamp_ms: int) -> Dec
         return _commit_result(after, event)
     if event.kind is EventType.TIMEOUT:
         return _fence(after, timestamp_ms)
-    return _accept_compensation(after, event)
+    return _accept_compensation(after, event)  # the decoder (events.py) sends failed undos to the slow path
 
 
 def _fence(after: CallRecord, timestamp_ms: int) -> DecisionTemplate:

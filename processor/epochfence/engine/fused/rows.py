@@ -75,12 +75,13 @@ def _skip_call_and_orphans(reader: AvroReader) -> None:
     reader.skip_string()  # runner
     reader.read_boolean()  # suspected
     _skip_optional_bytes(reader)  # evidence
-    is_unsettled = reader.read_boolean()
+    is_undo_pending = reader.read_boolean()  # unsettled
     has_orphan_epoch = _skip_optional_long(reader)
     has_orphans = _skip_remembered_orphans(reader)
-    # An orphan (a late effect) may still exist: its undo is pending, it was only reported, or it cannot be undone
-    # because the arguments were dropped.
-    if is_unsettled or (reports_orphans and (has_orphan_epoch or (has_orphans and not has_arguments))):
+    # An orphan (a late effect) may still exist in three cases.
+    is_left_to_operator = reports_orphans and has_orphan_epoch
+    is_undo_impossible = reports_orphans and has_orphans and not has_arguments
+    if is_undo_pending or is_left_to_operator or is_undo_impossible:
         raise NeedsSlowPathError
 
 

@@ -4,7 +4,7 @@ A `PartitionTask` processes one partition number of the four input topics. Its `
 *inputs*, and emits their records in timestamp order. The merge waits for an empty input until that is marked as being
 at its end, so end-of-partition (EOF) events matter too. They go to `EndTracker`, which maintains the marks.
 
-A record is never skipped: after a fetch error, the input is either rewound or its partition halted.
+A record is never skipped: a fetch error either rewinds the input, or is raised for the worker to halt the partition.
 """
 
 import time
@@ -36,8 +36,8 @@ _BUFFERED_MAX_BYTES: Final = 256 << 20
 class Fetcher:
     """Fills the merges of a worker's partitions.
 
-    `input_topics` is in INPUT_TOPICS order. `reader_config` configures the temporary consumers that double-check a
-    seemingly unreadable record.
+    `input_topics` are those of tool calls, timeouts, results and compensations, in that order. `reader_config`
+    configures the temporary consumers that double-check a seemingly unreadable record.
     """
 
     def __init__(

@@ -380,6 +380,7 @@ class Restorer:
             store=self._open_store(partition),
             group_seq=position.checkpoint_seq,
         ).run()
+        # A snapshot lists each unfinished call's earlier decisions, which the writer must first restore from the log.
         restores = self._snapshot_restores
         snapshots = None if restores is None else SnapshotWriter(partial(restores.start, partition))
         task = PartitionTask(

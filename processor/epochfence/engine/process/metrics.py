@@ -43,12 +43,12 @@ class _PartitionSample(NamedTuple):
     calls: int
     open: int
     unsettled: int  # calls with a late effect that is not undone yet
-    escalated: int
-    standing_by_tool: Mapping[str, int]
+    escalated: int  # calls that ran out of attempts
+    unwanted_effects_by_tool: Mapping[str, int]  # both of those, plus late effects that are only reported
     oldest_open_since_ms: int | None
     blocked: bool  # the next record is waiting for its schema
-    needs_operator_by_tool: Mapping[str, int]
-    timeout_held_since_s: float | None  # a Timeout is waiting for results that an open transaction hides
+    needs_operator_by_tool: Mapping[str, int]  # the unwanted effects that are not being undone
+    timeout_held_since_s: float | None  # a Timeout event waits, as an open Kafka transaction may hide a result
 
 
 class BlockingProducer(NamedTuple):
@@ -184,7 +184,7 @@ class Metrics(Collector):
                 open=counts.open,
                 unsettled=counts.unsettled,
                 escalated=counts.escalated,
-                standing_by_tool=_to_tool_labels(counts.count_unwanted_effects_by_tool()),
+                unwanted_effects_by_tool=_to_tool_labels(counts.count_unwanted_effects_by_tool()),
                 oldest_open_since_ms=counts.find_oldest_open_ms(),
                 blocked=tasks[partition].blocked_by is not None,
                 needs_operator_by_tool=_to_tool_labels(counts.count_needing_operator_by_tool()),
@@ -257,7 +257,7 @@ class Metrics(Collector):
         )
         needs_operator = GaugeMetricFamily("epochfence_calls_needing_a_person", text, labels=("partition", "tool"))
         for partition, sample in sorted(self._samples.items()):
-            for tool, count in sample.standing_by_tool.items():
+            for tool, count in sample.unwanted_effects_by_tool.items():
                 standing.add_metric([str(partition), tool], count)
             for tool, count in sample.needs_operator_by_tool.items():
                 needs_operator.add_metric([str(partition), tool], count)
