@@ -56,6 +56,7 @@ HOT = (
     "audit/verification/inputs.py",
     "audit/verification/checkpoints.py",
     "audit/verification/replay.py",
+    "audit/verification/replay_filter.py",
     "audit/verification/final_checks.py",
     "audit/verification/partition.py",
     "audit/verification/snapshots.py",

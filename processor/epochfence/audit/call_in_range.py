@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from epochfence.audit.archive import Decided
+from epochfence.audit.report import Report, ReportedCallId, WaitingCall
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 from epochfence.stories.call_view import CallView
 
@@ -21,6 +22,7 @@ class WaitStart(NamedTuple):
 class CallInRange:
     """A call's current view, plus the timestamps of its state changes within the range."""
 
+    partition: int
     view: CallView
     epoch_start_ms: dict[int, int] = field(default_factory=dict)
     """When each epoch (an attempt at the tool or its undo) was dispatched."""
@@ -56,6 +58,27 @@ class CallInRange:
         self.operator_undo_wait = _update_wait_start(
             view.reported_in_epoch is not None, self.operator_undo_wait, exactly_now
         )
+
+    def add_waits_to(self, report: Report) -> None:
+        """Add the call to the report's list for each wait that has not ended."""
+        view = self.view
+        # An effect is only flagged if the arguments for its undo are gone, so that it must be undone by hand.
+        operator_list = report.flagged if view.is_only_flagged else report.reported
+        for start, calls in (
+            (self.auto_undo_wait, report.unsettled),
+            (self.escalation_wait, report.escalated),
+            (self.operator_undo_wait, operator_list),
+        ):
+            if start is not None:
+                since_ms, may_predate_range = start
+                wait_ms = report.as_of_ms - since_ms
+                calls.append(
+                    WaitingCall(self.reported_id, view.status, view.live_epoch, since_ms, wait_ms, may_predate_range)
+                )
+
+    @property
+    def reported_id(self) -> ReportedCallId:
+        return ReportedCallId(self.partition, self.view.call_id, self.view.incarnation, self.view.tool or None)
 
     @property
     def are_orphans_undone(self) -> bool:

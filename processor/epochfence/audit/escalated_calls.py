@@ -120,7 +120,8 @@ class EscalatedCalls:
         if summary is None:
             return
         if summary.undo_call_id is not None:
-            # A summary merged from two calls cannot apply decisions, so only its failure details are updated.
+            # This summary combines a success with the separate call that rolls it back. It cannot apply the decisions
+            # of just one of them, so only its failure details are updated.
             is_escalated = state_after(decision) in (None, State.NEEDS_A_PERSON)  # None: unchanged
             self._summaries[decision.call_id] = _with_latest_undo_failure(summary, decision)
         elif decision.seq <= summary.seq:
@@ -180,7 +181,7 @@ def read_unfinished_calls(log: LogSource, partition: int) -> Iterator[tuple[LogR
 def find_tools_without_undo(log: LogSource, calls: Iterable[tuple[str | None, str, int]]) -> set[str]:
     """Return the tools whose newest call in `calls` has no undo, or an empty set if the log is unreadable.
 
-    Each call is given as (tool, call_id, any timestamp within its lifetime).
+    Each call is given as (tool, call_id, any timestamp within its lifetime). At most _MAX_SAMPLED_TOOLS are checked.
     """
     newest_by_tool = {tool: (call_id, time_ms) for tool, call_id, time_ms in sorted(calls, key=lambda call: call[2])}
     samples = dict(list(newest_by_tool.values())[:_MAX_SAMPLED_TOOLS])

@@ -180,8 +180,8 @@ class _PartitionExport:
         self._writer = writer
         self._history = log.partition(partition)
         self._topic_metadata = log.facts
-        # Set by `_export_table`: the seq of the last decision that the table reflects.
-        self._table_seq: int | None = None
+        # The seq that a verifier will require the table to reach. Normally that of the last decision that it reflects.
+        self._required_table_seq: int | None = None
         # Set by `_export_decisions`: the checkpoints just before and at the end of the exported decisions, and the
         # highest version of the protocol's rules among those decisions.
         self._start_checkpoint: Checkpoint | None = None
@@ -195,7 +195,7 @@ class _PartitionExport:
         if self._end_checkpoint is not None and is_valid_checkpoint(self._end_checkpoint, self._topic_metadata):
             ends_at = to_manifest_head(self._end_checkpoint)
         return ExportedPartition(
-            number=self._partition, begins_after=begins_after, ends_at=ends_at, table_seq=self._table_seq
+            number=self._partition, begins_after=begins_after, ends_at=ends_at, table_seq=self._required_table_seq
         )
 
     def run(self) -> "_PartitionExport":
@@ -226,12 +226,12 @@ class _PartitionExport:
         An exported table may be far behind the decisions just because it was read first, so the verifier only requires
         it to reach the manifest's `table_seq`. If the table in the log itself is too far behind, require the last seq.
         """
-        if self._table_seq is None or self._end_checkpoint is None:
+        if self._required_table_seq is None or self._end_checkpoint is None:
             return
         topic = self._topic_metadata.table_topic
         last_seq = self._end_checkpoint.seq
-        if is_table_truncated(self._history, topic, table_bounds.high_watermark, self._table_seq, last_seq):
-            self._table_seq = last_seq
+        if is_table_truncated(self._history, topic, table_bounds.high_watermark, self._required_table_seq, last_seq):
+            self._required_table_seq = last_seq
 
     def _export_inputs(self, is_open_ended: bool) -> None:
         for topic_index, (topic, name) in enumerate(zip(self._topic_metadata.input_topics, INPUT_TOPICS, strict=True)):
@@ -245,7 +245,7 @@ class _PartitionExport:
                 checkpoint_bytes = record.value
             yield record
         with suppress(DecodeError):
-            self._table_seq = OutputDecoder(self._log.lookup).decode_checkpoint(checkpoint_bytes).seq
+            self._required_table_seq = OutputDecoder(self._log.lookup).decode_checkpoint(checkpoint_bytes).seq
 
     def _find_decision_range(self) -> tuple[Bounds, Checkpoint | None]:
         """Return the offsets to export, widened back to the start of a transaction, and the checkpoint before them."""

@@ -94,10 +94,10 @@ class ExportedPartition(_ManifestPart):
     ends_at: ManifestHead | None
     """None without a complete transaction."""
     table_seq: int | None = None
-    """The lowest valid seq of the epoch table. None if there is no table, or it has no checkpoint.
+    """The seq that the exported table of call states must reach. None if there is no table, or it has no checkpoint.
 
-    The table was read before the decisions. If the log has continued meanwhile, this is the seq that it had, otherwise
-    the last one.
+    Normally this is the table's own seq, which may lag because the table was read before the decisions. If the table
+    had lost its newest records, it is the seq of the last decision, so that verification fails.
     """
 
 

@@ -71,7 +71,10 @@ class LastWriterWins:
     """The number of call_ids."""
     rejected: int = 0
     accepted: int = 0
-    """`rejected` and `accepted` count the ghost writes by the processor's actual verdict."""
+    """`rejected` and `accepted` count the ghost writes by the processor's actual verdict.
+
+    It accepts one that answers the call's current attempt.
+    """
     differing: list[LastWriterCall] = field(default_factory=list)
     """In the order of their first ghost writes."""
 

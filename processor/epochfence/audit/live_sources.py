@@ -77,7 +77,7 @@ class FileSource:
     def _read_extent(self, partition: int) -> Extent:
         checkpoint_hex = self._log.get_metadata(archived_checkpoint_key(partition))
         if checkpoint_hex is None:
-            return Extent()
+            return Extent()  # nothing was archived, so the file has the whole partition
         return Extent(begins_after=OutputDecoder(self.lookup).decode_checkpoint(bytes.fromhex(checkpoint_hex)))
 
     def partition(self, number: int) -> PartitionHistory:

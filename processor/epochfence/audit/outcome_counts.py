@@ -4,7 +4,7 @@
 and the rest go into a temporary SQLite database, which spills to disk as it grows:
 
 1. The caller passes each decision to `CallIndex.add`, which applies it to the call's `CallView` (its state so far).
-2. Once a call is no longer in flight, it is buffered, and `_flush` writes the buffer in batches.
+2. Once a call has stopped running, it is buffered, and `_flush` writes the buffer in batches.
 3. The counting and filtering methods flush, and then query the SQL view `calls`.
 
 Two things complicate the counting. A call_id can be reused after it expires, so its uses are told apart by their
@@ -36,53 +36,52 @@ _MAX_UNHASHED_ID_CHARS = 60
 _NEVER_OPENED = -1
 """Stands in for the incarnation of a call that was cancelled before it opened."""
 
-# unchecked: the tool sent no definite result, and no operator has closed the call.
-# finished:  the outcome was in doubt, but the result was recovered instead of undone.
-# at_ms:     the call's start.
-_COLUMNS = "call_id, incarnation, tool, state, reason, unchecked, finished, at_ms"
+_COLUMNS = "call_id, incarnation, tool, state, reason, outcome_unknown, recovered, began_ms"
 
-# done:     ordinary successes, which are most calls. Their state is final, so a small row is enough.
-# others:   all other calls that are not in flight. The pickled CallView lets later decisions be applied.
-# running:  a copy of the calls in flight, refreshed before `calls` is queried.
-# matches:  the results of a text search.
-# `undo_id` is the id that the call's undo call would have. In `others`, only successes have one.
+# Most calls are plain successes. Their state is final, so a small row is enough. The other stopped calls keep a pickle,
+# to which later decisions can be applied. `running` is copied from memory before each query of `calls`.
+# `undo_id` is the id that the call's undo call would have. In `stopped_calls`, only successes have one.
 _TABLES = f"""
 PRAGMA journal_mode = OFF;
-CREATE TABLE done (call_id, tool, at_ms, undo_id);
-CREATE TABLE others ({_COLUMNS}, is_undo, undo_id, view, PRIMARY KEY (call_id, incarnation));
-CREATE TABLE running (call_id, tool, at_ms);
-CREATE TABLE matches (call_id PRIMARY KEY, at_ms, is_whole_word) WITHOUT ROWID;"""
+CREATE TABLE plain_successes (call_id, tool, began_ms, undo_id);
+CREATE TABLE stopped_calls ({_COLUMNS}, is_undo, undo_id, pickled_call, PRIMARY KEY (call_id, incarnation));
+CREATE TABLE running (call_id, tool, began_ms);
+CREATE TABLE text_matches (call_id PRIMARY KEY, timestamp_ms, is_whole_word) WITHOUT ROWID;"""
 
 # Every call that an undo call could roll back.
 _SUCCESSES_VIEW = f"""
-CREATE VIEW successes (call_id, tool, state, reason, finished, at_ms, undo_id) AS
-    SELECT call_id, tool, '{State.DONE}', '', 0, at_ms, ifnull(undo_id, '{UNDO_PREFIX}' || call_id) FROM done
-    UNION ALL SELECT call_id, tool, state, reason, finished, at_ms, undo_id FROM others WHERE undo_id IS NOT NULL;"""
+CREATE VIEW successes (call_id, tool, state, reason, recovered, began_ms, undo_id) AS
+    SELECT call_id, tool, '{State.DONE}', '' AS reason, 0 AS recovered, began_ms,
+        ifnull(undo_id, '{UNDO_PREFIX}' || call_id) FROM plain_successes
+    UNION ALL SELECT call_id, tool, state, reason, recovered, began_ms, undo_id
+        FROM stopped_calls WHERE undo_id IS NOT NULL;"""
 
 # Each undo call, with the start time of the success that it rolls back. If the id was reused, that is the last success
 # before the undo. Brokers' clocks differ, so if there is none, take the first that seems to start shortly after it.
 _UNDOS_VIEW = f"""
 CREATE VIEW undos AS
     SELECT undo.call_id, undo.incarnation, undo.state, undo.reason,
-        ifnull(max(CASE WHEN success.at_ms <= undo.at_ms THEN success.at_ms END), min(success.at_ms)) AS success_ms
-    FROM successes AS success CROSS JOIN others AS undo
-    WHERE undo.call_id = success.undo_id AND success.at_ms <= undo.at_ms + {MAX_CLOCK_SKEW_MS} GROUP BY 1, 2;"""
+        ifnull(max(CASE WHEN success.began_ms <= undo.began_ms THEN success.began_ms END), min(success.began_ms))
+            AS success_ms
+    FROM successes AS success CROSS JOIN stopped_calls AS undo
+    WHERE undo.call_id = success.undo_id AND success.began_ms <= undo.began_ms + {MAX_CLOCK_SKEW_MS}
+    GROUP BY 1, 2;"""
 
 # One row per call, as the union of:
 # 1. the successes, each in the state of its undo call, unless that is FAILED (it ended without doing anything);
 # 2. the running calls;
 # 3. the rest. An undo call gets a row of its own only if its success is not in the index.
-# Parts 1 and 2 fill in constants: incarnation=0, then unchecked=0 (1), or reason='', unchecked=1, finished=0 (2).
 _CALLS_VIEW = f"""
 CREATE VIEW calls ({_COLUMNS}) AS
-    SELECT success.call_id, 0, success.tool, ifnull(undo.state, success.state), ifnull(undo.reason, success.reason), 0,
-        success.finished, success.at_ms
+    SELECT success.call_id, 0 AS incarnation, success.tool, ifnull(undo.state, success.state),
+        ifnull(undo.reason, success.reason), 0 AS outcome_unknown, success.recovered, success.began_ms
     FROM successes AS success LEFT JOIN undos AS undo
-        ON undo.call_id = success.undo_id AND undo.success_ms = success.at_ms AND undo.state != '{State.FAILED}'
-    UNION ALL SELECT call_id, 0, tool, '{State.RUNNING}', '', 1, 0, at_ms FROM running
-    UNION ALL SELECT {_COLUMNS} FROM others WHERE undo_id IS NULL
+        ON undo.call_id = success.undo_id AND undo.success_ms = success.began_ms AND undo.state != '{State.FAILED}'
+    UNION ALL SELECT call_id, 0 AS incarnation, tool, '{State.RUNNING}', '' AS reason, 1 AS outcome_unknown,
+        0 AS recovered, began_ms FROM running
+    UNION ALL SELECT {_COLUMNS} FROM stopped_calls WHERE undo_id IS NULL
         AND (NOT is_undo OR (call_id, incarnation) IN (
-            SELECT call_id, incarnation FROM others WHERE is_undo EXCEPT SELECT call_id, incarnation FROM undos
+            SELECT call_id, incarnation FROM stopped_calls WHERE is_undo EXCEPT SELECT call_id, incarnation FROM undos
         ));
 """
 _SCHEMA = _TABLES + _SUCCESSES_VIEW + _UNDOS_VIEW + _CALLS_VIEW
@@ -93,20 +92,19 @@ class OutcomeFilter(NamedTuple):
 
     tool: str | None = None
     state: State | None = None
-    unanswered: bool = False
+    outcome_unknown: bool = False
     """Only calls whose tool has reported no definite result, and which no operator has closed."""
-    finished: bool = False
-    """Only calls whose outcome was in doubt, and that were then completed or kept instead of undone."""
-    unresolved: bool = False
-    """Only calls that are being undone or escalated."""
+    recovered: bool = False
+    """Only calls whose result was recovered after a timeout or crash, so that they needed no undo."""
+    undoing_or_escalated: bool = False
 
-    def matches(self, view: CallView) -> bool:
+    def matches(self, call: CallView) -> bool:
         return (
-            (self.tool is None or matches_tool_name(view.tool, self.tool))
-            and self.state in (None, view.state)
-            and (view.is_unchecked or not self.unanswered)
-            and (view.is_finished or not self.finished)
-            and (view.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON) or not self.unresolved)
+            (self.tool is None or matches_tool_name(call.tool, self.tool))
+            and self.state in (None, call.state)
+            and (call.is_unchecked or not self.outcome_unknown)
+            and (call.is_finished or not self.recovered)
+            and (call.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON) or not self.undoing_or_escalated)
         )
 
 
@@ -131,7 +129,7 @@ class CallIndex:
         self._db.create_function("matches_tool", 2, matches_tool_name, deterministic=True)
         self._db.executescript(_SCHEMA)
         self._running: dict[str, CallView] = {}
-        self._pending_views: dict[tuple[str, int], CallView] = {}
+        self._pending_stopped_calls: dict[tuple[str, int], CallView] = {}
         self._pending_successes: list[tuple[str, str, int, str | None]] = []
 
     def __enter__(self) -> "CallIndex":
@@ -147,65 +145,67 @@ class CallIndex:
         if decision.committed_outcome is Outcome.SUCCESS:
             if decision.verdict is not Verdict.COMMIT:
                 return  # the call had already succeeded, and a duplicate or late event must not count it again
-            was_in_doubt = parse_result_source(decision) is not None
-            if not was_in_doubt:
-                self._add_ordinary_success(decision)
+            is_recovered = parse_result_source(decision) is not None
+            if not is_recovered:
+                self._add_plain_success(decision)
                 return
-        self._update_view(decision)
+        self._update_call(decision)
 
-    def _update_view(self, decision: Decision) -> None:
+    def _update_call(self, decision: Decision) -> None:
         key = decision.call_id, _NEVER_OPENED if decision.incarnation is None else decision.incarnation
         if decision.incarnation is None and _is_first_of_call(decision):
             # An expired call with this id may never have opened either, and would be overwritten. Give it a negative
             # incarnation that no other call has.
             self._rekey_previous(key, _NEVER_OPENED - decision.seq)
-        view = self._pop_or_load_view(key, decision) or CallView(decision.call_id)
-        view.take(decision)
-        if not view.has_state:  # no decision in the range has changed its state yet
+        call = self._pop_or_load_call(key, decision) or CallView(decision.call_id)
+        call.take(decision)
+        if not call.has_state:  # no decision in the range has changed its state yet
             return
-        if view.status is Status.INFLIGHT:
-            self._running[view.call_id] = view
+        if call.status is Status.INFLIGHT:
+            self._running[call.call_id] = call
             return
-        self._pending_views[key] = view
-        if len(self._pending_views) >= _BATCH_SIZE:
+        self._pending_stopped_calls[key] = call
+        if len(self._pending_stopped_calls) >= _BATCH_SIZE:
             self._flush()
 
     def _rekey_previous(self, key: tuple[str, int], incarnation: int) -> None:
-        if key in self._pending_views:
-            self._pending_views[key[0], incarnation] = self._pending_views.pop(key)
-        self._execute("UPDATE others SET incarnation = ? WHERE call_id = ? AND incarnation = ?", incarnation, *key)
+        if key in self._pending_stopped_calls:
+            self._pending_stopped_calls[key[0], incarnation] = self._pending_stopped_calls.pop(key)
+        self._execute(
+            "UPDATE stopped_calls SET incarnation = ? WHERE call_id = ? AND incarnation = ?", incarnation, *key
+        )
 
-    def _add_ordinary_success(self, decision: Decision) -> None:
+    def _add_plain_success(self, decision: Decision) -> None:
         call_id = decision.call_id
-        view = self._running.pop(call_id, None)
-        started_ms = decision.input.timestamp_ms if view is None else view.began_ms
-        tool = decision.tool or ("" if view is None else view.tool)
+        call = self._running.pop(call_id, None)
+        started_ms = decision.input.timestamp_ms if call is None else call.began_ms
+        tool = decision.tool or ("" if call is None else call.tool)
         undo_id = None if len(call_id) <= _MAX_UNHASHED_ID_CHARS else to_undo_id(call_id)
         self._pending_successes.append((call_id, tool, started_ms, undo_id))
         if len(self._pending_successes) >= _BATCH_SIZE:
             self._flush()
 
-    def _pop_or_load_view(self, key: tuple[str, int], decision: Decision) -> CallView | None:
+    def _pop_or_load_call(self, key: tuple[str, int], decision: Decision) -> CallView | None:
         if _is_first_of_call(decision):
             return None
-        view = self._running.pop(decision.call_id, None) or self._pending_views.get(key)
-        if view is not None:
-            return view
-        rows = self._execute("SELECT view FROM others WHERE call_id = ? AND incarnation = ?", *key)
+        call = self._running.pop(decision.call_id, None) or self._pending_stopped_calls.get(key)
+        if call is not None:
+            return call
+        rows = self._execute("SELECT pickled_call FROM stopped_calls WHERE call_id = ? AND incarnation = ?", *key)
         # Safe to unpickle: only this object writes to the database.
         return pickle.loads(rows[0][0]) if rows else None
 
     def _flush(self) -> None:
-        rows = ((*key, *_to_columns(view)) for key, view in self._pending_views.items())
-        self._execute_many("INSERT OR REPLACE INTO others VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
-        self._execute_many("INSERT INTO done VALUES (?, ?, ?, ?)", self._pending_successes)
-        self._pending_views = {}
+        rows = ((*key, *_to_columns(call)) for key, call in self._pending_stopped_calls.items())
+        self._execute_many("INSERT OR REPLACE INTO stopped_calls VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
+        self._execute_many("INSERT INTO plain_successes VALUES (?, ?, ?, ?)", self._pending_successes)
+        self._pending_stopped_calls = {}
         self._pending_successes = []
 
     def _flush_and_execute(self, statement: str, *values: object, **named_values: object) -> list[Any]:
         self._flush()
         self._execute("DELETE FROM running")
-        running = ((view.call_id, view.tool, view.began_ms) for view in self._running.values())
+        running = ((call.call_id, call.tool, call.began_ms) for call in self._running.values())
         self._execute_many("INSERT INTO running VALUES (?, ?, ?)", running)
         return self._execute(statement, *values, **named_values)
 
@@ -232,48 +232,50 @@ class CallIndex:
 
     def span_ms(self) -> int:
         """Return the time between the starts of the first and the last call."""
-        return int(self._flush_and_execute("SELECT ifnull(max(at_ms) - min(at_ms), 0) FROM calls")[0][0])
+        return int(self._flush_and_execute("SELECT ifnull(max(began_ms) - min(began_ms), 0) FROM calls")[0][0])
 
     def count_over_time(self, width_ms: int) -> dict[int, Counter[State]]:
         """Count calls by start time and state. Keys are the start times of the non-empty buckets."""
         buckets: dict[int, Counter[State]] = {}
-        statement = "SELECT at_ms / ?, state, count(*) FROM calls GROUP BY 1, 2 ORDER BY 1"
+        statement = "SELECT began_ms / ?, state, count(*) FROM calls GROUP BY 1, 2 ORDER BY 1"
         for bucket_index, state, count in self._flush_and_execute(statement, width_ms):
             buckets.setdefault(bucket_index * width_ms, Counter())[State(state)] = count
         return buckets
 
     def count_by_reason(self) -> list[Group]:
-        """Group the calls that are neither running nor ordinary successes. Escalated calls come first."""
+        """Group the calls that are neither running nor plain successes. Escalated calls come first."""
         # With max(), SQLite takes the bare column call_id from the row that has the maximum.
         statement = (
-            "SELECT tool, state, reason, count(*), call_id, max(at_ms) FROM calls WHERE reason != '' GROUP BY 1, 2, 3"
+            "SELECT tool, state, reason, count(*), call_id, max(began_ms) FROM calls "
+            "WHERE reason != '' GROUP BY 1, 2, 3"
         )
         groups = [Group(row[0], State(row[1]), *row[2:5]) for row in self._flush_and_execute(statement)]
         return sorted(groups, key=lambda group: (-list(State).index(group.state), -group.calls, group))
 
     def evict(self, before_ms: int) -> None:
         """Drop the calls that started before `before_ms` and are no longer running."""
-        self._flush_and_execute("DELETE FROM done WHERE at_ms < ?", before_ms)
-        self._execute("DELETE FROM others WHERE at_ms < ?", before_ms)
+        self._flush_and_execute("DELETE FROM plain_successes WHERE began_ms < ?", before_ms)
+        self._execute("DELETE FROM stopped_calls WHERE began_ms < ?", before_ms)
 
     # ---- search ------------------------------------------------------------------------------------------------------
 
     def add_matches(self, matches: Iterable[tuple[str, int, bool]]) -> tuple[int, int]:
         """Store (call_id, timestamp_ms, is_whole_word) matches. Return how many calls match: (at all, whole word)."""
         statement = (
-            "INSERT INTO matches VALUES (?, ?, ?) ON CONFLICT DO UPDATE "
-            "SET at_ms = min(at_ms, excluded.at_ms), is_whole_word = is_whole_word OR excluded.is_whole_word"
+            "INSERT INTO text_matches VALUES (?, ?, ?) ON CONFLICT DO UPDATE "
+            "SET timestamp_ms = min(timestamp_ms, excluded.timestamp_ms), "
+            "is_whole_word = is_whole_word OR excluded.is_whole_word"
         )
         self._execute_many(statement, matches)
-        return tuple(self._execute("SELECT count(*), ifnull(sum(is_whole_word), 0) FROM matches")[0])
+        return tuple(self._execute("SELECT count(*), ifnull(sum(is_whole_word), 0) FROM text_matches")[0])
 
     def find_newest_matches(self, limit: int, *, whole_word: bool) -> list[tuple[str, int]]:
         """Return (call_id, timestamp_ms) for the newest text matches."""
-        statement = "SELECT call_id, at_ms FROM matches WHERE is_whole_word >= ? ORDER BY 2 DESC LIMIT ?"
+        statement = "SELECT call_id, timestamp_ms FROM text_matches WHERE is_whole_word >= ? ORDER BY 2 DESC LIMIT ?"
         return self._execute(statement, whole_word, limit)
 
     def find_newest(
-        self, call_filter: OutcomeFilter, limit: int, *, whole_word: bool | None
+        self, call_filter: OutcomeFilter, limit: int, *, whole_word: bool | None = None
     ) -> tuple[list[tuple[str, int]], int]:
         """Return (call_id, timestamp_ms) for the newest calls that pass the filter, and the total count.
 
@@ -281,13 +283,14 @@ class CallIndex:
         """
         source = (
             "FROM calls WHERE (:state IS NULL OR state = :state)"
-            " AND (unchecked OR NOT :unanswered) AND (finished OR NOT :finished)"
-            f" AND (state IN ('{State.BEING_UNDONE}', '{State.NEEDS_A_PERSON}') OR NOT :unresolved)"
+            " AND (outcome_unknown OR NOT :outcome_unknown) AND (recovered OR NOT :recovered)"
+            f" AND (state IN ('{State.BEING_UNDONE}', '{State.NEEDS_A_PERSON}') OR NOT :undoing_or_escalated)"
             " AND (:tool IS NULL OR matches_tool(tool, :tool))"
-            " AND (:whole_word IS NULL OR call_id IN (SELECT call_id FROM matches WHERE is_whole_word >= :whole_word))"
+            " AND (:whole_word IS NULL"
+            " OR call_id IN (SELECT call_id FROM text_matches WHERE is_whole_word >= :whole_word))"
         )
         values = {**call_filter._asdict(), "whole_word": whole_word, "limit": limit}
-        newest = self._flush_and_execute(f"SELECT call_id, at_ms {source} ORDER BY 2 DESC LIMIT :limit", **values)
+        newest = self._flush_and_execute(f"SELECT call_id, began_ms {source} ORDER BY 2 DESC LIMIT :limit", **values)
         total = len(newest) if len(newest) < limit else self._execute(f"SELECT count(*) {source}", **values)[0][0]
         return newest, total
 
@@ -296,21 +299,18 @@ def _is_first_of_call(decision: Decision) -> bool:
     return decision.call_seq == 1
 
 
-def _to_columns(view: CallView) -> tuple[object, ...]:
-    """Return the non-key columns of a row in `others`."""
-    columns = (
-        view.tool,
-        view.state,
-        format_group_reason(view),
-        view.is_unchecked,
-        view.is_finished,
-        view.began_ms,
-    )
+def _to_columns(call: CallView) -> tuple[object, ...]:
+    """Return the non-key columns of a row in `stopped_calls`."""
     return (
-        *columns,
-        is_undo(view.call_id),
-        to_undo_id(view.call_id) if view.is_success else None,
-        pickle.dumps(view),
+        call.tool,
+        call.state,
+        format_group_reason(call),
+        call.is_unchecked,
+        call.is_finished,
+        call.began_ms,
+        is_undo(call.call_id),
+        to_undo_id(call.call_id) if call.is_success else None,
+        pickle.dumps(call),
     )
 
 

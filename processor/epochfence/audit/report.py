@@ -1,8 +1,10 @@
 """The data of an incident report: statistics and problem calls for a time range. `report_builder` fills it in.
 
-Suppose a booking times out, which ends its *epoch* (attempt), and is undone by a *compensation*. Then it succeeds after
-all. The processor rejects that late result, but the booking exists: an *orphaned effect*. After an outage, the report
-shows an operator which such effects are left.
+Suppose a booking times out, which ends its epoch (attempt), and is undone. Then it succeeds after all. The processor
+rejects that late result, which leaves the booking as an orphaned effect. Normally a second undo settles it, and until
+then the call is `unsettled`. If the undo keeps failing, the call is `escalated` to an operator.
+
+After an outage, the operator's first question is which such effects may still stand. `Report.may_stand` answers it.
 """
 
 from collections import Counter
@@ -152,7 +154,7 @@ class LateCall(NamedTuple):
     times: int
     seq: int
     latest_ms: int | None
-    """The longest delay, or None if none could be measured."""
+    """By how many ms the most delayed result was late, or None if none could be measured."""
 
 
 class WaitingCall(NamedTuple):
@@ -164,9 +166,9 @@ class WaitingCall(NamedTuple):
     since_ms: int
     """The broker timestamp of the decision that started the wait."""
     for_ms: int
-    """The length of the wait, up to the report's `as_of_ms`."""
+    """For how long it has waited, up to the report's `as_of_ms`."""
     since_before: bool
-    """Whether the wait may have begun before the range. If so, `since_ms` is the call's first decision in it."""
+    """Whether it may have waited since before the range. If so, `since_ms` is the call's first decision in it."""
 
 
 class SuccessesAfterUndo(NamedTuple):
@@ -247,16 +249,14 @@ class Report:
     """The prefix of the log's topic names."""
     partitions: tuple[int, ...]
     asked: TimeRange
-    """The requested time range."""
     lacks: list[str] = field(default_factory=list)
-    """Descriptions of the data that is missing from the log."""
+    """What the log lacks, such as "partitions 1, 2 are missing"."""
     as_of_ms: int = 0
     """The time up to which waits are measured."""
     first_ms: int | None = None
     last_ms: int | None = None
     """The broker's timestamps of the first and the last decision in the range, or None."""
     decided: DecisionCounts = field(default_factory=Counter)
-    """The number of decisions of each kind in the range."""
     over_time: Buckets = field(default_factory=Buckets)
     opened: int = 0
     """The number of calls that opened in the range."""
@@ -264,7 +264,7 @@ class Report:
     """The number of calls with decisions in the range that opened before it."""
     cancelled_before_open: int = 0
     standing: Counter[Status] = field(default_factory=Counter)
-    """The number of calls by their last protocol status, such as COMMITTED, in the range."""
+    """How many calls have each status at the end of the range."""
     epochs_per_call: Counter[int] = field(default_factory=Counter)
     """The number of calls by their last epoch."""
     late_results: LateResults = field(default_factory=LateResults)
@@ -279,13 +279,13 @@ class Report:
     """The slowest first."""
     ghost_writes: GhostWrites = field(default_factory=GhostWrites)
     undone_since: int = 0
-    """How many of the orphaned effects were undone later in the range."""
+    """How many of the orphaned effects have since been undone, within the range."""
     reported: list[WaitingCall] = field(default_factory=list)
-    """Calls whose orphaned effect is undone only if an operator requests it (`orphans=REPORT`)."""
+    """Calls whose orphaned effect was only reported, so an operator must request its undo (`orphans=REPORT`)."""
     flagged: list[WaitingCall] = field(default_factory=list)
-    """Calls whose orphaned effect must be undone by hand, because protocol version 1 discarded their arguments."""
+    """Calls whose orphaned effect is flagged for a manual undo, as protocol version 1 discarded their arguments."""
     not_final: list[SuccessesAfterUndo] = field(default_factory=list)
-    """The tool with the most calls first."""
+    """Tools whose undo was declared final and was not. The tool with the most calls first."""
     outcomes: dict[str, Counter[State]] = field(default_factory=dict)
     """Per tool, the number of calls that started or changed in the range, by user-facing state, such as "done"."""
     outcomes_over_time: dict[int, Counter[State]] = field(default_factory=dict)
@@ -293,7 +293,7 @@ class Report:
     groups: list[Group] = field(default_factory=list)
     """The calls that are neither running nor done, by tool, state and reason."""
     without_undo: set[str] = field(default_factory=set)
-    """The tools that have no undo, among those with an effect that may still exist."""
+    """The tools that have no undo, among those with an effect that may still stand."""
     file_name: str | None = None
     """Set if the log is a SQLite file."""
     has_all_partitions: bool = False
@@ -317,7 +317,7 @@ class Report:
 
     @property
     def may_stand(self) -> list[WaitingCall]:
-        """The calls whose side effect may still exist, without duplicates. Each list has the longest wait first."""
+        """The calls whose side effect may still stand, without duplicates. Each list has the longest wait first."""
         lists = (self.unsettled, self.escalated, self.reported, self.flagged)
         return list({waiting.call: waiting for calls in lists for waiting in calls}.values())
 
@@ -332,7 +332,7 @@ class Report:
         return Counter(summary.tool for summary in self.escalated_before)
 
     def named(self, most: int) -> Iterator[ReportedCallId]:
-        """Yield the first `most` calls of every list, without repeating a call_id."""
+        """Yield the calls named in the report's lists, at most `most` from each, without repeating a call_id."""
         lists: tuple[Iterable[CallProblem | LateCall | WaitingCall | SlowCall], ...] = (
             self.unsettled,
             self.escalated,
@@ -407,6 +407,15 @@ class Report:
             "slowest": _calls_to_json(self.slowest),
             "ghost_writes_of_the_last_writer": self.ghost_writes.to_json(),
         }
+
+
+def sort_call_lists(report: Report) -> None:
+    for entries in (report.orphaned_effects, report.double_compensations, report.ghost_writes.calls):
+        entries.sort(key=lambda entry: (entry.timestamp_ms, entry.call.partition, entry.seq))
+    for waiting_calls in (report.unsettled, report.escalated, report.reported, report.flagged):
+        waiting_calls.sort(key=lambda entry: (entry.since_ms, entry.call.partition, entry.call.call_id))
+    report.late_results.calls.sort(key=lambda entry: (-1 if entry.latest_ms is None else entry.latest_ms, entry.times))
+    report.late_results.calls.reverse()
 
 
 def count_occurrences(entries: Iterable[CallProblem]) -> int:

@@ -77,7 +77,7 @@ def find_calls(
             candidates = _pick_newest_matches(index, log, matches, call_filter, within, limit, anywhere=anywhere)
         else:
             _index_call_states(index, log, within)
-            candidates = _Candidates(*index.find_newest(call_filter, limit, whole_word=None))  # None: ignore the text
+            candidates = _Candidates(*index.find_newest(call_filter, limit))
     summaries = _read_filtered_summaries(log, candidates.newest, call_filter)
     uuid_call_ids = {call_id for call_id, _, _ in uuid_matches}
     # Summaries are read by call_id, which a new call can reuse after expiry. A search by UUID means just one of them.

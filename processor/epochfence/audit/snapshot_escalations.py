@@ -40,7 +40,9 @@ def read_snapshot_escalations(log: ClusterSource, partition: int) -> SnapshotEsc
         latest = point_lookup.fetch_newest_snapshot(partition)
         if latest is None or _is_truncated(latest):
             return None
-        unfinished = fetch_snapshot_work(_with_own_decision(latest), partial(point_lookup.fetch_decisions, partition))
+        unfinished = fetch_snapshot_work(
+            _extend_to_carrying_decision(latest), partial(point_lookup.fetch_decisions, partition)
+        )
         if unfinished is None:
             return None
         escalated = _group_escalated_calls(unfinished.decisions)
@@ -64,7 +66,8 @@ def _summarize_calls(
     for call_decisions in calls:
         with suppress(EpochfenceError):
             decisions += _fetch_full_history(point_lookup, call_decisions)
-    # A snapshot only counts a long series of failed undos. It names the call by `incarnation`, its opening offset.
+    # A snapshot only counts a long series of failed undos. It names the call by `incarnation`, its opening offset,
+    # or by 0 if it never opened.
     omitted_failures = {entry.incarnation: entry.omitted for entry in located.snapshot.entries}
     summary_by_id = {}
     for summary in build_summaries(fetch_input_events(log, partition, decisions)):
@@ -76,11 +79,11 @@ def _summarize_calls(
 
 
 def _is_truncated(located: LocatedSnapshot) -> bool:
-    """Whether some calls did not fit. A snapshot covers only the decisions before its `read_from_seq`."""
+    """Whether some calls did not fit. A snapshot ends at `read_from_seq`, from where the log must be read."""
     return located.snapshot.read_from_seq < located.snapshot.seq
 
 
-def _with_own_decision(located: LocatedSnapshot) -> LocatedSnapshot:
+def _extend_to_carrying_decision(located: LocatedSnapshot) -> LocatedSnapshot:
     """Also cover the decision that carries the snapshot, because the caller resumes after it."""
     return LocatedSnapshot(located.snapshot._replace(read_from_seq=located.snapshot.seq + 1), located.offset)
 

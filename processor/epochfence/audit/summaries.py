@@ -6,7 +6,7 @@ it:
 
 1. `_read_unmerged` reads the decisions of both calls, and `build_summaries` folds them into one summary each.
 2. `merge_undos` merges the undo call's summary into the booking's.
-3. `_load_parent_states` adds, for a call made inside another call, whether that parent is being undone.
+3. `_load_outer_states` adds, for a call made inside another call, whether that outer call is being undone.
 
 A call_id can be reused after it expires. Each use is an *incarnation* with its own summary. An incarnation is
 identified by the offset of the ToolCall that opened it, so it can be compared with other offsets in `tool-calls`.
@@ -14,6 +14,7 @@ identified by the offset of the ToolCall that opened it, so it can be compared w
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import chain
 from math import inf
 from urllib.parse import quote
@@ -48,7 +49,27 @@ def read_summaries(
     """
     undo_ids = (to_undo_id(call_id) for call_id in call_ids if not is_undo(call_id))
     summaries = _read_unmerged(log, {*call_ids, *undo_ids}, since_ms, last_seqs)
-    return _load_parent_states(log, _merge_with_undo_targets(log, summaries))
+    return _load_outer_states(log, _merge_with_undo_targets(log, summaries))
+
+
+def reread_successes(log: LogSource, summaries: Iterable[CallSummary]) -> Iterator[CallSummary]:
+    """Yield updated summaries for the successful calls that may have been rolled back since."""
+    successes = {summary.call_id: summary for summary in summaries if summary.is_success}
+    since_ms = max(0, min((summary.changed_at_ms for summary in successes.values()), default=0) - MAX_CLOCK_SKEW_MS)
+    # A top-level call is only rolled back under its undo id. A nested call may also be rolled back with its outer
+    # call, so reread the call itself. Either id yields the original call's summary.
+    ids_to_read = [to_undo_id(call_id) if summary.outer is None else call_id for call_id, summary in successes.items()]
+    for summary in read_summaries(log, ids_to_read, since_ms):
+        if summary.call_id in successes and summary.incarnation == successes[summary.call_id].incarnation:
+            yield summary
+
+
+def without_bodies(summary: CallSummary) -> CallSummary:
+    """Return a copy without the call's arguments and result."""
+    # `uuid` is derived from the idempotency key, unless the bodies show that the tool received no UUID.
+    # In that case clear the key too, so that removing the bodies does not make a UUID appear.
+    key = summary.idempotency_key if summary.uuid else ""
+    return replace(summary, arguments=None, answer=None, idempotency_key=key)
 
 
 def _merge_with_undo_targets(log: LogSource, selected: list[CallSummary]) -> list[CallSummary]:
@@ -61,18 +82,15 @@ def _merge_with_undo_targets(log: LogSource, selected: list[CallSummary]) -> lis
     def is_selected(summary: CallSummary) -> bool:
         return (summary.call_id, summary.incarnation) in selected_keys
 
-    candidates = _read_unmerged(log, _find_missing_target_ids(selected), since_ms=None)
+    # A trial merge leaves exactly those undo calls unmatched whose target is missing.
+    missing_ids = {summary.undoes for summary in merge_undos(selected) if summary.undoes is not None}
+    candidates = _read_unmerged(log, missing_ids, since_ms=None)
     merged = merge_undos(selected + [summary for summary in candidates if not is_selected(summary)])
     # The candidates include every incarnation of those ids. Only the real targets have gained an `undo_call_id`.
     return [summary for summary in merged if summary.undo_call_id or is_selected(summary)]
 
 
-def _find_missing_target_ids(summaries: list[CallSummary]) -> set[str]:
-    """Return the targets of the undo calls that merging leaves unmatched."""
-    return {summary.undoes for summary in merge_undos(summaries) if summary.undoes is not None}
-
-
-def _load_parent_states(log: LogSource, summaries: list[CallSummary]) -> list[CallSummary]:
+def _load_outer_states(log: LogSource, summaries: list[CallSummary]) -> list[CallSummary]:
     """Set `outer_state` on each successful call that has an ancestor being undone or waiting for an operator.
 
     Such a call's own decisions say only "done", which would hide that it may be about to be undone.
@@ -85,21 +103,21 @@ def _load_parent_states(log: LogSource, summaries: list[CallSummary]) -> list[Ca
         if not pending:
             break
         since_ms = max(0, min(summary.began_ms for summary, _ in pending) - MAX_CLOCK_SKEW_MS)
-        new_ids = {call_id for _, parent in pending for call_id in (parent, to_undo_id(parent))} - fetched_ids
+        new_ids = {call_id for _, outer in pending for call_id in (outer, to_undo_id(outer))} - fetched_ids
         fetched_ids |= new_ids
         ancestors += _read_unmerged(log, new_ids, since_ms)
         by_id: dict[str, list[CallSummary]] = {}
         for summary in merge_undos(ancestors):
             by_id.setdefault(summary.call_id, []).append(summary)
         next_level = []
-        for summary, parent_id in pending:
-            parent = _find_incarnation_at(summary.began_ms, by_id.get(parent_id, ()))
-            if parent is None:
+        for summary, outer_id in pending:
+            outer = _find_incarnation_at(summary.began_ms, by_id.get(outer_id, ()))
+            if outer is None:
                 continue
-            if parent.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON):
-                summary.outer_state = parent.state
-            elif parent.is_success and parent.outer is not None:
-                next_level.append((summary, parent.outer))
+            if outer.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON):
+                summary.outer_state = outer.state
+            elif outer.is_success and outer.outer is not None:
+                next_level.append((summary, outer.outer))
         pending = next_level
     return summaries
 
@@ -125,10 +143,10 @@ def merge_undos(summaries: Iterable[CallSummary]) -> list[CallSummary]:
 
 def _find_undo_target(undo: CallSummary, calls: Sequence[CallSummary]) -> CallSummary | None:
     """Pick the incarnation that an undo call rolls back. If its labels do not name one, go by its start time."""
-    undo_order = parse_undo_order(undo.labels)
-    if undo_order is None:
+    target_ref = parse_undo_order(undo.labels)
+    if target_ref is None:
         return _find_incarnation_at(undo.began_ms, calls)
-    return next((call for call in calls if call.incarnation == undo_order.incarnation), None)
+    return next((call for call in calls if call.incarnation == target_ref.incarnation), None)
 
 
 def _find_incarnation_at(timestamp_ms: int, oldest_first: Sequence[CallSummary]) -> CallSummary | None:
@@ -235,7 +253,7 @@ def read_conversation(log: LogSource, conversation: str, within: TimeRange) -> l
     This scans `tool-calls` for their ids first. A ToolCall names its conversation in a label or as part of its call id.
     """
     key_of(conversation)  # raises UsageError if it is not UTF-8
-    # Filter on raw bytes before decoding. A nested call's id embeds its parent's id, URL-quoted once per level.
+    # Filter on raw bytes before decoding. A nested call's id embeds the outer call's id, URL-quoted once per level.
     encodings = [conversation]
     for _ in range(_MAX_NESTING_DEPTH):
         encodings.append(quote(encodings[-1], safe=":@+=,-._"))

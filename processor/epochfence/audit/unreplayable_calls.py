@@ -1,4 +1,4 @@
-"""Tracks the calls and ledgers that `audit verify` cannot replay.
+"""Tracks the calls that `audit verify` cannot replay.
 
 A call cannot be replayed if one of its inputs was deleted, or if it opened before the verified range. The verifier
 skips it until the processor would have expired it. From then on its id can be reused by a call that must be replayed.
@@ -17,7 +17,6 @@ from mypy_extensions import mypyc_attr
 
 from epochfence.audit.verification.on_disk import create_mapping
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.ledgers import parse_ledger_response, to_table_key
 from epochfence.protocol.records import CallRecord, has_dropped_arguments
 from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import Reason, Status, Verdict
@@ -103,7 +102,7 @@ class UnreplayableCalls:
             if record.closed_at_ms is not None:
                 self._expiry_queue.append((record.closed_at_ms, call_id))
 
-    def add_opened_before(self, call_id: str) -> None:
+    def add_opened_before_range(self, call_id: str) -> None:
         if call_id in self._calls:
             return
         self.opened_before_count += 1
@@ -127,9 +126,9 @@ class UnreplayableCalls:
         if decision.verdict is Verdict.SETTLE:  # the undo of a late effect succeeded
             call.undone_epoch = decision.live_epoch
 
-        # The processor restarts the period to give an operator time for an undo, unless the arguments for it are gone.
-        is_late_effect_left_to_operator = decision.reports_effect
-        if is_late_effect_left_to_operator and call.arguments is not _Arguments.DROPPED:
+        # If a late effect is only reported and not undone, the processor restarts the period. That gives an operator
+        # time to request the undo, which is pointless once the arguments for it are gone.
+        if decision.reports_effect and call.arguments is not _Arguments.DROPPED:
             call.closed_at_ms = None  # ends the old period; the new one starts below
             if call.arguments is _Arguments.UNKNOWN:
                 call.is_expiry_unknown = True  # the processor may not have restarted it
@@ -162,29 +161,3 @@ class UnreplayableCalls:
                 del self._calls[call_id]
                 expired_ids.append(call_id)
         return changed_ids, expired_ids
-
-
-class UnreplayableLedgers:
-    """The ledgers (append-only lists in the log) that predate the verified range or have a missing input."""
-
-    def __init__(self) -> None:
-        self._incarnations: dict[str, int] = {}
-        """Table key -> the incarnation (offset of the creating request) that cannot be replayed."""
-
-    def __contains__(self, key: str) -> bool:
-        return key in self._incarnations
-
-    def update_and_check(self, decision: Decision, min_incarnation: int, is_input_missing: bool) -> bool:
-        """Track a decision about a ledger, and return whether it can be replayed.
-
-        Ledgers with an incarnation below `min_incarnation` predate the verified range.
-        """
-        key = to_table_key(decision.call_id)
-        response = parse_ledger_response(decision)
-        incarnation = None if response is None else response.state.incarnation
-        if incarnation is not None and (is_input_missing or incarnation < min_incarnation):
-            self._incarnations[key] = incarnation
-        elif response is not None and incarnation != self._incarnations.get(key):
-            # The tracked incarnation has expired.
-            self._incarnations.pop(key, None)
-        return key not in self._incarnations

@@ -1,32 +1,30 @@
 """Replays a log with one hypothetical change, and reports which decisions would differ.
 
-For example: what if this result had arrived before that timeout? The log holds every input event and the processor's
-decision on it. Each partition gets two copies of the processor's state machine (`Partition`). For each decision:
+Suppose a booking's result arrived just after its timeout. The processor rejected it, which left the booking as an
+orphaned effect to be undone. What if the result had arrived first?
 
-1. `_find_input` reads the event. A call whose events are not all available is counted and skipped.
-2. `_replay_unchanged` decides it on the first copy. That must reproduce the log, or a difference would prove nothing.
-3. `_replay_with_change` decides it on the second copy.
-4. `_compare` records any difference between the `logged` decision and the one `computed` in step 3.
+    move = parse_move("results:0:17=before:timeouts:0:3", archive)
+    what_if(archive, Change(move=move)).differing
 
-An *orphaned effect* is a side effect whose result was rejected, such as a booking that went through after its timeout.
+The log holds every input event and the processor's decision on it. For each event:
+
+1. `BaselineReplay` checks that the unchanged event reproduces the `logged` decision.
+2. `_replay_with_change` decides it on a second copy of the processor's state machine, giving the `computed` decision.
+3. `_compare` records any difference. Here the result would be accepted, and the timeout rejected.
 """
 
 from collections import Counter
-from collections.abc import Iterator
-from dataclasses import dataclass, field, fields, replace
-from itertools import chain
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import LogSource, read_decisions
-from epochfence.audit.erasure import is_marked_erased
+from epochfence.audit.archive import LogSource
+from epochfence.audit.baseline_replay import BaselineReplay, LoggedTransaction, create_state_machine
 from epochfence.audit.missing_data import describe_missing_data
-from epochfence.audit.verification.findings import find_first_difference
-from epochfence.errors import LogError, UsageError
+from epochfence.errors import UsageError
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.decisions import Checkpoint, Decision
+from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MIN_MAX_EPOCHS, Input, ToolCall
 from epochfence.protocol.ledgers import is_ledger_decision
-from epochfence.protocol.partition import Partition
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import (
     Action,
@@ -41,13 +39,8 @@ from epochfence.protocol.vocabulary import (
     Verdict,
 )
 from epochfence.replay.input_matching import (
-    InputCursors,
-    InputMatcher,
-    InputStatus,
     ReplayInput,
-    describe_unknown_schema,
 )
-from epochfence.wire.codec import build_event_decoders
 from epochfence.wire.routing import partition_for_key
 
 # ---- the change -------------------------------------------------------------------------------------------------
@@ -91,13 +84,14 @@ class Change:
     orphans: Orphans | None = None
     """Whether orphaned effects are undone or only reported."""
     max_epochs: int | None = None
+    """The limit on a call's epochs: its attempts at the tool and at its undo."""
     retention_ms: int | None = None
     without: tuple[Position, ...] = ()
     move: Move | None = None
     call_id: str | None = None
 
     def checked(self) -> "Change":
-        """Return self, or raise UsageError unless exactly one valid change is set."""
+        """Check that exactly one valid change is set, and return self. Raises UsageError otherwise."""
         options = (self.policy, self.orphans, self.max_epochs, self.retention_ms, self.without or None, self.move)
         if sum(value is not None for value in options) != 1:
             raise UsageError("a what-if makes exactly one change, so that every difference comes from it")
@@ -140,7 +134,7 @@ class Change:
         return event if self.max_epochs is None else replace(event, max_epochs=self.max_epochs)
 
     def words(self) -> str:
-        """Describe the change for users."""
+        """The change in words, such as "max_epochs of every call is 3"."""
         subject = "every call" if self.call_id is None else "the call"
         if self.policy is not None:
             return f"the policy of {subject} is {self.policy}"
@@ -224,7 +218,7 @@ class DecisionDifference(NamedTuple):
     event: EventType
     epoch: int | None
     said: Outcome | Cause | None
-    """The outcome of a result or undo, or the cause of a timeout."""
+    """What the event said, such as SUCCESS for a result or WATCHDOG for a timeout."""
     logged: ComparedFields
     computed: ComparedFields | None
 
@@ -245,7 +239,7 @@ class CallDifference:
 
     @property
     def ends_otherwise(self) -> bool:
-        """Whether the change affects how the call ends."""
+        """Whether the call ends otherwise than in the log."""
         return self.logged_end != self.computed_end
 
 
@@ -261,7 +255,7 @@ class WhatIf:
     change: Change
     partitions: tuple[int, ...]
     lacks: list[str] = field(default_factory=list)
-    """Descriptions of the data that is missing from the log."""
+    """What the log lacks, such as "partitions 1, 2 are missing"."""
     decisions: int = 0
     """The number of decisions replayed."""
     calls: int = 0
@@ -324,9 +318,6 @@ def _call_to_json(call: CallDifference) -> dict[str, Any]:
 # ---- the replay -------------------------------------------------------------------------------------------------
 
 
-_DECISION_FIELDS = tuple(field.name for field in fields(Decision))
-
-
 def what_if(archive: LogSource, change: Change) -> WhatIf:
     """Replay the partitions that `change` affects, and return the differences.
 
@@ -345,34 +336,6 @@ def what_if(archive: LogSource, change: Change) -> WhatIf:
     return result
 
 
-class _LoggedTransaction(NamedTuple):
-    """One transaction. Its `checkpoint` has the processor's clock, settings and offsets, or is None if cut short."""
-
-    decisions: list[Decision]
-    checkpoint: Checkpoint | None
-
-
-def _read_transactions(log: LogSource, partition: int) -> Iterator[_LoggedTransaction]:
-    decisions: list[Decision] = []
-    for record in read_decisions(log, partition):
-        decision = record.decision
-        checkpoint = decision.checkpoint
-        # Clear the fields that a replay does not set, so that decisions can be compared with ==.
-        decision.decided_at_ms = 0
-        decision.checkpoint = None
-        decisions.append(decision)
-        if checkpoint is not None:
-            yield _LoggedTransaction(decisions, checkpoint)
-            decisions = []
-    if decisions:
-        yield _LoggedTransaction(decisions, None)
-
-
-def _partition_from_checkpoint(checkpoint: Checkpoint) -> Partition:
-    parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
-    return Partition(parameters, checkpoint.seq, checkpoint.stream_time_ms)
-
-
 class _PartitionComparison:
     """Runs both replays of one partition in lockstep.
 
@@ -380,39 +343,22 @@ class _PartitionComparison:
     moved earlier is read ahead and decided, and the outcome waits in `_early_decision` for the logged one.
     """
 
-    def __init__(self, log: LogSource, partition: int, change: Change, result: WhatIf) -> None:
+    def __init__(self, archive: LogSource, partition: int, change: Change, result: WhatIf) -> None:
         self._partition = partition
         self._change = change
         self._result = result
-        self._log = log
-        self._logged_state = Partition(Parameters())
-        self._computed_state = Partition(Parameters())
+        self._baseline = BaselineReplay(archive, partition)
+        self._computed_state = create_state_machine(self._baseline.start_checkpoint)
+        if self._baseline.start_checkpoint is not None:
+            self._computed_state.parameters = change.of_parameters(self._computed_state.parameters)
         self._differences: dict[str, CallDifference] = {}
-        self._skipped_calls: set[str] = set()
-        self._calls_missing_input: set[str] = set()
-        """Skipped calls whose state is now wrong. Removed from both replays at the end of the current transaction."""
-        self._starts_mid_log = False
         self._unseen_positions = {position for position in change.positions if position.partition == partition}
         self._postponed_event: tuple[Decision, ReplayInput] | None = None
         self._early_decision: Decision | None = None
 
     def run(self) -> None:
-        transactions = _read_transactions(self._log, self._partition)
-        first = next(transactions, None)
-        history = self._log.partition(self._partition)
-        topics = self._log.facts.input_topics
-        inputs = InputCursors(history, topics, [history.bounds(topic) for topic in topics])
-        self._matcher = InputMatcher(self._partition, self._log.facts, inputs, build_event_decoders(self._log.lookup))
-        start_checkpoint = self._log.partitions[self._partition].begins_after
-        if start_checkpoint is None and first is not None and first.decisions[0].seq > 1:
-            # The log is truncated. Skip the first transaction, whose inputs and parameters are only partly known.
-            start_checkpoint = first.checkpoint
-            first = next(transactions, None)
-        if start_checkpoint is not None:
-            self._start_from(start_checkpoint, inputs)
-        if first is not None:
-            for transaction in chain((first,), transactions):
-                self._replay_transaction(transaction)
+        for transaction in self._baseline.transactions:
+            self._replay_transaction(transaction)
         if self._unseen_positions:
             positions = ", ".join(map(str, sorted(self._unseen_positions)))
             raise UsageError(
@@ -420,16 +366,9 @@ class _PartitionComparison:
                 "a call's events"
             )
         self._result.differing += self._differences.values()
-        self._result.not_folded += len(self._skipped_calls)
+        self._result.not_folded += len(self._baseline.skipped_calls)
 
-    def _start_from(self, checkpoint: Checkpoint, inputs: InputCursors) -> None:
-        self._starts_mid_log = True
-        self._logged_state = _partition_from_checkpoint(checkpoint)
-        self._computed_state = _partition_from_checkpoint(checkpoint)
-        self._computed_state.parameters = self._change.of_parameters(self._computed_state.parameters)
-        inputs.seek([position.next_offset for position in checkpoint.inputs])
-
-    def _replay_transaction(self, transaction: _LoggedTransaction) -> None:
+    def _replay_transaction(self, transaction: LoggedTransaction) -> None:
         checkpoint = transaction.checkpoint
         if checkpoint is None:
             for decision in transaction.decisions:
@@ -438,44 +377,17 @@ class _PartitionComparison:
         logged_parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         changed_parameters = self._change.of_parameters(logged_parameters)
         # A checkpoint's parameters apply from the next transaction on, except in the very first one.
-        if self._logged_state.seq == 0:
-            self._logged_state.parameters = logged_parameters
+        if self._baseline.state.seq == 0:
+            self._baseline.state.parameters = logged_parameters
             self._computed_state.parameters = changed_parameters
         for decision in transaction.decisions:
             self._replay_decision(decision)
-        for partition, parameters in (
-            (self._logged_state, logged_parameters),
-            (self._computed_state, changed_parameters),
-        ):
-            # Use the logged clock, so that skipped or dropped events do not change when calls expire.
-            partition.stream_time_ms = checkpoint.stream_time_ms
-            partition.end_transaction(checkpoint.stream_time_ms, parameters)
-            partition.commit()
-            for call_id in self._calls_missing_input:
-                partition.calls.pop(call_id, None)
-        self._calls_missing_input = set()
-
-    def _find_input(self, decision: Decision) -> ReplayInput | None:
-        """Return the decision's decoded input record, or None if it was deleted or erased, or its schema is lost."""
-        if decision.reason is Reason.REPAIRED:
-            # This decision only records that an operator skipped deleted inputs.
-            return None
-        status, decoded, _ = self._matcher.match(decision)
-        if status is InputStatus.MISSING:
-            # The input may have been written after the end offsets were fetched.
-            self._matcher.inputs.refresh_end_offsets()
-            status, decoded, _ = self._matcher.match(decision)
-        if decoded is None and status is not InputStatus.DELETED:
-            raise self._build_mismatch_error(decision, "it refers to a record that does not exist")
-        if is_marked_erased(decision) or decoded is None:
-            return None
-        is_no_longer_decodable = decoded.event is None and decision.reason is not Reason.UNDECODABLE
-        if is_no_longer_decodable and describe_unknown_schema(decoded.record.value, self._log.lookup) is not None:
-            return None
-        return decoded
+        self._baseline.commit(
+            checkpoint, (self._baseline.state, logged_parameters), (self._computed_state, changed_parameters)
+        )
 
     def _replay_decision(self, decision: Decision) -> None:
-        decoded = self._find_input(decision)
+        decoded = self._baseline.find_input(decision)
         position = Position(decision.input.topic, decision.input.partition, decision.input.offset)
         self._unseen_positions.discard(position)
         if is_ledger_decision(decision):
@@ -483,21 +395,20 @@ class _PartitionComparison:
         if self._change.call_id not in (None, decision.call_id):
             return
         if decoded is None:
-            self._skip_call_without_input(decision)
-            return
-        if decision.call_id in self._calls_missing_input:
-            return
-        # `call_seq` numbers a call's decisions from 1.
-        if decision.call_seq > 1 and decision.call_id not in self._logged_state.calls:
-            self._skip_call_without_start(decision)
-            return
-        self._replay_both(decision, decoded, position)
+            self._baseline.skip_call(decision)
+        elif not self._baseline.skip_if_history_missing(decision):
+            self._replay_both(decision, decoded, position)
 
     def _replay_both(self, decision: Decision, decoded: ReplayInput, position: Position) -> None:
         move = self._change.move
         if move is not None and position == move.before:
             self._replay_moved_event(move.what)
-        self._replay_unchanged(decision, decoded)
+        self._baseline.replay_or_raise(decision, decoded)
+        self._result.decisions += 1
+        is_first_of_call = decision.call_seq == 1
+        self._result.calls += is_first_of_call
+        _add_to_totals(self._result.logged, decision)
+
         is_moved = move is not None and position == move.what
         if position in self._change.without:
             self._compare(decision, computed=None)
@@ -508,43 +419,20 @@ class _PartitionComparison:
         else:  # moved earlier
             self._compare(decision, self._early_decision)
 
-    def _skip_call_without_input(self, decision: Decision) -> None:
-        if decision.call_seq:  # 0 if the decision belongs to no call
-            self._calls_missing_input.add(decision.call_id)
-            self._skipped_calls.add(decision.call_id)
-
-    def _skip_call_without_start(self, decision: Decision) -> None:
-        is_gap_expected = self._starts_mid_log or decision.call_id in self._skipped_calls
-        if not is_gap_expected:
-            raise self._build_mismatch_error(decision, f"call_seq {decision.call_seq} of a call that never opened")
-        self._skipped_calls.add(decision.call_id)
-
-    def _replay_unchanged(self, decision: Decision, decoded: ReplayInput) -> None:
-        self._logged_state.seq = decision.seq - 1
-        replayed = decoded.replay(self._logged_state, decision)
-        if replayed != decision:
-            diff = find_first_difference(_DECISION_FIELDS, decision, replayed)
-            mismatch = f"{diff.field}: the log says {diff.logged}, the fold {diff.computed}"
-            raise self._build_mismatch_error(decision, f"{mismatch}, so the change cannot be calculated")
-        self._result.decisions += 1
-        self._result.calls += decision.call_seq == 1
-        _add_to_totals(self._result.logged, decision)
-
     def _replay_with_change(self, decoded: ReplayInput, logged: Decision | None) -> Decision:
         """Replay the event with the change. `logged` is None for an event moved ahead of its logged decision."""
         event = decoded.event
         record = decoded.record
         event_id = "" if event is None else event.event_id
-        topic = self._log.facts.input_topics[decoded.topic_index]
+        topic = self._baseline.topics.input_topics[decoded.topic_index]
         input_ref = Input(topic, self._partition, record.offset, record.timestamp_ms, event_id)
         if isinstance(event, ToolCall):
             event = self._change.of_call(event, record.offset, self._computed_state.calls.get(event.call_id))
         args = event, record.key, decoded.call_id, decoded.is_routed_correctly, input_ref
-        decision = (
-            self._computed_state.decide(*args)
-            if logged is None
-            else self._computed_state.replay_decision(logged, *args)
-        )
+        if logged is None:
+            decision = self._computed_state.decide(*args)
+        else:  # the same, but under the protocol version that made the logged decision
+            decision = self._computed_state.replay_decision(logged, *args)
         _add_to_totals(self._result.computed, decision)
         return decision
 
@@ -554,7 +442,7 @@ class _PartitionComparison:
             self._postponed_event = None
             self._compare(decision, self._replay_with_change(decoded, decision))
         elif moved in self._unseen_positions:
-            moved_input = self._matcher.fetch_input(moved.topic, moved.offset)
+            moved_input = self._baseline.matcher.fetch_input(moved.topic, moved.offset)
             if moved_input is None:
                 raise UsageError(f"there is no record at {moved}")
             self._early_decision = self._replay_with_change(moved_input, logged=None)
@@ -570,16 +458,8 @@ class _PartitionComparison:
             if len(call.differing) < MAX_DIFFERENCES_PER_CALL:
                 call.differing.append(_build_difference(logged, logged_fields, computed_fields))
         if call is not None:
-            call.logged_end = _to_final_state(self._logged_state.calls.get(logged.call_id))
+            call.logged_end = _to_final_state(self._baseline.state.calls.get(logged.call_id))
             call.computed_end = _to_final_state(self._computed_state.calls.get(logged.call_id))
-
-    def _build_mismatch_error(self, decision: Decision, reason: str) -> LogError:
-        ref = decision.input
-        topic = self._log.facts.decisions_topic
-        return LogError(
-            f"{topic}[{self._partition}] seq {decision.seq} (input {ref.topic}@{ref.offset}, "
-            f"call {decision.call_id!r}): {reason}. `epochfence audit verify` shows more"
-        )
 
 
 def _build_difference(

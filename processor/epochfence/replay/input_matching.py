@@ -2,7 +2,7 @@
 
 Each decision stores the topic, partition and offset of its input. The processor consumes each input topic in order, so
 one forward cursor per topic is enough. Records that a cursor has to skip were never decided, and are returned for the
-caller to report. A `topic_index` is a position in INPUT_TOPICS; the *fold* is the processor's state machine.
+caller to report. A `topic_index` is a position in INPUT_TOPICS.
 """
 
 from collections.abc import Iterator, Sequence
@@ -154,10 +154,10 @@ class ReplayInput(NamedTuple):
 
 
 class InputMatch(NamedTuple):
-    """A decision's input record. `fold_input` is set only if `status` is FOUND."""
+    """A decision's input record. `replay_input` is set only if `status` is FOUND."""
 
     status: InputStatus
-    fold_input: ReplayInput | None = None
+    replay_input: ReplayInput | None = None
     skipped: SkippedRecords | None = None
     """Records before it that have no decision."""
 
@@ -176,7 +176,7 @@ class InputMatcher:
     ) -> None:
         """By default a logged UNDECODABLE verdict is trusted, since the schema may have been registered later.
 
-        With `recheck_undecodable` it is verified if the record uses the schema bundled with that rules version.
+        With `recheck_undecodable` it is verified if the record uses the schema of the decision's rules version.
         """
         self._partition_id, self._topic_metadata, self._decoders = partition_id, topic_metadata, decoders
         self._recheck_undecodable = recheck_undecodable
@@ -222,18 +222,20 @@ class InputMatcher:
 
     def _should_recheck(self, record: LogRecord, decision: Decision) -> bool:
         topic_index = self._topic_metadata.input_topics.index(decision.input.topic)
-        frame = (record.value or b"")[:FRAME_BYTES]
-        return self._recheck_undecodable and frame == _get_input_frame(decision.rules_version, topic_index)
+        schema_header = (record.value or b"")[:FRAME_BYTES]
+        return self._recheck_undecodable and schema_header == _get_input_schema_header(
+            decision.rules_version, topic_index
+        )
 
 
 @cache
-def _get_input_frame(rules_version: int, topic_index: int) -> bytes:
+def _get_input_schema_header(rules_version: int, topic_index: int) -> bytes:
     """Return the schema header that every processor of this rules version could decode on the topic."""
     return get_frame(versioned_schema_name(rules_version, tuple(EVENT_SCHEMAS.values())[topic_index]))
 
 
 @cache
-def _get_bundled_frames() -> frozenset[bytes]:
+def _get_bundled_schema_headers() -> frozenset[bytes]:
     return frozenset(map(get_frame, (*schema_names(), *legacy_schema_names())))
 
 
@@ -242,7 +244,7 @@ def describe_unknown_schema(value: bytes | None, lookup: SchemaLookup) -> str | 
 
     Raises ClusterError if the schema source is unavailable.
     """
-    if value is None or value[:FRAME_BYTES] in _get_bundled_frames():
+    if value is None or value[:FRAME_BYTES] in _get_bundled_schema_headers():
         return None
     if value[:2] == codec.SINGLE_OBJECT_MAGIC and len(value) >= FRAME_BYTES:
         fingerprint = value[2:FRAME_BYTES]

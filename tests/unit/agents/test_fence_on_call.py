@@ -104,7 +104,7 @@ def test_a_conversation_shows_keyed_and_inner_calls_and_their_rollback():
         == "charge for order 2 succeeded, and its undo was asked for later. It is undone."
     )
     assert {story.state for story in stories.values()} == {State.UNDONE}
-    assert find_calls(shop.cluster, "", OutcomeFilter(unanswered=True)).summaries == []
+    assert find_calls(shop.cluster, "", OutcomeFilter(outcome_unknown=True)).summaries == []
 
 
 def test_an_unlogged_argument_does_not_reach_the_log_in_the_message_of_an_error():

@@ -88,7 +88,7 @@ def test_the_filters_agree_with_the_counts(log, monkeypatch, few, text):
     monkeypatch.setattr(outcome_counts, "_BATCH_SIZE", 1)
     found = {str(state): find_calls(log, text, OutcomeFilter(state=state)).total for state in State}
     assert found == {"being undone": 0} | shop.STATES
-    assert ids(find_calls(log, text, OutcomeFilter("reserve", State.UNDONE, unanswered=True))) == {"silent"}
+    assert ids(find_calls(log, text, OutcomeFilter("reserve", State.UNDONE, outcome_unknown=True))) == {"silent"}
 
 
 def test_the_newest_calls_are_given_with_the_number_of_all(log):

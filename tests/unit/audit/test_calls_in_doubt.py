@@ -64,10 +64,10 @@ def test_the_counts_agree_with_the_stories(log, at_once, monkeypatch):
 @pytest.mark.parametrize(
     ("wanted", "call_ids"),
     [
-        (OutcomeFilter(finished=True), {call_id for call_id, end in ENDS.items() if end[2]}),
-        (OutcomeFilter(state=State.KEPT, finished=True), {"kept by the fence", "kept after its alarm"}),
+        (OutcomeFilter(recovered=True), {call_id for call_id, end in ENDS.items() if end[2]}),
+        (OutcomeFilter(state=State.KEPT, recovered=True), {"kept by the fence", "kept after its alarm"}),
         (OutcomeFilter(state=State.RUNNING), {"under way"}),
-        (OutcomeFilter(unanswered=True), {"under way", "rolled back under way", "never answered"}),
+        (OutcomeFilter(outcome_unknown=True), {"under way", "rolled back under way", "never answered"}),
     ],
 )
 def test_a_search_chooses_them(log, text, wanted, call_ids):

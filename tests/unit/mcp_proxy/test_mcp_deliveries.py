@@ -35,7 +35,7 @@ def elsewhere(world):
 def finished(world):
     """What `audit find --finished` shows."""
     return [
-        story.finished_by for story in find_calls(world.cluster, call_filter=OutcomeFilter(finished=True)).summaries
+        story.finished_by for story in find_calls(world.cluster, call_filter=OutcomeFilter(recovered=True)).summaries
     ]
 
 

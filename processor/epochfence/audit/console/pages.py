@@ -129,7 +129,9 @@ class PageRenderer:
         text, outcome, since = (query.get(name, "").strip() for name in ("text", "outcome", "since"))
         tool = query.get("tool", "").strip() or None
         state = parse_state(outcome) if outcome else None
-        call_filter = OutcomeFilter(tool, state, bool(query.get("unanswered")), bool(query.get("finished")))
+        call_filter = OutcomeFilter(
+            tool, state, outcome_unknown=bool(query.get("unanswered")), recovered=bool(query.get("finished"))
+        )
         time_range = TimeRange(parse_time_ms(since)) if since else ALL_TIME
         if not text and call_filter == OutcomeFilter() and not since:
             raise UsageError("enter a search text, or filter by tool, outcome or time")
@@ -157,7 +159,8 @@ class PageRenderer:
         history = read_timeline(log, call_id)
         if history is None:
             raise NotFoundError(f"no call found with the id {call_id!r:.300}")
-        return timeline.page(history.shown(self._log_options), served=True)
+        history_with_commands = history.shown(self._log_options)
+        return timeline.page(history_with_commands, served=True)
 
     def render_error(self, text: str, query: Query, *, is_search: bool) -> str:
         return self._render(text[:1].upper() + text[1:], [], [], form_values=query, is_search=is_search)
@@ -167,6 +170,7 @@ class PageRenderer:
         if len(summaries) > _MAX_EXPANDED_CALLS:
             page = Page.nearest(_parse_page_number(query), len(summaries))
             return self._render(heading, summaries[page.rows], notes, page=page, query=query, **context)
+        # Only a short list is expanded to show suggested commands, which need these options.
         for summary in summaries:
             summary.log_options = self._log_options
         return self._render(heading, summaries, notes, **context)

@@ -183,15 +183,19 @@ def suggest_commands(
 
 def format_alert(
     count_by_tool: Mapping[str | None, int],
-    flagged: Mapping[str | None, int],
+    manual_undos_by_tool: Mapping[str | None, int],
     without_undo: Collection[str] = (),
     log_options: str = "",
 ) -> str:
-    """Combine the summary and advice in one line. `flagged` counts, per tool, the calls that need a manual undo."""
-    resolvable = {tool: count for tool, count in count_by_tool.items() if count > flagged.get(tool, 0)}
+    """Combine the summary and advice in one line."""
+    resolvable = {tool: count for tool, count in count_by_tool.items() if count > manual_undos_by_tool.get(tool, 0)}
     steps = suggest_commands(resolvable, without_undo, log_options)
     sentences = [format_outstanding_effects(count_by_tool), *(f"{step.when}: `{step.command}`" for step in steps)]
-    return ". ".join([*sentences, format_manual_undo_advice(sum(flagged.values()))] if flagged else sentences)
+    return ". ".join(
+        [*sentences, format_manual_undo_advice(sum(manual_undos_by_tool.values()))]
+        if manual_undos_by_tool
+        else sentences
+    )
 
 
 def format_manual_undo_advice(count: int) -> str:

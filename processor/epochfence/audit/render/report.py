@@ -71,11 +71,11 @@ def write_pages(
     try:
         directory.mkdir(parents=True, exist_ok=True)
         for partition, call_ids in _group_listed_calls(report, archive.facts.partition_count).items():
-            # `asked` is the requested time range.
             within = TimeRange(None if report.opened_before else report.asked.since_ms, report.asked.until_ms)
             for call_id, timeline in read_timelines(archive, partition, call_ids, within).items():
                 name = to_timeline_file_name(call_id)
-                (directory / name).write_text(page(timeline.shown(log_options, bodies=bodies)), "utf-8")
+                timeline_html = page(timeline.shown(log_options, bodies=bodies))
+                (directory / name).write_text(timeline_html, "utf-8")
                 links[call_id] = quote(os.path.relpath(directory / name, file.parent).replace(os.sep, "/"))
         file.write_text(render_report_page(report, links, log_options, warnings), "utf-8")
     except OSError as error:

@@ -1,13 +1,14 @@
-"""Turns an incident `Report` into the headline, figures and tables that the terminal and HTML output share.
+"""Turns an incident `Report` into the headline, metrics and tables that the terminal and HTML output share.
 
-An *epoch* is an attempt at a tool or its undo (compensation). An *orphaned effect* is a side effect whose result was
-rejected, such as a booking that went through after its timeout. The output leads with the *unresolved* calls
-(`report.may_stand`), whose effect may still exist, and with CLI commands that resolve them. They wait for:
+Suppose three bookings timed out during an outage, went through anyway, and are not undone yet. The operator sees:
 
-- unsettled: an automatic undo;
-- escalated: an operator, because all attempts are used up;
-- reported: an operator's request for another undo;
-- flagged: a manual undo, because protocol version 1 ("rules 1") discarded its arguments.
+1. A headline saying that three effects may still stand, with the CLI commands that resolve them.
+2. The time range that the report covers.
+3. Key metrics, such as "unsettled calls: 3", each with its meaning.
+4. Tables of counts, and then the calls behind each metric.
+
+This module only words and orders what the report has counted. In the texts, an epoch is one attempt at a tool or at
+its undo (compensation).
 """
 
 from collections import Counter
@@ -34,9 +35,7 @@ from epochfence.audit.report import (
 from epochfence.audit.time_ranges import TimeRange, format_duration, format_timestamp
 from epochfence.stories.commands import SuggestedCommand
 
-CallEntryT = TypeVar(
-    "CallEntryT", CallProblem, LateCall, WaitingCall, SlowCall
-)  # `CallProblem` counts one problem of a call
+CallEntryT = TypeVar("CallEntryT", CallProblem, LateCall, WaitingCall, SlowCall)
 
 _WAITING_COLUMNS = (Column("status", CellKind.TEXT), Column("epoch"), Column("since", CellKind.TIME), Column("for"))
 _PROBLEM_COLUMNS = (Column("times"), Column("last seq"), Column("decided", CellKind.TIME, is_wide=True))
@@ -46,7 +45,7 @@ _SLOW_COLUMNS = (Column("epochs"), Column("open to commit"))
 
 class ReportSections(NamedTuple):
     headline: str
-    """Counts the calls whose effect may still exist. Empty if there are none."""
+    """Counts the calls whose effect may still stand. Empty if there are none."""
     advice: list[SuggestedCommand]
     manual_undo_advice: str
     tool_warnings: list[str]
@@ -66,7 +65,7 @@ def build_report_sections(report: Report, max_rows: int, log_options: str = "") 
         manual_undo_advice=format_manual_undo_advice(manual_undo_count) if manual_undo_count else "",
         tool_warnings=[format_non_final_undo_warning(*entry) for entry in report.not_final],
         range=describe_report_range(report),
-        figures=list(_build_figures(report)),
+        figures=list(_build_metrics(report)),
         counts=list(_build_count_tables(report)),
         lists=list(_build_call_lists(report, max_rows)),
     )
@@ -83,7 +82,7 @@ def _format_headline(report: Report) -> str:
 
 
 def _suggest_commands(report: Report, log_options: str = "") -> list[SuggestedCommand]:
-    """Suggest commands for the unresolved calls, except those that can only be undone by hand."""
+    """Suggest commands for the effects that may still stand, except those flagged for a manual undo."""
     manual_calls = {waiting.call for waiting in report.flagged}
     tools = Counter(waiting.call.tool for waiting in report.may_stand if waiting.call not in manual_calls)
     tools.update(summary.tool for summary in report.escalated_before if not summary.is_only_flagged)
@@ -91,8 +90,7 @@ def _suggest_commands(report: Report, log_options: str = "") -> list[SuggestedCo
 
 
 def describe_report_range(report: Report) -> str:
-    missing_data = report.lacks
-    missing_suffix = f" In part: {'; '.join(missing_data)}." if missing_data else ""
+    missing_suffix = f" In part: {'; '.join(report.lacks)}." if report.lacks else ""
     range_suffix = format_range_suffix(within=report.asked)
     if report.first_ms is None or report.last_ms is None:
         return f"Nothing was decided in this range{range_suffix}.{missing_suffix}"
@@ -115,39 +113,39 @@ def format_time_range(within: TimeRange) -> str:
     return f"{since} to {until}"
 
 
-def _build_figures(report: Report) -> Iterator[Metric]:
+def _build_metrics(report: Report) -> Iterator[Metric]:
     """Yield the key metrics, most urgent first."""
-    yield _build_alert_figure("unsettled calls", len(report.unsettled), "a possible late effect is not undone yet")
-    yield _build_alert_figure("escalated calls", len(report.escalated), "no epoch is left: a person must act")
-    # A "final OK" is a successful undo, after which the tool was not expected to respond any more.
+    yield _build_alert_metric("unsettled calls", len(report.unsettled), "a possible late effect is not undone yet")
+    yield _build_alert_metric("escalated calls", len(report.escalated), "no epoch is left: a person must act")
+    # The undo had returned OK, and the tool declares that final. So a later effect is reported, and not undone again.
     operator_undos = len(report.reported) + len(report.flagged)
     yield Metric(
         "reported effects", operator_undos, "a success or error came after a final OK", is_alert=operator_undos > 0
     )
     repeats = count_occurrences(report.double_compensations)
-    yield _build_alert_figure("double compensations", repeats, "a compensator ran twice for one key")
+    yield _build_alert_metric("double compensations", repeats, "a compensator ran twice for one key")
 
     meaning = "rejected results that may mean an effect"
     if report.undone_since:
         meaning += f"; {report.undone_since:,} undone since"
-    yield _build_alert_figure("orphaned effects", count_occurrences(report.orphaned_effects), meaning)
+    yield _build_alert_metric("orphaned effects", count_occurrences(report.orphaned_effects), meaning)
 
     late = report.late_results
     meaning = _format_percentiles("rejected as stale", late.lateness, "max")
     if late.unmeasured:
         meaning += f"; {late.unmeasured:,} not measured, because their epoch ended before the range"
-    yield Metric("late results", late.count, meaning, tile="late results, all rejected")  # its label atop the HTML page
+    yield Metric("late results", late.count, meaning, tile_label="late results, all rejected")
 
-    # A simulation: the late successes that an agent ("planner") without fencing would have applied after the undo.
+    # A simulation: the late successes that a client without fencing would have applied after the undo.
     ghosts = report.ghost_writes
     meaning = f"of a planner without epochs; {ghosts.rejected:,} rejected here, {ghosts.accepted:,} accepted"
-    yield Metric("ghost writes", ghosts.count, meaning, tile="ghost writes of a planner without epochs")
+    yield Metric("ghost writes", ghosts.count, meaning, tile_label="ghost writes of a planner without epochs")
     meaning = _format_percentiles("calls", report.open_to_commit, "max")
     yield Metric("open to commit", report.open_to_commit.count, meaning)
 
 
-def _build_alert_figure(name: str, count: int, meaning: str) -> Metric:
-    return Metric(name, count, meaning, is_alert=count > 0, tile=name)
+def _build_alert_metric(name: str, count: int, meaning: str) -> Metric:
+    return Metric(name, count, meaning, is_alert=count > 0, tile_label=name)
 
 
 def _format_percentiles(label: str, distribution: Distribution, max_label: str = "at most") -> str:
@@ -164,8 +162,7 @@ def _build_count_tables(report: Report) -> Iterator[CountTable]:
     yield CountTable("By verdict and reason", "verdict, reason", verdicts)
     epochs = [(str(epoch), count) for epoch, count in sorted(report.epochs_per_call.items())]
     yield CountTable("Epochs per call", "epochs per call", epochs, "The epoch that is live at the end of the range.")
-    count_by_status = report.standing
-    statuses = [(str(status), count) for status, count in count_by_status.most_common()]
+    statuses = [(str(status), count) for status, count in report.standing.most_common()]
     yield CountTable("How the calls stand at the end", "status at the end", statuses)
 
 
@@ -186,6 +183,7 @@ def _build_call_lists(report: Report, max_rows: int) -> Iterator[CallList]:
     caption = f"No epoch is left: a person must act. {until}"
     yield build_list("escalated at the end", caption, report.escalated, _WAITING_COLUMNS, _format_waiting)
     caption = "A success or error came after a final OK."
+    # Version 1 of the protocol's rules discarded the arguments for an undo, so it could only flag such an effect.
     rare_lists = {
         "reported at the end": report.reported,
         "flagged under rules 1, at the end": report.flagged,
@@ -227,7 +225,7 @@ def _describe_late_results(report: Report) -> str:
 def _format_waiting(call: WaitingCall) -> list[str]:
     since = format_timestamp(call.since_ms)
     duration = format_duration(call.for_ms)
-    if call.since_before:  # the wait may predate the range
+    if call.since_before:
         return [str(call.status), str(call.live_epoch), f"before {since}", f"over {duration}"]
     return [str(call.status), str(call.live_epoch), since, duration]
 

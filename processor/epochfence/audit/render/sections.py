@@ -1,4 +1,4 @@
-"""Layout-independent tables, figures and fields for audit output.
+"""Layout-independent tables, metrics and fields for audit output.
 
 The terminal printers (`cli/_print_*.py`) and the HTML templates both render these types, so they show the same content.
 Strings may come from clients, so every renderer must escape them. JSON output uses each result's `to_json` instead.
@@ -48,13 +48,13 @@ class CallList(NamedTuple):
 
 
 class Metric(NamedTuple):
-    """A key metric of a report. `tile` labels its tile at the top of the HTML page; None means no tile."""
+    """A key metric of a report. With a `tile_label`, it also gets a tile at the top of the HTML page."""
 
     name: str
     number: int
     meaning: str
     is_alert: bool = False
-    tile: str | None = None
+    tile_label: str | None = None
 
 
 class CountTable(NamedTuple):

@@ -70,6 +70,9 @@ _FOOTER_HEIGHT = 16
 _LANE_WIDTH = 205
 _MIN_WIDTH = 760
 _LABEL_PADDING = 10
+_EVENT_ARROW_MARGIN = 26
+_DISPATCH_ARROW_MARGIN = 14
+_BOX_MARGIN = 10
 _BOX_WIDTH = 216
 _BOX_HEIGHT = 22
 _BOX_STYLES = {Verdict.REJECT: "box-rejected", Verdict.COMMIT: "box-committed"}
@@ -128,19 +131,21 @@ def _layout_rows(timeline: Timeline, x_by_lane: dict[str, int]) -> Iterator[_Row
     processor_x = x_by_lane["processor"]
     for moment_row in build_moment_rows(timeline):
         moment = moment_row.moment
-        y = top + 26
+        y = top + _EVENT_ARROW_MARGIN
         text = moment.said if moment.token == "none" else f"{moment.said} {moment.token}"
         style = "rejected" if moment_row.is_rejected else "said"
         arrow = _layout_arrow(style, x_by_lane[moment.speaker], processor_x, y, text, crossed=moment_row.is_rejected)
         box_style = _BOX_STYLES.get(moment.decision.verdict, "box")
-        box = _DecisionBox(box_style, processor_x - _BOX_WIDTH // 2, y + 10, _BOX_WIDTH, _BOX_HEIGHT, processor_x)
+        box = _DecisionBox(
+            box_style, processor_x - _BOX_WIDTH // 2, y + _BOX_MARGIN, _BOX_WIDTH, _BOX_HEIGHT, processor_x
+        )
         dispatch = moment.decision.dispatch
         dispatch_arrow = None
         height = _ROW_HEIGHT
         if dispatch is not None:
             label = f"{dispatch.action} {truncate(dispatch.tool, _MAX_TOOL_CHARS)} (epoch {dispatch.epoch})"
             receiver_x = x_by_lane[get_dispatch_receiver(moment)]
-            dispatch_y = top + _ROW_HEIGHT + 14
+            dispatch_y = top + _ROW_HEIGHT + _DISPATCH_ARROW_MARGIN
             dispatch_arrow = _layout_arrow("released", processor_x, receiver_x, dispatch_y, label, crossed=False)
             height += _DISPATCH_HEIGHT
         yield _RowLayout(moment_row, top, height, arrow, box, dispatch_arrow)

@@ -1,11 +1,19 @@
-"""The result of `epochfence audit verify`, which replays a log to check the processor's decision on each input event.
+"""The result of `epochfence audit verify`, which tries to prove a fixed list of claims about a log.
 
-A `Proof` collects a `Finding` for each fault, and derives from them whether each guarantee in `CLAIMS` holds. Several
-checks concern the checkpoint that ends each transaction. It stores a hash chain over all decisions and inputs so far.
+The processor logs one decision per input event. Suppose someone edits the log so that a call commits twice:
+
+1. A checker adds a `Finding` of the kind SECOND_COMMIT to the `Proof`.
+2. That kind breaks the claim "no call has two commits" in `CLAIMS`, so the proof no longer `holds`.
+
+Missing data is not a finding. If old inputs were deleted, the proof still holds but is not `complete`, and the claims
+that depend on those inputs are only `partly` checked.
+
+The decisions are a fold of a pure function over the inputs, so the main check is to refold the inputs and compare.
+Other checks use the checkpoint that ends each transaction, which has a hash chain over all decisions and inputs so far.
 """
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields
 from enum import StrEnum
 from typing import Any, Literal, NamedTuple
@@ -53,23 +61,23 @@ class FindingKind(StrEnum):
     TORN_TRANSACTION = "TORN_TRANSACTION"
     """No longer reported. Decisions without a checkpoint are listed in `Proof.void`."""
     REFOLD = "REFOLD"
-    """Replaying an input gives a different decision. Only the first difference per call is reported."""
+    """Refolding the inputs gives a different decision. Only the first difference per call is reported."""
     SECOND_COMMIT = "SECOND_COMMIT"
     """A call committed twice, or its committed epoch changed."""
     STALE_ACCEPTED = "STALE_ACCEPTED"
-    """A result with a stale fence token was accepted, or rejected without a reason."""
+    """An answer from a superseded attempt (epoch) was accepted, or rejected without a reason."""
     UNRELEASED_ACCEPTED = "UNRELEASED_ACCEPTED"
-    """A result was accepted for work that was never dispatched."""
+    """A tool's answer was accepted, although no decision had released that work to a client."""
     ANSWERED_EARLY = "ANSWERED_EARLY"
-    """An accepted result predates its dispatch: the client did not wait, or the brokers' clocks are skewed."""
+    """An answer predates the release of its work: the client did not wait, or the brokers' clocks are skewed."""
     TABLE = "TABLE"
-    """`epoch-table` (the stored state of each call) differs from the replayed state, or has a stray checkpoint."""
+    """`epoch-table` (the stored state of each call) differs from the refolded state, or has a stray checkpoint."""
     SNAPSHOT = "SNAPSHOT"
     """A snapshot of the unfinished calls is damaged, or differs from the decisions before it."""
     UNDONE_EARLY = "UNDONE_EARLY"
     """An undo started before the undo of a newer call had finished, or the brokers' clocks are skewed."""
     UNDONE_TWICE = "UNDONE_TWICE"
-    """The same successful call was rolled back twice."""
+    """The same successful call was undone twice."""
 
 
 CLIENT_FAULTS = frozenset({FindingKind.ANSWERED_EARLY, FindingKind.UNDONE_EARLY, FindingKind.UNDONE_TWICE})
@@ -100,59 +108,81 @@ class Finding(NamedTuple):
 
 
 class ProofClaim(NamedTuple):
-    """A guarantee that holds unless there is a finding of a kind in `broken_by`."""
+    """A claim that holds unless there is a finding of a kind in `broken_by`."""
 
     text: str
     broken_by: frozenset[FindingKind]
 
 
-_K = FindingKind
-# These texts are part of the JSON output. "The fold" is the state machine that is replayed, and an "answer" a result.
+# These texts are part of the JSON output.
 CLAIMS = (
     ProofClaim(
         "each input record has exactly one decision",
-        frozenset({_K.UNDECIDED_INPUT, _K.DOUBLE_DECISION, _K.MISSING_INPUT, _K.NOT_A_DECISION}),
+        frozenset(
+            {
+                FindingKind.UNDECIDED_INPUT,
+                FindingKind.DOUBLE_DECISION,
+                FindingKind.MISSING_INPUT,
+                FindingKind.NOT_A_DECISION,
+            }
+        ),
     ),
     ProofClaim(
         "seq has no gap, nor has call_seq within a call",
-        frozenset({_K.SEQ_GAP, _K.CALL_SEQ_GAP, _K.TORN_TRANSACTION}),
+        frozenset({FindingKind.SEQ_GAP, FindingKind.CALL_SEQ_GAP, FindingKind.TORN_TRANSACTION}),
     ),
     ProofClaim(
         "the chain over decisions and inputs holds, recomputed from their bytes",
-        frozenset({_K.DECISIONS_CHAIN, _K.INPUTS_CHAIN, _K.HEAD, _K.CHECKPOINT}),
+        frozenset({FindingKind.DECISIONS_CHAIN, FindingKind.INPUTS_CHAIN, FindingKind.HEAD, FindingKind.CHECKPOINT}),
     ),
-    ProofClaim("the fold, run again over the inputs, repeats every decision", frozenset({_K.REFOLD})),
-    ProofClaim("no call has two commits", frozenset({_K.SECOND_COMMIT})),
+    ProofClaim("the fold, run again over the inputs, repeats every decision", frozenset({FindingKind.REFOLD})),
+    ProofClaim("no call has two commits", frozenset({FindingKind.SECOND_COMMIT})),
     ProofClaim(
-        "every answer from an epoch that was not live is rejected, with a reason", frozenset({_K.STALE_ACCEPTED})
+        "every answer from an epoch that was not live is rejected, with a reason",
+        frozenset({FindingKind.STALE_ACCEPTED}),
     ),
     ProofClaim(
         "every accepted answer was released by a decision committed before it",
-        frozenset({_K.UNRELEASED_ACCEPTED, _K.ANSWERED_EARLY}),
+        frozenset({FindingKind.UNRELEASED_ACCEPTED, FindingKind.ANSWERED_EARLY}),
     ),
-    ProofClaim("the epoch table is what the fold makes of the decisions", frozenset({_K.TABLE, _K.SNAPSHOT})),
     ProofClaim(
-        "succeeded calls are taken back newest first, and none twice", frozenset({_K.UNDONE_EARLY, _K.UNDONE_TWICE})
+        "the epoch table is what the fold makes of the decisions", frozenset({FindingKind.TABLE, FindingKind.SNAPSHOT})
+    ),
+    ProofClaim(
+        "succeeded calls are taken back newest first, and none twice",
+        frozenset({FindingKind.UNDONE_EARLY, FindingKind.UNDONE_TWICE}),
     ),
 )
 """Every `FindingKind` breaks one of these claims."""
 CHECKS_NEEDING_INPUTS = frozenset(
     {
-        _K.MISSING_INPUT,
-        _K.INPUTS_CHAIN,
-        _K.REFOLD,
-        _K.STALE_ACCEPTED,
-        _K.UNRELEASED_ACCEPTED,
-        _K.ANSWERED_EARLY,
-        _K.TABLE,
-        _K.UNDONE_EARLY,
-        _K.UNDONE_TWICE,
+        FindingKind.MISSING_INPUT,
+        FindingKind.INPUTS_CHAIN,
+        FindingKind.REFOLD,
+        FindingKind.STALE_ACCEPTED,
+        FindingKind.UNRELEASED_ACCEPTED,
+        FindingKind.ANSWERED_EARLY,
+        FindingKind.TABLE,
+        FindingKind.UNDONE_EARLY,
+        FindingKind.UNDONE_TWICE,
     }
 )
+"""The checks that cannot be completed once input records are deleted or undecodable."""
+CHECKS_NEEDING_PAYLOADS = frozenset(
+    {
+        FindingKind.DECISIONS_CHAIN,
+        FindingKind.INPUTS_CHAIN,
+        FindingKind.REFOLD,
+        FindingKind.TABLE,
+        FindingKind.UNDONE_EARLY,
+        FindingKind.UNDONE_TWICE,
+    }
+)
+"""The checks that cannot be completed on a log that was archived without arguments and answers."""
 
 
 class ParametersStated(NamedTuple):
-    """A change of processor parameters, recorded in a checkpoint. The hash chain does not cover it."""
+    """New processor parameters, as stated by a checkpoint. The hash chain does not cover them."""
 
     partition: int
     seq: int
@@ -162,7 +192,7 @@ class ParametersStated(NamedTuple):
 
 
 class VoidDecisions(NamedTuple):
-    """Invalid decisions left behind by a delayed transaction commit or abort. Their inputs were decided again."""
+    """Decisions left without a valid checkpoint by a delayed commit or abort. Their inputs were decided again."""
 
     partition: int
     first_offset: int
@@ -206,6 +236,7 @@ class Proof:
     """The result of a verification. `findings`, `parameter_changes` and `void` are capped at MAX_FINDINGS."""
 
     prefix: str
+    """The prefix of the log's topic names."""
     counts: Counter[str] = field(default_factory=lambda: Counter(dict.fromkeys(COUNTER_NAMES, 0)))
     findings: list[Finding] = field(default_factory=list)
     contradiction: Finding | None = None
@@ -215,19 +246,19 @@ class Proof:
     heads: list[ChainHead] = field(default_factory=list)
     """One for each partition that has a decision."""
     refolded: int = 0
-    """The number of decisions replayed."""
+    """How many decisions were refolded and compared."""
     table_calls: int = 0
     """Records of the epoch table that were compared."""
     undecided: int = 0
     """Input records after the last checkpoint. If the log is in use, they are lag."""
     departures: int = 0
-    """The number of inputs whose order of decision departs from their broker timestamp order."""
+    """Counts departures from timestamp order: inputs that were decided after a newer one."""
     largest_departure_ms: int = 0
     parameter_changes: list[ParametersStated] = field(default_factory=list)
     unverified: list[str] = field(default_factory=list)
     """One sentence for each part that could not be verified."""
     partly: set[FindingKind] = field(default_factory=set)
-    """The checks that could cover only part of the log."""
+    """The checks that could only partly be run, because data is missing."""
     void: list[VoidDecisions] = field(default_factory=list)
     undos: list[UndoCall] = field(default_factory=list, repr=False)
     """Working state for the undo order check, cleared once all partitions are read."""
@@ -285,7 +316,7 @@ class Proof:
         self.undos += other.undos
 
     def bears_out(self, claim: ProofClaim) -> bool:
-        """Whether the claim is true for this log."""
+        """Whether no finding breaks the claim."""
         return not claim.broken_by & self.findings_by_kind.keys()
 
     def verdict_on(self, claim: ProofClaim) -> Literal["yes", "part", "NO"]:
@@ -326,6 +357,9 @@ class FieldDifference(NamedTuple):
     logged: str
     computed: str
 
+    def describe(self) -> str:
+        return f"{self.field}: the log says {self.logged}, the fold {self.computed}"
+
 
 def find_first_difference(names: Sequence[str], logged: object, computed: object) -> FieldDifference:
     """Return the first field that differs, descending into nested records. At least one must differ."""
@@ -352,7 +386,7 @@ def format_field_value(name: str, value: Any) -> str:
     if value is None:
         return "null"
     if isinstance(value, bytes):
-        is_hash = "digest" in name or "chain" in name or name == "first_ok_execution"
+        is_hash = "digest" in name or "chain" in name or name == "first_ok_execution"  # a hashed execution id
         return value.hex() if is_hash else f"{len(value)} bytes"
     if isinstance(value, Dispatch):
         return f"{value.action} of epoch {value.epoch}"
@@ -382,6 +416,15 @@ class PartitionFindings:
         call_id = None if decision is None else decision.call_id
         seq = None if decision is None else decision.seq
         self._proof.add(Finding(kind, topic, self._partition, offset, call_id, detail, seq, field, logged, computed))
+
+    def add_replay_mismatch(self, offset: int, decision: Decision, diff: FieldDifference, detail: str = "") -> None:
+        self.add(FindingKind.REFOLD, offset, decision, detail or diff.describe(), *diff)
+
+    def add_unverified(self, explanation: str) -> None:
+        self._proof.unverified.append(explanation)
+
+    def mark_partly_checked(self, kinds: Iterable[FindingKind]) -> None:
+        self._proof.partly.update(kinds)
 
     def add_for_table(
         self, call_id: str | None, detail: str, field: str | None, logged: object, computed: object

@@ -2,6 +2,9 @@
 
 Each decision names the topic and offset of the record that it answers. Within an input topic, records must be decided
 in offset order. The checkpoint at the end of each transaction stores the next offset of every input topic.
+
+Faults in a decision are reported through `findings`. Totals, and inputs that have no decision, go directly into the
+`Proof`, the result of the whole verification.
 """
 
 from epochfence.audit.verification.findings import Finding, FindingKind, PartitionFindings, Proof, describe_difference
@@ -29,8 +32,8 @@ class InputChecker:
         self._proof = proof
         self.deleted_count = 0
 
-    def find(self, logged: LoggedDecision, decision: Decision) -> tuple[ReplayInput | None, bool]:
-        """Return the decision's input, and whether it is lost. One that was already consumed gives (None, False)."""
+    def consume_input(self, logged: LoggedDecision, decision: Decision) -> tuple[ReplayInput | None, bool]:
+        """Advance to the decision's input, and return (input, is_lost). One already consumed gives (None, False)."""
         ref = decision.input
         topic_index = self._matcher.find_topic_index(decision.input)
         expected_offset = 0 if topic_index is None else self._matcher.inputs.next_offsets[topic_index]
@@ -54,7 +57,8 @@ class InputChecker:
             detail = f"it answers {ref.topic}@{ref.offset} at {ref.timestamp_ms} ms, and the record has {record_ms} ms"
             diff = describe_difference("input.timestamp_ms", ref.timestamp_ms, record_ms)
             self._findings.add(FindingKind.MISSING_INPUT, logged.offset, decision, detail, *diff)
-        return matched_input, matched_input is None and status is not InputStatus.ALREADY_CONSUMED
+        is_lost = matched_input is None and status is not InputStatus.ALREADY_CONSUMED
+        return matched_input, is_lost
 
     def _report_foreign_input(self, logged: LoggedDecision, decision: Decision) -> None:
         ref = decision.input
@@ -65,11 +69,11 @@ class InputChecker:
             diff = describe_difference("input.topic", ref.topic, ", ".join(self._topics))
         self._findings.add(FindingKind.MISSING_INPUT, logged.offset, decision, detail, *diff)
 
-    def check_remaining(self, checkpoint_offsets: list[int], at_rest: bool) -> None:
+    def check_remaining(self, checkpoint_offsets: list[int], is_processor_stopped: bool) -> None:
         """Report the inputs that are left over. In a live log, those after the last checkpoint count as lag instead."""
         cursors = self._matcher.inputs
         for topic_index, checkpoint_offset in enumerate(checkpoint_offsets):
-            self.report_undecided(cursors.skip_until(topic_index, None if at_rest else checkpoint_offset))
+            self.report_undecided(cursors.skip_until(topic_index, None if is_processor_stopped else checkpoint_offset))
             if (lag := cursors.skip_until(topic_index, None)) is not None:
                 self._proof.undecided += lag.record_count
         self._proof.counts["inputs"] += cursors.consumed_count
@@ -97,13 +101,11 @@ class RepairChecker:
         matcher: InputMatcher,
         input_checker: InputChecker,
         findings: PartitionFindings,
-        proof: Proof,
     ) -> None:
         self._partition = partition
         self._matcher = matcher
         self._input_checker = input_checker
         self._findings = findings
-        self._proof = proof
         self._pending: list[tuple[LoggedDecision, Decision]] = []
         """The current transaction's repairs. Only its checkpoint shows how far they skip."""
 
@@ -130,8 +132,8 @@ class RepairChecker:
             self._findings.add(FindingKind.DOUBLE_DECISION, logged.offset, decision, detail)
         self._input_checker.report_undecided(inputs.skip_until(topic_index, end))  # records that still exist
         inputs.skip_deleted(topic_index, end - 1)
-        self._proof.partly |= {FindingKind.UNDECIDED_INPUT, FindingKind.MISSING_INPUT}
-        self._proof.unverified.append(
+        self._findings.mark_partly_checked({FindingKind.UNDECIDED_INPUT, FindingKind.MISSING_INPUT})
+        self._findings.add_unverified(
             f"{self._partition}: a repair at seq {decision.seq} skipped {ref.topic} from offset {ref.offset} to "
             f"{end - 1}: these records were deleted before their decision, and their content is unknown"
         )

@@ -31,25 +31,26 @@ class DiskDict(MutableMapping[Key, Value]):
 
     def __init__(self) -> None:
         self._cache: OrderedDict[Key, Value] = OrderedDict()
-        self._db = _open_temp_db("CREATE TABLE older (key PRIMARY KEY, value)")
+        self._db = _open_temp_db("CREATE TABLE evicted (key PRIMARY KEY, value)")
 
     def __getitem__(self, key: Key) -> Value:
         if key in self._cache:
             self._cache.move_to_end(key)
             return self._cache[key]
-        for (pickled,) in self._db.execute("SELECT value FROM older WHERE key = ?", (key,)).fetchall():
-            value: Value = pickle.loads(pickled)
-            self[key] = value
-            return value
-        raise KeyError(key)
+        rows = self._db.execute("SELECT value FROM evicted WHERE key = ?", (key,)).fetchall()
+        if not rows:
+            raise KeyError(key)
+        value: Value = pickle.loads(rows[0][0])
+        self[key] = value
+        return value
 
     def __setitem__(self, key: Key, value: Value) -> None:
         if key not in self._cache:
-            self._db.execute("DELETE FROM older WHERE key = ?", (key,))
+            self._db.execute("DELETE FROM evicted WHERE key = ?", (key,))
         self._cache[key] = value
         if len(self._cache) > _CACHE_SIZE:
             evicted_key, evicted_value = self._cache.popitem(last=False)
-            self._db.execute("INSERT INTO older VALUES (?, ?)", (evicted_key, pickle.dumps(evicted_value)))
+            self._db.execute("INSERT INTO evicted VALUES (?, ?)", (evicted_key, pickle.dumps(evicted_value)))
 
     def __delitem__(self, key: Key) -> None:
         # Move the entry into the cache, or raise KeyError.
@@ -57,13 +58,13 @@ class DiskDict(MutableMapping[Key, Value]):
         del self._cache[key]
 
     def __len__(self) -> int:
-        return len(self._cache) + int(self._db.execute("SELECT count(*) FROM older").fetchone()[0])
+        return len(self._cache) + int(self._db.execute("SELECT count(*) FROM evicted").fetchone()[0])
 
     def __iter__(self) -> Iterator[Key]:
         """Iterate over a copy of the keys, because reading values moves entries between cache and disk."""
         keys_db = _open_temp_db("CREATE TABLE keys (key)")
-        keys_db.executemany("INSERT INTO keys VALUES (?)", self._db.execute("SELECT key FROM older"))
-        keys_db.executemany("INSERT INTO keys VALUES (?)", zip(self._cache))
+        keys_db.executemany("INSERT INTO keys VALUES (?)", self._db.execute("SELECT key FROM evicted"))
+        keys_db.executemany("INSERT INTO keys VALUES (?)", ((key,) for key in self._cache))
         return (key for (key,) in keys_db.execute("SELECT key FROM keys"))
 
 
@@ -72,7 +73,11 @@ def create_mapping(on_disk: bool) -> MutableMapping[Any, Any]:
 
 
 class ReplayedCalls(Mapping[str, CallRecord]):
-    """A replayed partition's call and ledger records, by key. With `on_disk`, it is also its `ClosedCallStore`."""
+    """A replayed partition's records, by key. Ledgers (lists that clients append to) are stored like calls.
+
+    With `on_disk`, the partition keeps only open calls in memory. Closed ones are stored here, and it reads them back
+    through `get_record` and `list_closed_before`.
+    """
 
     def __init__(self, partition: Partition, on_disk: bool) -> None:
         self._partition = partition

@@ -2,7 +2,21 @@
 
 The processor writes one decision per input event, numbered by `seq`. The last decision of each transaction carries a
 checkpoint, which *seals* it. Decisions without a valid checkpoint are *void*: readers ignore them, so they are only
-listed in the proof. The docstring of verifier.py lists the seven checks.
+listed in the proof. `_check_decision` checks that:
+
+1. The decision's `seq` is the partition's next one.
+2. It refers to the next record of its input topic (`InputChecker`).
+3. Replaying that input gives the same decision (`ReplayChecker`).
+4. It satisfies the per-call invariants (`CallInvariantChecker`).
+
+At each checkpoint, `_check_transaction` checks that:
+
+5. The recomputed hash chain (`ChainChecker`) and input offsets (`CheckpointChecker`) match.
+6. The table that stores each call's state equals the replayed state, if it was written at this checkpoint.
+7. The snapshot (a list of unfinished calls for clients to start from), if any, is correct (`SnapshotChecker`).
+
+After a mismatch, a checker adopts the logged value or stops comparing that call, so that each fault is reported once.
+If inputs were deleted, check 1 and parts of 4 and 5 still run. If archiving erased the payloads, 1, 2 and 4 do.
 """
 
 from collections.abc import Callable
@@ -92,30 +106,32 @@ class PartitionVerifier:
         proof: Proof,
         on_disk: bool,
     ) -> None:
+        """With `on_disk`, the checkers keep their per-call state in temporary files, to save memory."""
         self._log = log
+        topic_layout = self._topic_layout = log.facts
         self._partition = partition
         self._proof = proof
-        findings = self._findings = PartitionFindings(proof, log.facts, partition)
+        findings = self._findings = PartitionFindings(proof, topic_layout, partition)
         self._contradictions_before = proof.contradictions
 
         self._counter = DecisionCounter(proof)
-        self._checkpoints = CheckpointChecker(log.facts, findings)
+        self._checkpoints = CheckpointChecker(topic_layout, findings)
         self._chain = ChainChecker(log, findings)
-        self._replay = ReplayChecker(log, findings, on_disk)
+        self._replay = ReplayChecker(log.lookup, findings, on_disk)
         self._invariants = CallInvariantChecker(on_disk)
-        self._snapshots = SnapshotChecker()  # some checkpoints also list the unfinished calls
+        self._snapshots = SnapshotChecker()
         self._undos = UndoCallCollector(partition, proof.undos)
 
         # A processor may be running. Read the table, then the end offset of the decisions, then those of the inputs, so
         # that whatever one refers to is present in the next.
         self._table = TableChecker(log, partition, findings.add_for_table, on_disk)
-        self._bounds = log.partition(partition).bounds(log.facts.decisions_topic)
+        self._bounds = log.partition(partition).bounds(topic_layout.decisions_topic)
         history = log.partition(partition)
-        topics = log.facts.input_topics
+        topics = topic_layout.input_topics
         self._cursors = InputCursors(history, topics, [history.bounds(topic) for topic in topics])
-        matcher = InputMatcher(partition, log.facts, self._cursors, decoders, recheck_undecodable=True)
-        self._inputs = InputChecker(partition, log.facts, matcher, findings, proof)
-        self._repairs = RepairChecker(partition, matcher, self._inputs, findings, proof)
+        matcher = InputMatcher(partition, topic_layout, self._cursors, decoders, recheck_undecodable=True)
+        self._inputs = InputChecker(partition, topic_layout, matcher, findings, proof)
+        self._repairs = RepairChecker(partition, matcher, self._inputs, findings)
         self._encoded_topics = tuple(topic.encode() for topic in topics)
         self._checkpoint_offsets = [0] * len(topics)
 
@@ -179,7 +195,7 @@ class PartitionVerifier:
         last = run[-1].decision
         assert first is not None
         assert last is not None
-        continues_log = first.seq == self._replay.state.seq + 1
+        continues_log = first.seq == self._replay.state_machine.seq + 1
         if continues_log and last.checkpoint is not None:  # it looks complete, so its checkpoint may be corrupt
             self._chain.check_void_run(run, last.checkpoint)
         void = VoidDecisions(self._partition, run[0].offset, run[-1].offset, first.seq, last.seq, len(run))
@@ -193,11 +209,11 @@ class PartitionVerifier:
         self._checkpoints.check_topics(last, checkpoint)
         self._checkpoint_offsets = self._checkpoints.get_next_offsets(checkpoint)
         self._replay_transaction(transaction, checkpoint)
-        self._checkpoints.check_position(last, checkpoint, self._replay.state.seq, self._cursors.next_offsets)
+        self._checkpoints.check_position(last, checkpoint, self._replay.state_machine.seq, self._cursors.next_offsets)
         self._proof.counts["transactions"] += 1
-        if self._replay.state.seq == self._table.checkpoint_seq:
+        if self._replay.state_machine.seq == self._table.checkpoint_seq:
             is_checkpoint_valid = self._proof.findings_by_kind[FindingKind.CHECKPOINT] == checkpoint_faults_before
-            self._proof.table_calls += self._replay.compare_table(
+            self._proof.table_calls += self._replay.compare_stored_state(
                 self._table, checkpoint if is_checkpoint_valid else None
             )
 
@@ -209,13 +225,13 @@ class PartitionVerifier:
         clock_ms = last.decision.decided_at_ms  # read it now, before `strip_unhashed_fields` zeroes it
         parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         replay.begin_transaction(parameters)
-        if _is_configuration_change(transaction, replay.state.parameters, parameters):
+        if _is_configuration_change(transaction, replay.state_machine.parameters, parameters):
             self._proof.note_parameters(
                 ParametersStated(self._partition, checkpoint.seq, parameters.retention_ms, parameters.max_body_bytes)
             )
         self._chain.detect_erasure(transaction, checkpoint)
         if self._chain.is_erased:  # archived without its user data, so it can be neither hashed nor replayed
-            replay.begin_erased_transaction(checkpoint, self._checkpoint_offsets)
+            replay.filter.skip_existing_ledgers(checkpoint.seq, self._checkpoint_offsets)
 
         deleted_before = self._inputs.deleted_count
         for logged in transaction:
@@ -233,33 +249,33 @@ class PartitionVerifier:
         assert decision is not None
         if decision.rules_version > RULES_VERSION:
             raise UsageError(
-                f"{self._log.facts.decisions_topic}[{self._partition}]@{logged.offset} was decided under rules_version "
-                f"{decision.rules_version}, but this version supports up to {RULES_VERSION}: use a newer epochfence to "
-                "verify it"
+                f"{self._topic_layout.decisions_topic}[{self._partition}]@{logged.offset} was decided under "
+                f"rules_version {decision.rules_version}, but this version supports up to {RULES_VERSION}: use a newer "
+                "epochfence to verify it"
             )
         self._counter.count(decision)
-        opened_before = self._replay.begin_decision(logged, decision)
+        opened_before_range = self._replay.begin_decision(logged.offset, decision)
         chain = self._chain
         hashed_bytes = chain.strip_unhashed_fields(logged, decision)  # clears `decided_at_ms` and `checkpoint` in place
         chain.running.add_decision(hashed_bytes)
         event = None
         if decision.reason is Reason.REPAIRED:  # written by `epochfence repair`, without an input
             self._repairs.add(logged, decision)
-            self._replay.check_repair(logged, decision)
+            self._replay.check_repair(logged.offset, decision)
         else:
-            matched_input, is_input_lost = self._inputs.find(logged, decision)
+            matched_input, is_input_lost = self._inputs.consume_input(logged, decision)
             if matched_input is not None and not chain.is_erased:
                 record = matched_input.record
                 topic = self._encoded_topics[matched_input.topic_index]
                 chain.running.add_input(topic, record.offset, record.key, record.value)
-            event = self._replay.check_input(logged, decision, matched_input, is_input_lost or chain.is_erased)
+            event = self._replay.check_input(logged.offset, decision, matched_input, is_input_lost or chain.is_erased)
         self._replay.end_decision(decision)
 
         def add_finding(kind: FindingKind, violation: str) -> None:
             self._findings.add(kind, logged.offset, decision, violation)
 
         is_late_result = self._invariants.check(
-            decision, event, logged.offset, logged.timestamp_ms, add_finding, opened_before
+            decision, event, logged.offset, logged.timestamp_ms, add_finding, opened_before_range
         )
         self._undos.add(decision, event, logged.offset)
         if is_late_result:
@@ -270,23 +286,27 @@ class PartitionVerifier:
         replay = self._replay
         self._counter.finish()
         proof.refolded += replay.replayed_count
+        hashes = self._chain.running.head
         end = ReplayEnd(
             partition=self._partition,
-            seq=replay.state.seq,
-            chain=self._chain.running.head,
-            start_seq=replay.start_seq,
-            has_void_tail=has_void_tail,
+            seq=replay.state_machine.seq,
+            decisions_hash=hashes.decisions,
+            inputs_hash=hashes.inputs,
+            start_seq=replay.filter.start_seq,
+            is_last_transaction_incomplete=has_void_tail,
             is_consistent=proof.contradictions == self._contradictions_before,
-            log_start=self._bounds.earliest,
+            earliest_offset=self._bounds.earliest,
         )
         if end.seq:
             proof.heads.append(end.head)
-        check_export_head(end, self._log.partitions[self._partition], self._findings)
-        check_table_position(end, self._table, self._log.facts.table_topic, proof, self._findings)
-        topic = self._log.facts.decisions_topic
+        check_export_head(end, self._log.partitions[self._partition].ends_at, self._findings)
+        check_table_position(end, self._table, self._topic_layout.table_topic, self._findings)
+        topic = self._topic_layout.decisions_topic
         deleted_inputs = self._inputs.deleted_count
-        record_unverified(proof, end, topic, replay.unreplayable_calls, deleted_inputs, replay.inputs_by_unknown_schema)
-        record_erased(proof, self._partition, self._chain.erased_count)
+        record_unverified(
+            self._findings, end, topic, replay.filter.skipped_calls, deleted_inputs, replay.inputs_by_unknown_schema
+        )
+        record_erased(self._findings, self._partition, self._chain.erased_count)
 
 
 def _is_configuration_change(transaction: list[LoggedDecision], old: Parameters, new: Parameters) -> bool:

@@ -1,32 +1,12 @@
 """Implements `epochfence audit verify`: replays a log in one pass and reports every inconsistency.
 
-The processor writes one decision per input event, computed by a pure function (the *fold*). So if a bug or an edit
-made the log accept a late result, running that function over the same inputs exposes it. Each transaction ends with a
-checkpoint, which holds the input offsets and a hash chain over all decisions and inputs. A torn transaction has no
-valid checkpoint. All readers ignore its decisions as *void*, and they are only listed here.
+The processor writes one decision per input event, computed by a pure function. So if a bug or an edit
+made the log accept a late result, running that function over the same inputs exposes it.
 
-Start reading at `prove`, which runs a `PartitionVerifier` per partition. Its `_check_decision` checks that:
+`prove` runs a `PartitionVerifier` on each partition, and then checks the order of undos across partitions. All faults
+are collected in one `Proof`. `verify_in_parallel` does the same with a pool of worker processes.
 
-1. The decision's `seq` is the partition's next one.
-2. It refers to the next record of its input topic (`InputChecker`).
-3. Replaying that input gives the same decision (`ReplayChecker`).
-4. It satisfies the per-call invariants (`CallInvariantChecker`).
-
-At each checkpoint, `_check_transaction` checks that:
-
-5. The recomputed hash chain (`ChainChecker`) and input offsets (`CheckpointChecker`) match.
-6. The epoch table (the stored state of each call) equals the replayed state, if it was written at this checkpoint.
-7. The snapshot (a list of unfinished calls for clients to start from), if any, is correct (`SnapshotChecker`).
-
-Finally `_check_undos` checks the order of undos across partitions. After a mismatch, a checker adopts the logged value
-or stops comparing that call, so that each fault is reported once.
-
-An incomplete log is verified as far as possible. The `Proof` lists the gaps in `unverified`, and the affected
-checks in `partly`:
-
-    inputs were deleted                                  check 1 and parts of 4 and 5 still run
-    payloads were *erased* (`archive --without-bodies`)  checks 1, 2 and 4 still run
-    the oldest decisions were deleted                    starts after a checkpoint, and replays only newer calls
+An incomplete log is verified as far as possible, and the proof says what is `unverified` or only `partly` checked.
 """
 
 import sqlite3
@@ -99,7 +79,7 @@ def _check_undos(proof: Proof, topic: str) -> None:
         proof.add(Finding(kind, topic, undo.partition, undo.offset, undo.call_id, detail, undo.seq))
 
     undos = proof.undos
-    proof.undos = []
+    proof.undos = []  # working state, which the returned proof should not keep in memory
     for undo, earlier in find_duplicate_undos(undos):
         add_finding(FindingKind.UNDONE_TWICE, undo, f"the same success was taken back at seq {earlier.seq}")
     for undo, later in find_premature_undos(undos):
