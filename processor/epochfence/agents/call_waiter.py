@@ -6,16 +6,23 @@ does so while another caller, who passed the same deduplication key, waits for t
 """
 
 from collections import Counter
+from contextlib import suppress
+from dataclasses import replace
 
+from epochfence.agents.attempt_runner import BeforeFailedError
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.scope.call_sites import CallSite
 from epochfence.agents.scope.transaction_member import TransactionMember
-from epochfence.calls import OuterCallEndedError, Request
+from epochfence.calls import BusyError, Identity, OuterCallEndedError, Request
 from epochfence.calls.advice.rules import AdviceInputs
-from epochfence.calls.key_conflicts import KeyConflict
+from epochfence.calls.exclusive_runs import SupersededError
+from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError
 from epochfence.calls.request import CallResult
 from epochfence.calls.runtime import Started
 from epochfence.calls.transactions import Transaction
+from epochfence.clients.outcomes import Failed
+
+NOT_STARTED_ERRORS = (BusyError, KeyConflictError, OuterCallEndedError, BeforeFailedError)
 
 
 class _WaiterCount:
@@ -43,22 +50,22 @@ class _WaiterCount:
 class CallWaiter:
     """One caller's wait. Must be created in the caller's task or thread.
 
-    `site` describes the enclosing step or model's tool call. `key_id` is the call_id derived from the deduplication
-    key, or "". `is_direct` means that the model itself requested this tool, not another tool that calls it.
+    `is_direct` means that the model itself requested this tool, not another tool that calls it.
     """
 
     def __init__(
         self,
         bridge: RuntimeBridge,
-        site: CallSite | None,
+        scope: CallSite | None,
         transaction: Transaction | None,
+        identity: Identity,
         *,
-        key_id: str,
         is_direct: bool,
     ) -> None:
         self._bridge = bridge
+        key_id = identity.first_id if identity.is_key else ""  # shared by the calls with an equal deduplication key
         self._waiter_count = _WaiterCount(bridge.waiters_by_key, key_id)
-        self._abort_callbacks = None if site is None else site.abort_callbacks  # set only with on_cancel="undo"
+        self._abort_callbacks = None if scope is None else scope.abort_callbacks  # set only with on_cancel="undo"
         self._transaction_member: TransactionMember | None = None
         if transaction is not None:
             self._transaction_member = TransactionMember(
@@ -67,12 +74,14 @@ class CallWaiter:
                 # A model that got no result may request the same call again, and can then still get this result.
                 should_defer_rollback=is_direct,
                 # Anywhere in a model's tool call, the agent framework awaits the caller, so the block need not.
-                should_track_caller=site is None or not site.is_model_call,
+                should_track_caller=scope is None or not scope.is_model_call,
             )
-        self.tracker = None if self._transaction_member is None else self._transaction_member.tracker
-        """Tracks whether the transaction's block still awaits the task or thread that made the call."""
+        # A transaction notices that its block no longer awaits the caller by a drop in the number of waiters. Count
+        # them again at each attempt, since a thread can make the call before anyone has started to wait for it.
+        tracker = None if self._transaction_member is None else self._transaction_member.tracker
+        self.on_attempt_start = None if tracker is None else tracker.snapshot
         self.is_abandoned = False
-        self.handle_or_result: Started | CallResult | None = None
+        self._handle_or_result: Started | CallResult | None = None
         """Either one identifies the call for a rollback. The result replaces the handle to break a reference cycle."""
         # Copied from the finished call, to word the warnings and errors for its caller.
         self.key_conflict: KeyConflict | None = None
@@ -87,13 +96,13 @@ class CallWaiter:
             raise OuterCallEndedError  # the caller or its step was cancelled before the call could start
         if request.exclusive_run is not None:
             request.exclusive_run.raise_if_superseded()  # a newer agent run may have taken over the conversation
-        self.handle_or_result = started = runtime.start(request)
+        self._handle_or_result = started = runtime.start(request)
         if self._transaction_member is not None:
             self._transaction_member.join(tool_name, runtime, started)
         self._waiter_count.increment()
         try:
             # Like `runtime.wait`, but also records whether the caller got the result.
-            self.handle_or_result = call_result = await self._bridge.step_outcomes.wait(runtime, started)
+            self._handle_or_result = call_result = await self._bridge.step_outcomes.wait(runtime, started)
             self.key_conflict = started.call.conflict
             self.advice_inputs = started.call.advice_inputs
         finally:
@@ -110,6 +119,21 @@ class CallWaiter:
         if self._transaction_member is not None:
             self._bridge.call_soon(self._transaction_member.on_caller_cancelled)
 
+    async def cancel_for_framework(self, *, let_call_continue: bool) -> CallResult | None:
+        """Roll the call back, or only stop waiting for it. Return None if it never started or had no effect."""
+        self.is_abandoned = True
+        call_result = None
+        if self._handle_or_result is not None:
+            runtime = self._bridge.runtime
+            end_call = runtime.stop_waiting if let_call_continue else runtime.take_back
+            with suppress(*NOT_STARTED_ERRORS, SupersededError):
+                call_result = await end_call(self._handle_or_result)
+        if call_result is None or isinstance(call_result.outcome, Failed):
+            return None
+        if isinstance(self._handle_or_result, Started):  # `start_and_wait` did not get as far as copying these
+            self.advice_inputs = replace(self._handle_or_result.call.advice_inputs, is_cancelled_by_framework=True)
+        return call_result
+
     def watch_step(self) -> None:
         """Roll the call back if the enclosing step is cancelled, even if the caller is another task or thread."""
         if self._abort_callbacks is not None:
@@ -125,5 +149,5 @@ class CallWaiter:
         self._bridge.call_soon(self._roll_back_in_background)
 
     def _roll_back_in_background(self) -> None:
-        if self.handle_or_result is not None and not self._waiter_count.has_others():
-            self._bridge.runtime.take_back_later(self.handle_or_result)
+        if self._handle_or_result is not None and not self._waiter_count.has_others():
+            self._bridge.runtime.take_back_later(self._handle_or_result)

@@ -1,8 +1,8 @@
 """Pre-deploy check: find logged calls that the new code could not undo, or would run again.
 
 A call can be undone long after it was made, by whichever code is deployed then. Renaming a tool or parameter, or
-changing a type or `key`, can break that. This module compares the logged arguments with the current tool definitions,
-without running any tool.
+changing a type, can break that. And if `key`, which derives a deduplication id from the arguments, has changed, a retry
+runs again. This module compares the logged arguments with the current tool definitions, without running any tool.
 """
 
 import warnings
@@ -17,7 +17,7 @@ from epochfence.agents.identity.call_identity import list_key_call_ids
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.arguments import CallArguments
-from epochfence.agents.values.stored_arguments import NORMALIZED_INPUT_KEY, StoredArguments
+from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.agents.values.undo_arguments import ArgumentMismatch, MismatchConsequence, recover_arguments
 from epochfence.audit import Archive, TimeRange, open_cluster, read_decisions
 from epochfence.calls.tools import PersonNeeded
@@ -222,9 +222,8 @@ def _find_mismatches(tool: FencedTool | None, call_id: str, dispatch: Dispatch) 
     mismatches: list[ArgumentMismatch] = []
     if tool.undo is not None or tool.lookup is not None:  # the callbacks that read the stored arguments
         mismatches += mismatch_by_parameter.values()
-    are_all_logged = stored.digests.keys() <= {NORMALIZED_INPUT_KEY}  # other digests stand for unlogged values
     are_all_readable = all(mismatch.consequence not in _BLOCKS_UNDO for mismatch in mismatch_by_parameter.values())
-    if are_all_logged and are_all_readable and _has_key_changed(tool, values, call_id, dispatch.tool):
+    if stored.has_all_values and are_all_readable and _has_key_changed(tool, values, call_id, dispatch.tool):
         reason = "key= is new, has been removed, or gives another key for these values"
         mismatches.append(ArgumentMismatch(MismatchConsequence.RUNS_AGAIN, reason))
     return mismatches
@@ -265,6 +264,7 @@ def _check_before_values(
         if call is None or response is None or response.body is None:
             continue
         try:
+            # Deserialize it only to see whether that fails.
             tools[call.tool].old_state(ledgers.StartEntry.from_fields(parse_json_object(response.body)).before)
         except PersonNeeded as error:
             call.mismatches.append(ArgumentMismatch(MismatchConsequence.ESCALATES, error.reason))

@@ -161,7 +161,7 @@ def fenced(
     timeout_ms = _to_ms("timeout", timeout)
     settle_ms = _to_ms("settle", settle)
     max_timeout_ms = None if max_timeout is None else _to_ms("max_timeout", max_timeout)
-    register_calling_package()
+    register_calling_package()  # to tell the user's exception classes from a library's
     error_matchers = parse_error_matchers(no_effect)
     if not all(accepts_arguments(matcher, 1) for matcher in error_matchers):
         warn_of_argument("a predicate in no_effect= must take one argument. Write no_effect=lambda error: …")
@@ -183,10 +183,7 @@ def fenced(
             "max_attempts= only limits retries, and this tool is never retried. Remove it, or add "
             'in_doubt="finish" with a lookup=, or with idempotent=True if the backend deduplicates by this_call().uuid'
         )
-    if idempotent and str(idempotent).lower() in ("false", "no", "0"):
-        warn_of_argument(f"idempotent={idempotent!r} is a string, which counts as True: write idempotent=False")
-    elif isinstance(cast(object, idempotent), str | list | tuple) or callable(idempotent):
-        _warn_if_meant_as_key(idempotent)
+    _warn_if_idempotent_is_mistyped(idempotent)
 
     def decorate(target: Any) -> Any:
         tool = FencedTool(
@@ -220,8 +217,14 @@ def fenced(
     return decorate if function is None else decorate(function)
 
 
-def _warn_if_meant_as_key(idempotent: object) -> None:
-    if idempotent and str(idempotent).lower() not in ("true", "yes", "on", "1"):  # as read from the environment
+def _warn_if_idempotent_is_mistyped(idempotent: object) -> None:
+    if not idempotent:
+        return
+    text = str(idempotent).lower()  # it may have been read from the environment
+    may_be_meant_as_key = isinstance(idempotent, str | list | tuple) or callable(idempotent)
+    if text in ("false", "no", "0"):
+        warn_of_argument(f"idempotent={idempotent!r} is a string, which counts as True: write idempotent=False")
+    elif may_be_meant_as_key and text not in ("true", "yes", "on", "1"):
         warn_of_argument(
             "idempotent= takes True or False, and this value counts as True, which allows retries. "
             'To deduplicate calls, use key= instead, as in key="order"'
@@ -391,12 +394,13 @@ def _find_fence(tool: FencedTool) -> FenceInterface | RecordedResult:
     """Return the call's handler: a result being replayed, the enclosing fence, a test override or the newest fence."""
     if (recorded := RECORDED_RESULT.get()) is not None and recorded.has(tool):
         return recorded
-    site = get_current_site()
-    enclosing_fences = () if site is None else (site.fence,)
+    scope = get_current_site()
+    enclosing_fences = () if scope is None else (scope.fence,)
     for fence in (*enclosing_fences, *reversed(FENCE_OVERRIDES), *reversed(tool.fences), *reversed(OPEN_FENCES)):
         if fence.has(tool):
             return fence
-    if site is None and tool.key is None and IS_IN_UNDO.get():  # it would fail even if a fence had it
+    # In an undo, only a key or an enclosing block can identify a call. Opening a fence would not help.
+    if scope is None and tool.key is None and IS_IN_UNDO.get():
         raise UsageError(describe_call_in_undo(tool.name))
     name = tool.function.__name__
     if tool.undo is UNSET:  # @fenced(release) fences `release`, and then calls it with the tool

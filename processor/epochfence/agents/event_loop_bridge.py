@@ -29,7 +29,7 @@ class RuntimeBridge:
 
     runtime: CallRuntime
     owner: OwnerLoop
-    unscoped_calls: dict[object, Counter[str]] = field(default_factory=dict)
+    outside_call_counts_by_transaction: dict[object, Counter[str]] = field(default_factory=dict)
     """Per open transaction, how often each tool has been called outside any step, tool or transaction."""
     waiters_by_key: Counter[str] = field(default_factory=Counter)  # how many callers await each keyed call
     step_outcomes: StepOutcomes = field(default_factory=StepOutcomes)

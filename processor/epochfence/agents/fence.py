@@ -9,7 +9,7 @@ call in a log, and undoes the calls whose results did not arrive in time.
 3. The tool's `@fenced` wrapper calls `call_function` or `call_plain_function`, which logs and runs the call.
 4. Before the next model request, `missed` finds what happened without the model's knowledge, such as a `rollback`.
 
-Step 2 passes the ids to step 3 in a context variable. Its value, the *site*, describes what encloses the running code.
+Step 2 passes the ids to step 3 in a context variable, whose `CallSite` describes what encloses the running code.
 The work is done by the call runtime on one event loop. `RuntimeBridge` hands it over from any other thread.
 A *turn* is a user message and everything up to the model's final reply.
 """
@@ -35,8 +35,9 @@ from pathlib import Path
 from types import EllipsisType, TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
-from epochfence.agents import fence_hints
+from epochfence.agents import fence_hints, server_shutdown
 from epochfence.agents.adapter_hints import explain_setup_error
+from epochfence.agents.call_errors import is_in_database_transaction
 from epochfence.agents.durations import to_milliseconds, to_seconds, warn_if_wrong_unit
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fenced_call import FencedCall
@@ -47,9 +48,7 @@ from epochfence.agents.history.nested_effects import describe_nested_effects, ma
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.identity.precomputed_digests import precompute_digests, use_digests
 from epochfence.agents.legacy.whole_runs import LegacyRunMixin
-from epochfence.agents.result_conversion import is_in_database_transaction
 from epochfence.agents.runtime_tools import build_runtime_tools, to_runtime_tool
-from epochfence.agents.scope import host_warnings
 from epochfence.agents.scope.accessors import list_enclosing_call_ids
 from epochfence.agents.scope.call_sites import (
     CallIdentity,
@@ -251,14 +250,14 @@ class Fence(LegacyRunMixin):
             stack.callback(loop.call_soon_threadsafe, stop_event.set)
             fence = fence_future.result()
             stack.enter_context(close_at_exit(fence.close))
-            stack.enter_context(host_warnings.close_on_celery_shutdown(fence.close))
+            stack.enter_context(server_shutdown.close_on_celery_shutdown(fence.close))
             fence._needs_unclosed_check = True
             close_timeout_s = _parse_close_timeout(options.get("close_timeout"))
             fence._close = partial(_close_threaded_fence, stack.pop_all(), close_timeout_s)
         return fence
 
     async def _record_step_outcomes(self) -> None:
-        """Record which step results were delivered. A failure only causes redundant notices to the model later."""
+        """Record which step results were delivered, so that `missed` skips them. A failure only causes repeats."""
         with suppress(EpochfenceError, TimeoutError):
             async with timeout(_RECORD_OUTCOMES_TIMEOUT_S):
                 await self._bridge.step_outcomes.record_deliveries(self._bridge.runtime.log, self._agent_prefix)
@@ -277,7 +276,7 @@ class Fence(LegacyRunMixin):
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         if error is not None:
-            self._bridge.call_soon(self._bridge.step_outcomes.discard_returned)
+            self._bridge.call_soon(self._bridge.step_outcomes.discard_returned)  # the model may not have seen them
         self.close()
         if error is not None and not self._is_used:
             explain_setup_error(error)
@@ -487,74 +486,74 @@ class Fence(LegacyRunMixin):
         Raises FenceAwayError (the log is unavailable) and SupersededError (a newer run has taken over the conversation)
         even if a sub-agent swallowed them, because they must end the run.
         """
-        site, is_exclusive = self._create_site(call)
+        scope, is_exclusive = self._create_scope(call)
         if is_exclusive:
-            await self._bridge.run(partial(self._enter_exclusive_run, site), call.name)
+            await self._bridge.run(partial(self._enter_exclusive_run, scope), call.name)
         result = None
         error = None
         try:
-            with enter_site(site):
+            with enter_site(scope):
                 result = await handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
             fence_hints.explain_if_not_handler(handler, error)
-        innermost_call = site.model_calls[-1]  # in a sub-agent, its parents' tool calls precede this one
+        innermost_call = scope.model_calls[-1]  # in a sub-agent, its parents' tool calls precede this one
         undelivered = find_undelivered_calls(innermost_call, result, error)
         rollback_errors = [await fenced_call.roll_back() for fenced_call in undelivered]
         try:
             return get_result_or_raise(innermost_call, result, error, rollback_errors)
         except NotDone as not_done:
-            if not may_have_nested_effects(site):
+            if not may_have_nested_effects(scope):
                 raise
-            describe_effects = partial(describe_nested_effects, self._create_missed_reader(), site, not_done)
+            describe_effects = partial(describe_nested_effects, self._create_missed_reader(), scope, not_done)
             raise await self._bridge.run(describe_effects, call.name) from not_done.__cause__
 
     def around_blocking(self, call: ModelCall, handler: Callable[[], Any]) -> Any:
         """Blocking version of `around`."""
-        site, is_exclusive = self._create_site(call)
+        scope, is_exclusive = self._create_scope(call)
         if is_exclusive:
-            self._bridge.run_blocking(partial(self._enter_exclusive_run, site), call.name)
+            self._bridge.run_blocking(partial(self._enter_exclusive_run, scope), call.name)
         result = None
         error = None
         try:
-            with enter_site(site):
+            with enter_site(scope):
                 result = handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
             fence_hints.explain_if_not_handler(handler, error)
-        innermost_call = site.model_calls[-1]
+        innermost_call = scope.model_calls[-1]
         undelivered = find_undelivered_calls(innermost_call, result, error)
         rollback_errors = [fenced_call.roll_back_blocking() for fenced_call in undelivered]
         try:
             return get_result_or_raise(innermost_call, result, error, rollback_errors)
         except NotDone as not_done:
-            if not may_have_nested_effects(site):
+            if not may_have_nested_effects(scope):
                 raise
-            describe_effects = partial(describe_nested_effects, self._create_missed_reader(), site, not_done)
+            describe_effects = partial(describe_nested_effects, self._create_missed_reader(), scope, not_done)
             raise self._bridge.run_blocking(describe_effects, call.name) from not_done.__cause__
 
-    def _create_site(self, call: ModelCall) -> tuple[CallSite, bool]:
-        """Return the site of a model's tool call, and whether it belongs to an exclusive run."""
+    def _create_scope(self, call: ModelCall) -> tuple[CallSite, bool]:
+        """Return the scope of a model's tool call, and whether it belongs to an exclusive run."""
         self._is_used = True
         try:
-            site = create_model_call_site(self, call)
-            return site, site.exclusive_run is not None
+            scope = create_model_call_site(self, call)
+            return scope, scope.exclusive_run is not None
         except AttributeError as error:
             error.add_note(fence_hints.MODEL_CALL_HINT)
             raise
 
-    async def _enter_exclusive_run(self, site: CallSite) -> None:
+    async def _enter_exclusive_run(self, scope: CallSite) -> None:
         """Enforce the adapters' `exclusive=True` option: only a conversation's newest agent run may start tools.
 
         A run normally registers as the newest at its first model request. One that resumes after a user's approval
         calls a tool first, so it registers here.
         """
-        root_call = site.model_calls[0].call
+        root_call = scope.model_calls[0].call
         assert root_call.exclusive_run is not None
         root_call.exclusive_run.raise_if_superseded()
         if root_call.exclusive_run.conversation is not None:  # already registered
             return
-        conversation = site.conversation()
+        conversation = scope.conversation()
         turn = None if root_call.turn is None else root_call.turn()
         if conversation is None or turn is None or turn.run is not root_call.exclusive_run:
             raise UsageError(
@@ -595,13 +594,13 @@ class Fence(LegacyRunMixin):
     def _create_missed_reader(self) -> missed_reader.MissedCallsReader:
         self._is_used = True
         tools = self._index_tools_by_log_name()
-        site = get_current_site()
-        return missed_reader.MissedCallsReader(self._bridge.runtime, tools, site, self._agent_prefix)
+        scope = get_current_site()
+        return missed_reader.MissedCallsReader(self._bridge.runtime, tools, scope, self._agent_prefix)
 
     # ---- FenceInterface, used by the @fenced wrapper -----------------------------------------------------------------
 
     def has(self, tool: FencedTool) -> bool:
-        """Return whether the tool is registered. A redefined tool, e.g. in a notebook, replaces its old version."""
+        """Return whether the tool is registered, after registering it if it redefines one, e.g. in a notebook."""
         registered = self.tools.get(tool.name)
         if registered is tool:
             return True
@@ -627,10 +626,10 @@ class Fence(LegacyRunMixin):
         self._bridge.require_same_process()
         if self._needs_unclosed_check:
             self._needs_unclosed_check = False
-            host_warnings.warn_if_never_closed(tool)
+            server_shutdown.warn_if_never_closed(tool)
         instance = arguments.pop("self", UNSET)
         registered = self._instance_by_tool.get(tool.name, UNSET)
-        # A tool that runs outside its adapter's hooks, as in a FastMCP task, has no site. The adapter may supply one.
+        # A tool that runs outside its adapter's hooks, as in a FastMCP task, has no scope. The adapter may supply one.
         with enter_fallback_site(self):
             runtime_tool = self._runtime_tools[tool.name]
             return FencedCall(
@@ -643,11 +642,11 @@ class Fence(LegacyRunMixin):
         with use_digests(await precompute_digests(tool, self._runtime_tools[tool.name].name, arguments)):
             call = self._create_call(tool, arguments)
         try:
-            return call.results.get_result(await call.run(call.invocation.build_body(args, named)))
+            return call.results.get_result(await call.run(call.invocation.build_attempt_callback(args, named)))
         except NotDone as error:
             not_done = error
         # Raised outside the `except`, so that NotDone does not become the context of the tool's own exception.
-        raise call.results.to_caller_error(not_done)
+        raise call.errors.to_caller_error(not_done)
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run a sync tool as a fenced call, and block until it ends.
@@ -660,14 +659,14 @@ class Fence(LegacyRunMixin):
         if loop is not None and (loop is self._bridge.owner.loop or tool.returns_awaitable):
             return self.call_function(tool, args, named)
         call = self._create_call(tool, _bind_arguments(tool, args, named))
-        is_in_transaction = is_in_database_transaction(tool)
+        in_database_transaction = is_in_database_transaction(tool)  # may explain an error in the tool's thread
         try:
             if loop is not None:
-                return call_wrapper(call, call.invocation.build_body(args, named), loop)
-            return call.results.get_sync_result(call.run_blocking(call.invocation.build_body(args, named)))
+                return call_wrapper(call, call.invocation.build_attempt_callback(args, named), loop)
+            return call.results.get_sync_result(call.run_blocking(call.invocation.build_attempt_callback(args, named)))
         except NotDone as error:
             not_done = error
-        raise call.results.to_caller_error(not_done, is_in_transaction=is_in_transaction)
+        raise call.errors.to_caller_error(not_done, in_database_transaction=in_database_transaction)
 
 
 def _bind_arguments(tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:

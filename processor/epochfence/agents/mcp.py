@@ -42,8 +42,8 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer
 from epochfence.agents.adapter_hints import describe_adapter, warn_if_not_fence
 from epochfence.agents.fence import Fence
-from epochfence.agents.history.missed_calls import Audience
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone, mask_like_server
+from epochfence.agents.mcp_notices import fetch_new_notices
 from epochfence.agents.mcp_versions import (
     IS_VERSION_1,
     CallNext,
@@ -75,7 +75,6 @@ with extra("mcp"):
 
 MCP_CONVERSATION = f"{MCP_PREFIX}conversation"
 
-_MAX_BOOKMARKS = 10_000
 _MAX_MISNAMED_KEYS = 1_000
 _MISNAMED_KEY_FIELDS = frozenset(
     prefix + name
@@ -139,8 +138,6 @@ class McpToolRequest:
     """
 
     _id_by_request: ClassVar[WeakKeyDictionary[Any, str]] = WeakKeyDictionary()
-    _bookmarks: ClassVar[WeakKeyDictionary[Fence, BoundedDict[str, str | None]]] = WeakKeyDictionary()
-    """The position up to which each conversation was notified. Kept only in memory, so a restart repeats notices."""
     _id_by_misnamed_key: ClassVar[WeakKeyDictionary[Fence, BoundedDict[int, str]]] = WeakKeyDictionary()
 
     def __init__(self, fence: Fence, name: str, meta: Mapping[str, Any] | None, request_handle: Any) -> None:
@@ -152,9 +149,9 @@ class McpToolRequest:
         # otherwise get another user's results by choosing the same ones.
         access_token = get_access_token()
         scope = "mcp" if access_token is None else f"mcp {access_token.client_id} {get_subject(access_token) or ''}"
-        request_id = key or self._get_or_create_id(request_handle)
+        self._request_id = key or self._get_or_create_id(request_handle)
         qualified_tool_name = fence.in_log(name)
-        self.identity = CallIdentity(scope, request_id, qualified_tool_name)
+        self.identity = CallIdentity(scope, self._request_id, qualified_tool_name)
         self.conversation = conversation
         if conversation is not None and access_token is not None:
             subject = get_subject(access_token)
@@ -170,26 +167,25 @@ class McpToolRequest:
             return
         request_ids = self._id_by_misnamed_key.setdefault(self._fence, BoundedDict(_MAX_MISNAMED_KEYS))
         digest = hash((self.identity.scope, self._name, key))
-        if request_ids.get(digest) not in (None, self.identity.step):
+        if request_ids.get(digest) not in (None, self._request_id):
             tool.warn_once(
                 "a repeated request runs as a new call",
                 what_to_do=f'the fence ignores "{field}" in _meta: send it as "{MCP_KEY}", or give the tool a key=',
             )
-        request_ids[digest] = self.identity.step
+        request_ids[digest] = self._request_id
 
     def _get_or_create_id(self, request_handle: Any) -> str:
         """Return a generated request id that stays the same across server-side retries."""
         return self._id_by_request.setdefault(request_handle, call_ids.mint())
 
     def to_model_call(self, arguments: dict[str, Any] | None) -> ModelCall:
-        request_id = self.identity.step
         return ModelCall(
-            lambda: self.identity,
-            self._name,
-            request_id,
-            arguments or {},
+            identity=lambda: self.identity,
+            name=self._name,
+            tool_call_id=self._request_id,
+            arguments=arguments or {},
             tool=self._fence.tool_of(self._name),
-            asks=(InputRequiredResult,),  # this result requests client input, before any effect
+            asks=(InputRequiredResult,),  # the tool asks the client for input, before any effect
             undo_if_cancelled=not self.has_idempotency_key,
             refuse_changes=True,  # reusing the key with other arguments is an error
             rebuild=_rebuild_result,
@@ -226,19 +222,8 @@ class McpToolRequest:
         """Fetch notices about the conversation's calls that were rolled back since its previous result."""
         if self.conversation is None:
             return []
-        bookmarks = self._bookmarks.setdefault(self._fence, BoundedDict(_MAX_BOOKMARKS))
-        try:
-            bookmark = bookmarks.get(self.conversation)
-            # The client's history is not visible here, so assume that it has every call's result.
-            missed = await self._fence.missed(self.conversation, bookmark=bookmark, is_known=lambda *call: True)
-        # Do not lose the tool's result over this. The next result will carry the notices.
-        except EpochfenceError:
-            return []
-        bookmarks[self.conversation] = missed.bookmark
-        # Skip updates that depend on the client's history. A tool result may quote untrusted text, such as arguments.
-        updates = missed.news
-        unredacted_texts = [update.for_a_tool for update in updates if update.audience is Audience.EVERY]
-        return [TextContent(type="text", text=text) for text in unredacted_texts]
+        notices = await fetch_new_notices(self._fence, self.conversation)
+        return [TextContent(type="text", text=notice) for notice in notices]
 
     async def run(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Awaitable[Any]]) -> Any:
         """Run the request with the legacy `Fence.run`, for programs written against 0.2.0."""

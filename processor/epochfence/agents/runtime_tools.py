@@ -1,7 +1,8 @@
-"""Convert a `FencedTool` to the call runtime's `Tool`.
+"""Convert a `FencedTool`, which has the user's functions, to the runtime's `Tool`, which works with bytes.
 
-The runtime describes a call as an `Effect`, which holds bytes. The wrappers here deserialize it for the user's `undo`
-(which reverses the call) and `lookup` (which searches the backend for its result), and validate what they return.
+Take `@fenced(undo=cancel, lookup=find_booking) def book(seat)`. If a booking times out, the runtime may ask
+`find_booking` for its lost result, and have `cancel` reverse it. It describes the possible booking as an `Effect`, with
+the arguments as they were logged. The wrappers here decode that for both callbacks, and check what they return.
 """
 
 import inspect
@@ -14,7 +15,7 @@ from epochfence.agents.option_hints import warn_of_failed_callback
 from epochfence.agents.scope.call_sites import IS_IN_UNDO
 from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.undo_signature import warn_if_never_called
-from epochfence.agents.values.answers import TOO_LARGE_PAYLOAD, serialize_lookup_result
+from epochfence.agents.values.answers import RETURNED_FAILURE, TOO_LARGE_PAYLOAD, serialize_lookup_result
 from epochfence.agents.values.arguments import fingerprint_target
 from epochfence.agents.values.stored_arguments import UNLOGGED_KEY, StoredArguments
 from epochfence.agents.values.undo_arguments import UndoArguments
@@ -28,7 +29,9 @@ from epochfence.errors import UsageError
 
 
 def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
-    async def undo(effect: Effect) -> None:
+    """Wrap the two callbacks, and copy the other options, which `fenced` documents."""
+
+    async def run_undo(effect: Effect) -> None:
         assert tool.undo is not None
         # No reset is needed, because each attempt runs in its own task.
         IS_IN_UNDO.set(True)
@@ -38,61 +41,76 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
         require_has_run(tool.undo, result)
         warn_if_never_called(tool, result)
 
-    async def lookup(effect: Effect) -> bytes | None:
+    async def run_lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None
-        with use_owner_threads(owner=lookup, pre_start_check=effect.check_last):
+        # A sync lookup queues for its own threads, so check at the last moment that it is still needed. An undo is
+        # given its thread by the runtime.
+        with use_owner_threads(owner=run_lookup, pre_start_check=effect.check_last):
             result = await _run_callback(tool.lookup, tool, effect)
-        if result is None:
-            return None
-        tool.require_answer(result)  # raises for a value that may mean "not found"
-        try:
-            stored, payload = serialize_lookup_result(tool.forms["return"], result)
-        except NoBodyError:
-            tool.reject_finding(f"a {type(result).__name__} without a JSON form")  # raises UsageError
-        if tool.refused is not None and to_sync_bool(tool.refused(result)):  # the user's test for a definite failure
-            raise NoEffect(stored | {"refused": True})
-        return payload
+        return None if result is None else _validate_and_serialize_found(tool, result)
 
+    # A user who sets `settle=` says that the backend may apply a write even after it has answered.
+    settles_after_answer = tool.has_settle and tool.settle_ms > 0
+    # `no_effect=is_refusal` opts in to judging errors by their status, even the tool's own `ShopError(status=400)`.
+    trusts_own_status = tool.declared_errors.has_is_refusal
     return Tool(
         agent_prefix + tool.name,
-        undo=None if tool.undo is None else undo,
+        undo=None if tool.undo is None else run_undo,
         timeout_ms=tool.timeout_ms,
         settle_ms=tool.settle_ms,
         max_timeout_ms=tool.max_timeout_ms,
-        lookup=None if tool.lookup is None else lookup,
+        lookup=None if tool.lookup is None else run_lookup,
         idempotent=tool.idempotent,
         target=partial(fingerprint_target, tool),
         in_doubt=tool.in_doubt,
         answer_if_too_large=TOO_LARGE_PAYLOAD,
         max_attempts=tool.max_attempts,
-        settles_after_answer=tool.has_settle and tool.settle_ms > 0,
-        trusts_own_status=tool.declared_errors.has_is_refusal,
+        settles_after_answer=settles_after_answer,
+        trusts_own_status=trusts_own_status,
     )
 
 
 def build_runtime_tools(tool: FencedTool, agent_prefix: str) -> list[Tool]:
     """Return the runtime's `Tool`, followed by a copy per former name to undo the calls logged under that name."""
     current = to_runtime_tool(tool, agent_prefix)
-    return [
-        current,
-        *(replace(current, name=agent_prefix + name, target_scope=current.name) for name in tool.was),
-    ]
+    former_names = [agent_prefix + name for name in tool.was]
+    return [current, *(replace(current, name=name, target_scope=current.name) for name in former_names)]
 
 
 async def _run_callback(function: Callable[[Undo], Any], tool: FencedTool, effect: Effect) -> Any:
-    """Run an undo or lookup. If it read an unrecoverable argument, escalate even if it caught that error."""
-    undo = tool.undo_of(effect)  # the callback's argument
-    assert isinstance(undo.args, UndoArguments)
+    """Run an undo or lookup.
+
+    A deploy may have made a logged argument impossible to decode. Reading it raises an error that escalates the call to
+    an operator. That error is raised here even if the callback caught it.
+    """
+    context = tool.undo_of(effect)
+    assert isinstance(context.args, UndoArguments)
     try:
-        result = await call_function(function, undo)
+        result = await call_function(function, context)
     except Exception as error:
         if tool.has_unlogged or UNLOGGED_KEY in StoredArguments.parse(effect.arguments).digests:
             # The backend's error message may echo an argument that is kept out of the log.
             withhold_message(error)
-        if undo.args.escalation is None:
+        if context.args.escalation is None:
             if suggest_fix(error) is None:  # the runtime logs a known fix itself
                 warn_of_failed_callback(tool, "undo" if function is tool.undo else "lookup", error)
             raise
-    if undo.args.escalation is not None:
-        raise undo.args.escalation
+    if context.args.escalation is not None:
+        raise context.args.escalation
     return result
+
+
+def _validate_and_serialize_found(tool: FencedTool, found: Any) -> bytes:
+    """Turn what a lookup has found into the call's result.
+
+    Raises UsageError for a value that proves nothing, such as `[]` or an opaque query object. Raises NoEffect for one
+    that shows that the backend refused the call, such as `{"status": "declined"}`.
+    """
+    tool.require_answer(found)
+    try:
+        fields, encoded = serialize_lookup_result(tool.parameters.codecs["return"], found)
+    except NoBodyError:
+        tool.reject_finding(f"a {type(found).__name__} without a JSON form")
+    if tool.refused is not None and to_sync_bool(tool.refused(found)):
+        raise NoEffect(fields | {RETURNED_FAILURE: True})
+    return encoded

@@ -50,4 +50,4 @@ async def _await_result(call: FencedCall, call_future: "Future[CallResult]") -> 
         return call.results.get_result(await asyncio.wrap_future(call_future))
     except NotDone as error:
         not_done = error
-    raise call.results.to_caller_error(not_done)
+    raise call.errors.to_caller_error(not_done)

@@ -1,13 +1,13 @@
 """Adapt a user's `@fenced` function to the call runtime, which deals only in bytes and needs to know what to undo.
 
-`Fence` passes the callback from `build_body` to the runtime, which invokes it once per attempt. The callback runs the
+The runtime invokes the callback from `build_attempt_callback` once per attempt. The callback runs the
 function and translates how it ended. Raising `NoEffect` tells the runtime that this attempt left nothing to undo.
 
     The function...                                    The callback...
     returns "booked"                                   returns the JSON {"returned": "booked"}
     returns a value that its `refused` option matches  raises NoEffect with that value
-    raises an error that its `no_effect` option lists  raises NoEffect with that error
-    raises or returns an interrupt                     raises NoEffect({"asks": True})
+    raises an error declared in its `no_effect` option raises NoEffect with that error
+    raises or returns an interrupt                     raises NoEffect, marked NEEDS_USER_INPUT
     raises anything else                               lets it propagate: the effect is unknown
 
 An *interrupt* is an agent framework's way for a tool to stop and ask the user for input.
@@ -25,12 +25,19 @@ from typing import Any
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.option_hints import warn_of_failed_callback
-from epochfence.agents.scope.awaiters import WaiterTracker
 from epochfence.agents.scope.call_sites import CallSite, create_tool_site, enter_site
 from epochfence.agents.tool_errors.masking import Mask, collect_secret_fragments, is_client
 from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
-from epochfence.agents.values.answers import CONVERTED, NOT_STORED, mark_awaited, serialize_result
+from epochfence.agents.values.answers import (
+    CONVERTED,
+    NEEDS_USER_INPUT,
+    NOT_STORED,
+    RETURN_VALUE,
+    RETURNED_FAILURE,
+    mark_awaited,
+    serialize_result,
+)
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.clients.function_runner import NoEffect, should_record_messages
@@ -53,80 +60,80 @@ class ToolInvocation:
         bridge: RuntimeBridge,
         tool: FencedTool,
         arguments: CallArguments,
-        site: CallSite | None,
-        waiter_tracker: WaiterTracker | None,
+        scope: CallSite | None,
+        on_attempt_start: Callable[[], object] | None,
     ) -> None:
         self._fence = fence
         self._bridge = bridge
         self.tool = tool
+        self.result_codec = tool.parameters.codecs["return"]
         self.arguments = arguments
-        self.site = site  # where the call is made: the model's tool calls and fenced calls that enclose it
-        self._waiter_tracker = waiter_tracker
-        model_calls = () if site is None else site.model_calls
-        self.interrupt_types = tuple(interrupt for enclosing in model_calls for interrupt in enclosing.call.asks)
+        self.scope = scope
+        self._on_attempt_start = on_attempt_start
+        self.interrupt_types = () if scope is None else scope.interrupt_types
 
         # Set by the attempts.
-        self._run: ToolExecution | None = None  # the runtime's state of the call
+        self._execution: ToolExecution | None = None  # shared by all of them
         self.return_value: Any = UNSET
         self.error: BaseException | None = None
         self.success_payload: bytes | None = None
         """`return_value` serialized, if it is a success. The log may still accept a different attempt's result."""
         self.was_awaitable = False
 
-    def build_body(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[ExecutionContext], Any]:
+    def build_attempt_callback(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Callable[[ExecutionContext], Any]:
         """Return the callback for one attempt.
 
         A sync function may still return an awaitable, for example if it decorates an `async def`. Its work is not done
-        yet, so `sync_body` returns `finish_awaitable` to be awaited as part of the same attempt.
+        yet, so `sync_attempt` returns `finish_awaitable` to be awaited as part of the same attempt.
         """
 
-        async def async_body(call: ExecutionContext) -> bytes:
-            _require_not_aborted(call)
+        async def async_attempt(context: ExecutionContext) -> bytes:
+            _require_not_aborted(context)
             bound = self._bind_arguments(args, kwargs)
-            with self._classify_tool_errors(), self.enter_tool_site(call):
+            with self._classify_tool_errors(), self.enter_tool_scope(context):
                 value = self._drain_if_lazy(await await_fully(bound()))
             return self._record_and_serialize(value)
 
-        async def finish_awaitable(awaitable: Awaitable[Any], site: CallSite) -> bytes:
-            with self._classify_tool_errors(), enter_site(site):
+        async def finish_awaitable(awaitable: Awaitable[Any], scope: CallSite) -> bytes:
+            with self._classify_tool_errors(), enter_site(scope):
                 value = self._drain_if_lazy(await await_fully(awaitable))
             return self._record_and_serialize(value, was_awaitable=True)
 
-        def sync_body(call: ExecutionContext) -> bytes | Awaitable[bytes]:
-            _require_not_aborted(call)
+        def sync_attempt(context: ExecutionContext) -> bytes | Awaitable[bytes]:
+            _require_not_aborted(context)
             bound = self._bind_arguments(args, kwargs)
-            site = self._start_attempt(call)
-            with self._classify_tool_errors(), enter_site(site):
+            scope = self._start_attempt(context)
+            with self._classify_tool_errors(), enter_site(scope):
                 value = self._drain_if_lazy(bound())
-            return finish_awaitable(value, site) if inspect.isawaitable(value) else self._record_and_serialize(value)
+            return finish_awaitable(value, scope) if inspect.isawaitable(value) else self._record_and_serialize(value)
 
-        return async_body if inspect.iscoroutinefunction(self.tool.function) else sync_body
+        return async_attempt if inspect.iscoroutinefunction(self.tool.function) else sync_attempt
 
-    def enter_tool_site(self, call: ExecutionContext) -> AbstractContextManager[None]:
+    def enter_tool_scope(self, context: ExecutionContext) -> AbstractContextManager[None]:
         """Return a context manager in which other fenced calls become nested calls of this one."""
-        return enter_site(self._start_attempt(call))
+        return enter_site(self._start_attempt(context))
 
-    def _start_attempt(self, call: ExecutionContext) -> CallSite:
-        """Record the start of an attempt, and return the call site for its nested calls."""
-        if self._waiter_tracker is not None:
-            # An enclosing transaction detects that it has stopped waiting for this call by a drop in the number of
-            # waiters. Count them again now, since a thread can make the call before anyone has started to wait.
-            self._waiter_tracker.snapshot()
-        self._run = call.run
-        # An error of this call can propagate through the calls that enclose it, so they must hide these values too.
+    def _start_attempt(self, context: ExecutionContext) -> CallSite:
+        """Record the start of an attempt, and return the scope for its nested calls."""
+        if self._on_attempt_start is not None:
+            self._on_attempt_start()
+        self._execution = execution = context.run
+        # An error of this call can propagate up the chain of its parents, so they must hide these values too.
         for value in self.arguments.unlogged_values:
-            for run in call.run.chain:  # this call and those that enclose it
-                run.unlogged_arguments[id(value)] = value
-        return create_tool_site(self._fence, call, self.tool.name, self.site, is_rerun=call.run.is_rerun)
+            for call in execution.chain:
+                call.unlogged_arguments[id(value)] = value
+        return create_tool_site(self._fence, context, self.tool.name, self.scope, is_rerun=execution.is_rerun)
 
     def _drain_if_lazy(self, value: Any) -> Any:
         """Drain an unannotated tool's generator into a list, so that its code runs within the attempt."""
         is_lazy = inspect.isgenerator(value) or isinstance(value, map)
-        return list(value) if is_lazy and not self.tool.forms["return"].is_annotated else value
+        return list(value) if is_lazy and not self.result_codec.is_annotated else value
 
     def _bind_arguments(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any]:
         """Bind the arguments, restoring the logged value of any that an earlier attempt mutated."""
-        is_first_attempt = self._run is None
+        is_first_attempt = self._execution is None
         if is_first_attempt or not (logged := self.arguments.recover_mutated()):
             return partial(self.tool.function, *args, **kwargs)
         bound = self.tool.signature.bind(*args, **kwargs)
@@ -140,15 +147,15 @@ class ToolInvocation:
         except BaseException as error:
             self.error = error
             if isinstance(error, self.interrupt_types):
-                raise NoEffect({"asks": True}) from error
+                raise NoEffect({NEEDS_USER_INPUT: True}) from error
             if self.tool.declared_errors.covers(error):
-                self.tool.declared_errors.warn_if_unchecked(error)
-                raise self.build_refusal(error) from error
+                self.tool.declared_errors.warn_if_unchecked(error)  # an SDK error without a status may hide a 5xx
+                raise self.build_no_effect(error) from error
             self.tool.declared_errors.suggest_declaration(error)
             raise
 
-    def build_refusal(self, error: BaseException) -> NoEffect:
-        """Wrap an error that `no_effect` lists, in a form that is safe to store in the log."""
+    def build_no_effect(self, error: BaseException) -> NoEffect:
+        """Wrap a declared error, in a form that is safe to store in the log."""
         self.withhold_sensitive_message(error)
         logs_messages = should_record_messages(self._bridge.runtime.log.connection)
         unlogged = self._collect_unlogged_values()
@@ -167,14 +174,13 @@ class ToolInvocation:
         self.return_value = value
         self.success_payload = None
         if isinstance(value, self.interrupt_types):
-            raise NoEffect({"asks": True})
-        codec = self.tool.forms["return"]  # based on the return annotation
-        stored, payload = serialize_result(codec, value)
+            raise NoEffect({NEEDS_USER_INPUT: True})
+        stored, payload = serialize_result(self.result_codec, value)
         if was_awaitable:
             stored, payload = mark_awaited(stored)
         self._warn_if_lossy(value, stored)
         if self._is_refused(value):
-            raise NoEffect(stored | {"refused": True})
+            raise NoEffect(stored | {RETURNED_FAILURE: True})
         self.success_payload = payload
         return self.success_payload
 
@@ -187,7 +193,7 @@ class ToolInvocation:
 
     def _warn_if_lossy(self, value: Any, stored: dict[str, Any]) -> None:
         """Warn if a repeated call, which has only the `stored` JSON, would not get `value` back."""
-        codec = self.tool.forms["return"]
+        codec = self.result_codec
         if NOT_STORED in stored:
             self.tool.warn_once(
                 "this tool's answer cannot be stored, so a repeated call and the undo do not get it",
@@ -196,7 +202,7 @@ class ToolInvocation:
             )
         elif CONVERTED in stored:
             self.tool.warn_once("this tool's answer is stored as JSON values, so a repeated call gets another type")
-        elif codec.is_annotated and not codec.is_lossless(value, stored["returned"], stored.get("shape")):
+        elif codec.is_annotated and not codec.is_lossless(value, stored[RETURN_VALUE], stored.get("shape")):
             self.tool.warn_once(
                 "the annotation cannot rebuild this tool's answer, so a repeated call gets another value"
             )
@@ -214,11 +220,14 @@ class ToolInvocation:
         return str(Mask(collect_secret_fragments(records)).apply(self.arguments.redact(text)))
 
     def _collect_unlogged_values(self) -> list[Any]:
-        runs = [] if self._run is None else self._run.chain
-        return [*self.arguments.unlogged_values, *(value for run in runs for value in run.unlogged_arguments.values())]
+        chain = [] if self._execution is None else self._execution.chain
+        return [
+            *self.arguments.unlogged_values,
+            *(value for call in chain for value in call.unlogged_arguments.values()),
+        ]
 
 
-def _require_not_aborted(call: ExecutionContext) -> None:
+def _require_not_aborted(context: ExecutionContext) -> None:
     """Check again that the call is still wanted, since it may have waited long for a thread or a busy event loop."""
-    if call.run.is_too_late_to_start:
+    if context.run.is_too_late_to_start:
         raise NoEffect(NOT_STARTED_PAYLOAD)

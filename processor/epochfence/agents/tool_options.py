@@ -1,10 +1,23 @@
 """The options of a tool decorated with `@fenced` (`FencedTool`), and the argument that its undo receives (`Undo`).
 
-Take `@fenced(undo=cancel) def book(seat)`. The decorator attaches a `FencedTool` to `book`. Each call of `book` then
-goes through a *fence*, the object that runs tools and logs their arguments and results.
+    @fenced(
+        undo=cancel,                           # called as cancel(Undo(args={"order": 7, "seat": 12}, ...))
+        lookup=find_booking,                   # gets an `Undo` too, and searches the backend for a lost result
+        key=lambda args: args["order"],        # calls for the same order are duplicates
+        resource=lambda args: args["seat"],    # locked while the tool runs
+        before=read_seat,                      # saves the seat's old state, for the undo
+        no_effect=SoldOut,                     # nothing was booked if the tool raises this...
+        refused=lambda result: not result.ok,  # ...or if its result says that the backend refused
+        unlogged="card",                       # stays out of the log
+        was="reserve",                         # what it was called before, so that it inherits those logged calls
+    )
+    def book(order, seat, card): ...
+
+The decorator attaches these options to `book` as a `FencedTool`. Each call of `book` then goes through a *fence*, the
+object that runs tools and logs their arguments and results.
 
 If a booking times out, `cancel` may run in another process, even after a deploy has changed `book`. So `undo_of`
-rebuilds its argument from the log. If a value cannot be restored, it raises `PersonNeeded`, which alerts an operator.
+rebuilds its argument from the log. If a value cannot be restored, it raises `PersonNeeded`, and a person must step in.
 """
 
 import inspect
@@ -69,10 +82,16 @@ class Undo(HasUuid):
     @classmethod
     def of(cls, run: CompensationRun, tool: "FencedTool") -> "Undo":
         """Build an `Undo` from `run` alone, without `before` or `labels`."""
-        arguments = run.arguments or b""
-        key = run.call_idempotency_key
-        late_result = run.evidence
-        effect = Effect(run.call_id, arguments, key, late_result, before=None, labels={}, is_last=True, run=run)
+        effect = Effect(
+            run.call_id,
+            run.arguments or b"",
+            run.call_idempotency_key,
+            answer=run.evidence,  # the result, if it arrived late
+            before=None,
+            labels={},
+            is_last=True,  # not read by `undo_of`
+            run=run,
+        )
         return tool.undo_of(effect)
 
 
@@ -109,23 +128,22 @@ class FencedTool:
     function: Callable[..., Any]
     undo: Callable[[Undo], Any] | None
     timeout_ms: int
-    key: ArgumentsCallback | None  # returns a business key, such as an order id, that identifies repeats
-    no_effect: tuple[ErrorMatcher, ...]  # exceptions that prove that the tool changed nothing
+    key: ArgumentsCallback | None
+    no_effect: tuple[ErrorMatcher, ...]
     idempotent: bool
     fences: list[FenceInterface] = field(default_factory=list, repr=False)
     """The open fences that have this tool, the newest last. Each adds itself when it opens."""
     settle_ms: int = SETTLE_MS  # how long after its deadline a request may still take effect
     max_timeout_ms: int | None = None
-    resource: ArgumentsCallback | None = None  # names what the call modifies, such as a seat
-    before: ArgumentsCallback | None = None  # reads the backend's prior state, for the undo
-    lookup: Callable[[Undo], Any] | None = None  # searches the backend for the call's effect
-    refused: Callable[[Any], object] | None = None  # recognizes a returned value that means "no effect"
+    resource: ArgumentsCallback | None = None
+    before: ArgumentsCallback | None = None
+    lookup: Callable[[Undo], Any] | None = None
+    refused: Callable[[Any], object] | None = None
     labels: ArgumentsCallback | None = None
-    unlogged: frozenset[str] = frozenset()  # parameters whose values must stay out of the log
+    unlogged: frozenset[str] = frozenset()
     given_name: str | None = None  # overrides the function's name
     warned: set[str] = field(default_factory=set, repr=False)  # messages already logged by `warn_once`
     was: tuple[str, ...] = ()
-    """Former names, whose logged calls this tool inherits."""
     in_doubt: InDoubt = "undo"  # the policy for a call whose outcome is unknown
     max_attempts: int | None = None
     has_settle: bool = False  # whether the user set `settle_ms`, rather than leaving the default

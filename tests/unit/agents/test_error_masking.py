@@ -56,10 +56,10 @@ def test_secrets_in_a_set_stay_out_of_a_stored_error(monkeypatch):
         raise ValueError(f"unknown: {[key.get_secret_value() for key in keys]}")
 
     refusals = []
-    build_refusal = ToolInvocation.build_refusal
+    build_no_effect = ToolInvocation.build_no_effect
 
     def record_refusal(self, error):
-        refusals.append(build_refusal(self, error))
+        refusals.append(build_no_effect(self, error))
         return refusals[-1]
 
     async def main():
@@ -67,7 +67,7 @@ def test_secrets_in_a_set_stay_out_of_a_stored_error(monkeypatch):
             with fence.step("chat", step=1, tool_call_id="a"), pytest.raises(ValueError, match="s3cr3t"):
                 await revoke({SecretStr("s3cr3t")})
 
-    monkeypatch.setattr(ToolInvocation, "build_refusal", record_refusal)
+    monkeypatch.setattr(ToolInvocation, "build_no_effect", record_refusal)
     run(main())
     [refusal] = refusals
     assert "s3cr3t" not in str([refusal.args, vars(refusal)])

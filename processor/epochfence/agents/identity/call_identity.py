@@ -23,7 +23,8 @@ from epochfence.agents.identity.changed_tools import CallMatcher
 from epochfence.agents.identity.instance_tags import get_identifying_attributes, is_digest_tag
 from epochfence.agents.identity.key_text import format_key, list_former_key_texts
 from epochfence.agents.legacy.identities import is_older_than_0_4_0, list_legacy_key_texts
-from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallNumbering, CallSite, ModelCall
+from epochfence.agents.scope.call_numbering import CallNumbering
+from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallSite, ModelCall
 from epochfence.agents.tool_options import UNSET, ArgumentsCallback, FenceInterface
 from epochfence.agents.values.arguments import CallArguments, CallbackArguments
 from epochfence.agents.values.stored_arguments import INSTANCE_KEY
@@ -39,29 +40,30 @@ class NoKeyError(UsageError):
 
 
 def resolve_identity(
-    fence: FenceInterface, arguments: CallArguments, site: CallSite | None, model_call: ModelCall | None
+    fence: FenceInterface, arguments: CallArguments, scope: CallSite | None, model_call: ModelCall | None
 ) -> Identity:
     """Return the call's identity, or raise UsageError if it has none.
 
-    `site` is the enclosing block or tool. `model_call` is set only if the model asked for this very tool.
+    `scope` is the enclosing block or tool. `model_call` is set only if the model asked for this very tool.
     """
     tool = arguments.tool
     if tool.key is not None:
-        return _identify_by_key(fence, arguments, tool.key, site, model_call)
-    if site is None and IS_IN_UNDO.get():
+        return _identify_by_key(fence, arguments, tool.key, scope, model_call)
+    if scope is None and IS_IN_UNDO.get():
         raise UsageError(describe_call_in_undo(tool.name))
+    former_names = [fence.in_log(name) for name in tool.was]
     # `lacks_tool` recognizes logged calls of tools that no longer exist, which may be this tool before a rename.
-    matcher = CallMatcher(arguments, [fence.in_log(name) for name in tool.was], fence.lacks_tool)
+    matcher = CallMatcher(arguments, former_names, fence.lacks_tool)
     try:
-        if site is None:
+        if scope is None:
             raise UsageError(
                 "call it within a `with fence.step(…):` block, or add the fence's adapter to your agent "
                 f"({suggest_adapter()}). For a new thread, wrap its target in epochfence.agents.carry(function). "
                 "As a decorator, fence.step does not cover an async function"
             )
         if model_call is None:
-            return _identify_by_step(fence, arguments, site.numbering, matcher)
-        return _identify_by_model_call(arguments, site, model_call, matcher)
+            return _identify_by_step(fence, arguments, scope.numbering, matcher)
+        return _identify_by_model_call(arguments, scope, model_call, matcher)
     except UsageError as error:
         raise UsageError(
             f"{tool.name} is fenced, but the call has no identity by which to recognize a retry: {error}. "
@@ -70,12 +72,12 @@ def resolve_identity(
 
 
 def _identify_by_model_call(
-    arguments: CallArguments, site: CallSite, model_call: ModelCall, matcher: CallMatcher
+    arguments: CallArguments, scope: CallSite, model_call: ModelCall, matcher: CallMatcher
 ) -> Identity:
     # If an enclosing tool was undone and runs again, its calls must run again too. A salt then gives them new ids.
-    call_id = site.apply_salt(model_call.identity()).call_id
+    call_id = scope.apply_salt(model_call.identity()).call_id
     earlier_ids = []
-    if model_call.earlier is not None and not site.salt:
+    if model_call.earlier is not None and not scope.salt:
         earlier_ids = [identity.call_id for identity in model_call.earlier()]
     changed_id = None  # the fallback if `call_id` exists with other arguments; without one, that is an error
     if not model_call.refuse_changes:
@@ -98,19 +100,27 @@ def _identify_by_step(
     return StepIdentity(slots, fingerprint, matcher.is_same, matcher.get_ambiguity_error)
 
 
+class _KeyIds(NamedTuple):
+    current: str
+    earlier: list[str]
+    """Ids under the tool's former names or the key's former spellings."""
+    legacy: list[str]
+    """Ids in the formats used before 0.4.0. Today another key may have such an id, so only old calls may match."""
+
+
 def _identify_by_key(
     fence: FenceInterface,
     arguments: CallArguments,
     key_function: ArgumentsCallback,
-    site: CallSite | None,
+    scope: CallSite | None,
     model_call: ModelCall | None,
 ) -> Key:
     former_names = [fence.in_log(name) for name in arguments.tool.was]
     ids = _derive_key_ids(arguments, key_function, former_names, model_call)
     step_name = ""  # logged with the call, but not part of its id
-    if site is not None and model_call is None:
+    if scope is not None and model_call is None:
         with suppress(UsageError):  # a keyed call does not need its step to have an identity
-            slots = site.numbering.get_slots(fence)
+            slots = scope.numbering.get_slots(fence)
             slots.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
             step_name = slots.name
     return Key(
@@ -130,14 +140,6 @@ def list_key_call_ids(
     """Return a keyed call's call_id, followed by the ids it may have had before a deploy. Raises NoKeyError."""
     ids = _derive_key_ids(arguments, key_function, former_names, model_call)
     return [ids.current, *ids.earlier, *ids.legacy]
-
-
-class _KeyIds(NamedTuple):
-    current: str
-    earlier: list[str]
-    """Ids under the tool's former names or the key's former spellings."""
-    legacy: list[str]
-    """Ids in the formats used before 0.4.0. Today another key may have such an id, so only old calls may match."""
 
 
 def _derive_key_ids(
@@ -162,7 +164,10 @@ def _derive_key_ids(
 
 
 def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelCall | None) -> list[Any]:
-    """Return the current key, then those for the arguments as older releases passed them. Raises NoKeyError."""
+    """Return the keys for the current arguments, then for the arguments as older releases passed them.
+
+    The first that works identifies the call, so a `key=` written for an older release still does. Raises NoKeyError.
+    """
     keys = []
     cause = None
     for values in (arguments.values, *_list_legacy_arguments(arguments, model_call)):
@@ -215,6 +220,12 @@ def get_call_fingerprint(arguments: CallArguments) -> str:
     return f"{arguments.tool.name} {arguments.fingerprint}"
 
 
+def record_for_repeat_warning(arguments: CallArguments, scope: CallSite | None) -> None:
+    """Record a success in the enclosing step, for `_check_repeat_in_step`."""
+    if scope is not None and scope.numbering.deduplicate:
+        scope.numbering.returned_fingerprints.add(get_call_fingerprint(arguments))
+
+
 def _check_repeat_in_step(arguments: CallArguments, fingerprint: str, numbering: CallNumbering) -> None:
     """Tell the developer if a call is deduplicated although it may have been meant to execute."""
     if numbering.deduplicate and arguments.instance is not UNSET:  # a method call; `instance` is its `self`
@@ -234,7 +245,7 @@ def _require_same_instance(arguments: CallArguments, first: object) -> None:
     if first is arguments.instance:
         return
     # The log identifies `self` by its id. An object without one is logged as a digest, which two objects may share.
-    has_no_id = is_digest_tag(arguments.stored.digests.get(INSTANCE_KEY))
+    has_no_id = is_digest_tag(arguments.serialized.digests.get(INSTANCE_KEY))
     may_differ = has_no_id or get_identifying_attributes(first) != get_identifying_attributes(arguments.instance)
     if may_differ and (first == arguments.instance) is not True:
         raise UsageError("another object made an identical call in this step. Give each object a unique attribute `id`")

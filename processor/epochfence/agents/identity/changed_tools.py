@@ -111,7 +111,7 @@ class CallMatcher:
 
 
 def _iter_differing_names(arguments: CallArguments, logged: StoredArguments) -> Iterator[str]:
-    current = arguments.stored
+    current = arguments.serialized
     same_signature = has_same_signature(arguments, logged)
     for name in current.explicit.keys() | logged.explicit.keys():
         diffs = diff_parameter(arguments, logged, name)
@@ -131,7 +131,7 @@ def _differ_only_by_validation(arguments: CallArguments, name: str, current: Any
     """Return whether two JSON values differ only because one was not validated, like "7" and 7."""
     if {type(current), type(logged)} == {int, str} and str(current) == str(logged):
         return True
-    codec = arguments.tool.forms.get(name)
+    codec = arguments.tool.parameters.codecs.get(name)
     # If the JSON is equal, the difference that the caller found is in the classes.
     if codec is None or current == logged:
         return False
@@ -141,7 +141,7 @@ def _differ_only_by_validation(arguments: CallArguments, name: str, current: Any
 def _may_be_renamed_tool(arguments: CallArguments, call: ToolCall) -> bool:
     """Return whether a call of an unknown tool has the same values, possibly under other parameter names."""
     logged = StoredArguments.parse(call.arguments)
-    return _has_equal_values(arguments.stored, logged) or match_call(arguments, call) is CallMatch.SAME
+    return _has_equal_values(arguments.serialized, logged) or match_call(arguments, call) is CallMatch.SAME
 
 
 def _has_equal_values(current: StoredArguments, logged: StoredArguments) -> bool:
@@ -159,7 +159,7 @@ def match_call(arguments: CallArguments, call: ToolCall) -> CallMatch:
 
 
 def _match_unequal_arguments(arguments: CallArguments, logged: StoredArguments) -> CallMatch:
-    current = arguments.stored
+    current = arguments.serialized
     same_signature = has_same_signature(arguments, logged)
     diffs = set(diff_arguments(arguments, logged)) - _HARMLESS_DIFFERENCES
     only_renamed = not same_signature and logged.explicit != current.explicit and _has_equal_values(current, logged)
@@ -184,7 +184,7 @@ def _match_instance(logged: str | None, current: str | None, same_signature: boo
 
 def _has_equal_model_input(arguments: CallArguments, logged: StoredArguments) -> bool:
     """Compare what the model sent. The log has digests of that if the framework changed it, and else the values."""
-    current = arguments.stored
+    current = arguments.serialized
     if arguments.model_input is None or secrets_differ(current, logged):
         return False
     normalized_digest = current.digests.get(NORMALIZED_INPUT_KEY)

@@ -41,10 +41,10 @@ def use_digests(digests: Digests) -> Iterator[None]:
 
 async def precompute_digests(tool: FencedTool, name_in_log: str, arguments: dict[str, Any]) -> Digests:
     has_secrets = _has_secrets(tool, arguments)
-    site = get_current_site()  # the enclosing step, transaction, tool or model's tool call
-    if (not has_secrets and tool.resource is None) or _must_start_immediately(site):
+    scope = get_current_site()  # the enclosing step, transaction, tool or model's tool call
+    if (not has_secrets and tool.resource is None) or _must_start_immediately(scope):
         return {}
-    needed = _dry_run(tool, name_in_log, arguments, site) if has_secrets else {}
+    needed = _dry_run(tool, name_in_log, arguments, scope) if has_secrets else {}
     async with nullcontext() if tool.resource is None else _get_order_lock():
         return {(text, salt): await digest_threads.start(partial(slow_digest, text, salt)) for text, salt in needed}
 
@@ -57,20 +57,20 @@ def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
     return any(list(iter_secrets(value)) for value in objects)
 
 
-def _must_start_immediately(site: CallSite | None) -> bool:
+def _must_start_immediately(scope: CallSite | None) -> bool:
     """Return True in a task spawned from a transaction block, which could exit while the call awaits its digests."""
-    if site is None or site.transaction is None:
+    if scope is None or scope.transaction is None:
         return False
-    return get_running_future() is not site.transaction.future_of_block
+    return get_running_future() is not scope.transaction.future_of_block
 
 
 def _get_order_lock() -> asyncio.Lock:
     return _ORDER_LOCKS.setdefault(asyncio.get_running_loop(), asyncio.Lock())
 
 
-def _dry_run(tool: FencedTool, name_in_log: str, arguments: dict[str, Any], site: CallSite | None) -> Digests:
+def _dry_run(tool: FencedTool, name_in_log: str, arguments: dict[str, Any], scope: CallSite | None) -> Digests:
     """Collect the (text, salt) pairs to hash as the keys of a defaultdict. The real call reports invalid arguments."""
-    call = site.model_calls[-1].call if site is not None and site.is_model_call else None
+    call = scope.model_calls[-1].call if scope is not None and scope.is_model_call else None
     if call is not None and (call.tool is None or call.tool.name != tool.name):
         call = None
     values = dict(arguments)

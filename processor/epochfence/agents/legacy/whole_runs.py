@@ -1,18 +1,18 @@
 """`Fence.run`, the adapter interface of 0.2.0.
 
 The current `Fence.around` fences only the tool's function. `Fence.run` fences the framework's entire handling of the
-call (`execute`), including validation and hooks. So the log stores both the function's return value ("returned") and
-the framework's response ("answer").
+call (`execute`), including validation and hooks. So the log stores both the function's return value and
+the framework's response.
 
 The response cannot tell whether there was an effect: a hook may fail after `book` has booked. So for each call, a
 `FrameworkExecution` watches the function itself:
 
-1. The call runtime runs the wrapper from `build_body`, which sets PENDING_EXECUTION and calls `execute`.
+1. The runtime runs the callback from `build_attempt_callback`, which sets PENDING_EXECUTION and calls `execute`.
 2. The framework calls the tool, whose `@fenced` wrapper reports to `function_scope` and `record_return`.
 3. `_build_payload` derives the outcome to log, or `_translate_error` if `execute` raised.
 4. `get_response` turns the logged outcome into the result of `Fence.run`.
 
-`asks` lists *interrupt* types, which a tool raises or returns to request user input before it has any effect.
+An *interrupt* is what a tool raises or returns to request user input before it has any effect.
 """
 
 import asyncio
@@ -34,8 +34,7 @@ from epochfence.agents.scope.model_calls import unwrap_result
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
 from epochfence.agents.tool_errors.stored_errors import format_error_for_model
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
-from epochfence.agents.values.answers import serialize_result
-from epochfence.agents.values.shapes import decode_bytes
+from epochfence.agents.values.answers import NEEDS_USER_INPUT, RETURN_VALUE, extract_result_json, serialize_result
 from epochfence.calls.request import CallResult
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.calls.typed_ledger import parse_json_object
@@ -46,6 +45,8 @@ from epochfence.logger import Logger
 from epochfence.system.usage_hints import explain_arguments
 
 log = Logger()
+
+_RESPONSE = "answer"  # a key of the logged payload
 
 
 class AnsweredWithError(Exception):
@@ -66,7 +67,7 @@ class FrameworkExecution:
         self.tool = tool
         self._call = call
         self._interrupt_types = interrupt_types
-        self._running: ExecutionContext | None = None
+        self._context: ExecutionContext | None = None
         self._raised_undeclared_error = False
         self._is_closed = False
         self._function_exits: list[futures.Future[None]] = []  # one for each start
@@ -83,30 +84,31 @@ class FrameworkExecution:
     def _has_returned(self) -> bool:
         return self.returned is not UNSET
 
-    def build_body(self, execute: Callable[[], Any]) -> Callable[[ExecutionContext], Any]:
-        """The wrapper also waits for a function that the framework left running."""
+    def build_attempt_callback(self, execute: Callable[[], Any]) -> Callable[[ExecutionContext], Any]:
+        """The callback also waits for a function that the framework left running."""
 
-        async def async_body(running: ExecutionContext) -> Any:
-            with self._framework_scope(running):
+        async def async_attempt(context: ExecutionContext) -> Any:
+            with self._framework_scope(context):
                 try:
                     response = await execute()
                 finally:
                     await self._wait_for_function()
             return self._build_payload(response)
 
-        def sync_body(running: ExecutionContext) -> Any:
-            with self._framework_scope(running):
+        def sync_attempt(context: ExecutionContext) -> Any:
+            with self._framework_scope(context):
                 try:
                     response = execute()
                 finally:
                     futures.wait(self._close())
             return self._build_payload(response)
 
-        return async_body if inspect.iscoroutinefunction(execute) else sync_body
+        return async_attempt if inspect.iscoroutinefunction(execute) else sync_attempt
 
     @contextmanager
-    def _framework_scope(self, running: ExecutionContext) -> Iterator[None]:
-        self._running, token = running, PENDING_EXECUTION.set(self)
+    def _framework_scope(self, context: ExecutionContext) -> Iterator[None]:
+        self._context = context
+        token = PENDING_EXECUTION.set(self)
         try:
             yield
         except Exception as error:
@@ -137,12 +139,12 @@ class FrameworkExecution:
     @contextmanager
     def function_scope(self) -> Iterator[None]:
         """Wrap the tool's function itself. Raises UsageError if it may not start."""
-        if self._running is None or self._call is None:
+        if self._context is None or self._call is None:
             raise UsageError(f"{self.tool.name}: its key= cannot make a key from these arguments")
-        finished = self._register_start(self._running.call_id)
+        finished = self._register_start(self._context.call_id)
         token = PENDING_EXECUTION.set(None)
         try:
-            with self._call.invocation.enter_tool_site(self._running):
+            with self._call.invocation.enter_tool_scope(self._context):
                 yield
         except BaseException as error:
             self.error = error
@@ -199,20 +201,19 @@ class FrameworkExecution:
         if not self._has_returned:
             raise self._explain_missing_return(response)
         if isinstance(response, ErrorAnswer):  # the framework reports a failure, although the function has run
-            self.error = AnsweredWithError(str(response.answer))
+            self.error = AnsweredWithError(str(unwrap_result(response)))
             raise self.error
-        codec = self.tool.forms["return"]
+        codec = self.tool.parameters.codecs["return"]
         stored, _ = serialize_result(codec, self.returned)
-        payload = stored | ({} if response is self.returned else {"answer": response})
-        means_no_effect = self.tool.refused
-        if means_no_effect is not None and means_no_effect(self.returned):
+        payload = stored | ({} if response is self.returned else {_RESPONSE: response})
+        if self.tool.refused is not None and self.tool.refused(self.returned):  # say it returned "sold out"
             raise NoEffect(payload)
         return payload
 
     def _explain_missing_return(self, response: Any) -> BaseException:
         """Return what to raise if the framework has responded although the function returned no result."""
         if isinstance(response, ErrorAnswer):
-            response = response.answer
+            response = unwrap_result(response)
         elif not self._has_started:
             log.warning(
                 "a fenced tool has an answer, but its function was not called: another function answered",
@@ -221,7 +222,7 @@ class FrameworkExecution:
             )
         if self.error is not None:  # the function raised, and the framework caught it
             return self._translate_error(self.error)
-        return NoEffect({"answer": response})  # it never ran, or returned an interrupt
+        return NoEffect({_RESPONSE: response})  # it never ran, or returned an interrupt
 
     def _translate_error(self, error: BaseException) -> BaseException:
         """Return what to raise to the runtime: NoEffect ends the call, while any other error leaves it in doubt."""
@@ -229,11 +230,11 @@ class FrameworkExecution:
         if may_have_effect:
             return error
         if isinstance(error, self._interrupt_types):
-            return NoEffect({"asks": True})
+            return NoEffect({NEEDS_USER_INPUT: True})
         # The function never ran, or raised an error that the tool lists in `no_effect`.
         assert self._call is not None
-        self._call.invocation.error = error
-        return self._call.invocation.build_refusal(error)
+        self._call.invocation.error = error  # its message may be withheld from the log, but the model needs it
+        return self._call.invocation.build_no_effect(error)
 
     def get_response(self, call_result: CallResult) -> Any:
         """Return the framework's stored response, or raise the tool's interrupt or NotDone."""
@@ -241,15 +242,15 @@ class FrameworkExecution:
         self._call.results.warn_if_key_conflict()
         outcome = call_result.outcome
         payload = parse_json_object(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
-        if "answer" in payload:
-            return payload["answer"]
-        if "returned" in payload:
-            return decode_bytes(payload["returned"], payload.get("shape"))
+        if _RESPONSE in payload:
+            return payload[_RESPONSE]
+        if RETURN_VALUE in payload:
+            return extract_result_json(payload)
         is_duplicate = call_result.run is None
         cause = deserialize_error(payload, self.tool.no_effect) if is_duplicate else self.error
-        if "asks" in payload and cause is not None:
+        if NEEDS_USER_INPUT in payload and cause is not None:
             raise cause
-        raise self._call.results.build_failure(call_result, cause) from cause
+        raise self._call.errors.build_for_model(call_result, cause) from cause
 
 
 PENDING_EXECUTION: ContextVar[FrameworkExecution | None] = ContextVar("epochfence_on_its_way", default=None)
@@ -268,7 +269,7 @@ class LegacyRunMixin(ABC):
 
     @abstractmethod
     def _create_call(self, tool: FencedTool, arguments: dict[str, Any]) -> FencedCall:
-        """Create a call at the current call site."""
+        """Create a call in the current scope."""
 
     def unfenced_tool(self, identity: Callable[[], CallIdentity]) -> AbstractContextManager[None]:
         """Return a context manager for running an unfenced tool. Each fenced function inside is a separate call."""
@@ -286,9 +287,11 @@ class LegacyRunMixin(ABC):
         undo_if_cancelled: bool = False,
     ) -> Any:
         """Run `execute` at most once for the call, and return its result as JSON. See `around` for the options."""
-        call = ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
+        call = ModelCall(
+            identity, tool.name, arguments=arguments, tool=tool, asks=asks, undo_if_cancelled=undo_if_cancelled
+        )
         with self._enter_model_call(call):
-            return await self._run_execution(tool, arguments, execute, asks)
+            return await self._run_execution(tool, arguments, execute, interrupt_types=asks)
 
     @_explain_direct_use
     def run_blocking(
@@ -302,21 +305,23 @@ class LegacyRunMixin(ABC):
         undo_if_cancelled: bool = False,
     ) -> Any:
         """Blocking version of `run`."""
-        call = ModelCall(identity, tool.name, "", arguments, tool, asks, undo_if_cancelled)
+        call = ModelCall(
+            identity, tool.name, arguments=arguments, tool=tool, asks=asks, undo_if_cancelled=undo_if_cancelled
+        )
         with self._enter_model_call(call):
-            return self._run_execution_blocking(tool, arguments, execute, asks)
+            return self._run_execution_blocking(tool, arguments, execute, interrupt_types=asks)
 
     @_explain_direct_use
     async def call(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
         """Like `run`, for a call in the current step. Raises the tool's declared errors directly."""
         with _unwrap_declared_errors(tool):
-            return await self._run_execution(tool, arguments, execute, asks=())
+            return await self._run_execution(tool, arguments, execute, interrupt_types=())
 
     @_explain_direct_use
     def call_blocking(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
         """Blocking version of `call`."""
         with _unwrap_declared_errors(tool):
-            return self._run_execution_blocking(tool, arguments, execute, asks=())
+            return self._run_execution_blocking(tool, arguments, execute, interrupt_types=())
 
     def cancellation_of(self, call_id: str) -> "futures.Future[None] | None":
         """Return a future that resolves once the call's cancellation is logged, or None if none is pending."""
@@ -333,27 +338,27 @@ class LegacyRunMixin(ABC):
         return enter_site(create_model_call_site(cast(FenceInterface, self), call))
 
     async def _run_execution(
-        self, tool: FencedTool, arguments: dict[str, Any], execute: Any, asks: tuple[type, ...]
+        self, tool: FencedTool, arguments: dict[str, Any], execute: Any, interrupt_types: tuple[type, ...]
     ) -> Any:
         try:
             call = self._create_call(tool, dict(arguments))
         except NoKeyError:
-            with FrameworkExecution(tool, call=None, interrupt_types=asks).expect_rejection():
+            with FrameworkExecution(tool, call=None, interrupt_types=interrupt_types).expect_rejection():
                 response = execute()
                 return unwrap_result(await response if inspect.isawaitable(response) else response)
-        execution = FrameworkExecution(tool, call, asks)
-        return execution.get_response(await call.run(execution.build_body(execute)))
+        execution = FrameworkExecution(tool, call, interrupt_types)
+        return execution.get_response(await call.run(execution.build_attempt_callback(execute)))
 
     def _run_execution_blocking(
-        self, tool: FencedTool, arguments: dict[str, Any], execute: Any, asks: tuple[type, ...]
+        self, tool: FencedTool, arguments: dict[str, Any], execute: Any, interrupt_types: tuple[type, ...]
     ) -> Any:
         try:
             call = self._create_call(tool, dict(arguments))
         except NoKeyError:
-            with FrameworkExecution(tool, call=None, interrupt_types=asks).expect_rejection():
+            with FrameworkExecution(tool, call=None, interrupt_types=interrupt_types).expect_rejection():
                 return unwrap_result(execute())
-        execution = FrameworkExecution(tool, call, asks)
-        return execution.get_response(call.run_blocking(execution.build_body(execute)))
+        execution = FrameworkExecution(tool, call, interrupt_types)
+        return execution.get_response(call.run_blocking(execution.build_attempt_callback(execute)))
 
 
 @contextmanager

@@ -23,42 +23,42 @@ def this_call() -> ExecutionContext:
 
     `this_call().heartbeat()` restarts the timeout, if the tool has a `max_timeout`.
     """
-    site = get_current_site()
-    if site is None or site.running_tool is None:
+    scope = get_current_site()
+    if scope is None or scope.running_tool is None:
         raise UsageError(
             "this_call() was called outside a running @fenced tool. In an undo or lookup, use its argument "
             "(undo.uuid). In a thread that the tool starts, wrap the target in epochfence.agents.carry(function). "
             "Elsewhere, move it into the tool and return the value, or get call ids from fence.calls_of(conversation)"
         )
-    return site.running_tool
+    return scope.running_tool
 
 
 def current_conversation() -> str | None:
     """Return the conversation of the enclosing step, model tool call or transaction, or None."""
-    site = get_current_site()
-    return None if site is None else site.conversation()
+    scope = get_current_site()
+    return None if scope is None else scope.conversation()
 
 
 def current_model_call() -> ModelCall | None:
     """Return the innermost enclosing model tool call, or None."""
-    site = get_current_site()
-    if site is not None and site.model_calls:
-        return site.model_calls[-1].call
+    scope = get_current_site()
+    if scope is not None and scope.model_calls:
+        return scope.model_calls[-1].call
     return None
 
 
 def list_enclosing_call_ids(fence: FenceInterface) -> list[str]:
     """Return the call_ids of this fence's enclosing tool calls, excluding transactions."""
-    site = get_current_site()
-    if site is None or site.parent_execution is None or site.parent_fence is not fence:
+    scope = get_current_site()
+    if scope is None or scope.parent_execution is None or scope.parent_fence is not fence:
         return []
-    return [call.call_id for call in site.parent_execution.chain if parse_call_kind(call.call_id) != TRANSACTION]
+    return [call.call_id for call in scope.parent_execution.chain if parse_call_kind(call.call_id) != TRANSACTION]
 
 
 def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
     """Make every enclosing model call fail with this error, even if a sub-agent swallows it."""
-    site = get_current_site()
-    for model_call in () if site is None else site.model_calls:
+    scope = get_current_site()
+    for model_call in () if scope is None else scope.model_calls:
         model_call.fatal_error = model_call.fatal_error or error
 
 
@@ -88,22 +88,22 @@ def carry(function: Function) -> Function:
             f"the argument of carry must be a function, not {type(function).__name__}. Pass it without calling it: "
             "pool.submit(carry(book), 12)"
         )
-    current_site = get_current_site()
-    if current_site is None:
+    current_scope = get_current_site()
+    if current_scope is None:
         raise UsageError(
             "carry() was called outside of any step, transaction or fenced tool, and has nothing to carry. Call it "
             "inside the block, before starting the thread"
         )
-    site = current_site._replace(blocks=())  # disables the check that the caller is still inside the `with` blocks
+    scope = current_scope._replace(blocks=())  # disables the check that the caller is still inside the `with` blocks
 
     @wraps(function)
     async def async_wrapper(*args: Any, **kwargs: Any) -> Any:
-        with enter_site(site):
+        with enter_site(scope):
             return await function(*args, **kwargs)
 
     @wraps(function)
     def sync_wrapper(*args: Any, **kwargs: Any) -> Any:
-        with enter_site(site):
+        with enter_site(scope):
             return function(*args, **kwargs)
 
     return cast(Function, async_wrapper if inspect.iscoroutinefunction(function) else sync_wrapper)

@@ -4,8 +4,8 @@ Both blocks group tool calls: a step supplies their ids, and a transaction undoe
 block in a context variable. If a generator yields inside a transaction, that variable stays set for its *consumer*,
 the code that iterates it, whose own calls would wrongly be rolled back too.
 
-1. On entry, `find_block_frame` finds the frame with the `with` statement, and a `BlockExtent` is created for it.
-2. Before it trusts the variable, a tool call checks `BlockExtent.is_caller_outside`.
+1. On entry, `find_block_frame` finds the frame with the `with` statement, and a `WithStatement` is created for it.
+2. Before it trusts the variable, a tool call checks `WithStatement.is_caller_outside`.
 
 Some generators yield precisely so that other code runs inside their block: context managers, fixtures and injected
 dependencies. Step 1 skips their frames.
@@ -90,18 +90,16 @@ def _skip_wrapper_frames(caller: FrameType, modules: tuple[str, ...]) -> FrameTy
     return caller
 
 
-class BlockExtent:
-    """The extent of a `with` statement running in `frame`.
+class WithStatement:
+    """A `with` statement running in `frame`.
 
-    With `covers_consumer`, a generator's consumer counts as inside. That holds for every step, for compatibility, and
-    for a transaction if the application passed `covers_reader=True` (`is_opt_in`).
+    A generator's consumer counts as inside if the user passed `covers_reader=True`, and for compatibility in any step.
     """
 
-    def __init__(self, frame: FrameType, *, covers_consumer: bool, is_opt_in: bool = False) -> None:
+    def __init__(self, frame: FrameType, *, is_step: bool = False, covers_reader: bool = False) -> None:
         self.generator = frame if frame.f_code.co_flags & _GENERATOR_FLAGS else None
-        self._covers_consumer = covers_consumer
-        self.is_opt_in = is_opt_in
-        self.is_committed = False  # set by a transaction when it commits
+        self._covers_consumer = is_step or covers_reader
+        self.covers_reader = covers_reader
         self._opener: object = _get_task_or_thread()
         self._has_ended = False
         self._tasks_at_exit: WeakSet[asyncio.Task[object]] | None = None  # only if it exits in another context

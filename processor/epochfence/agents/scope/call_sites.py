@@ -1,7 +1,7 @@
 """Track the scope in which a *fenced* function is called: one whose calls a `Fence` logs, times out and undoes.
 
 Code that reruns after a crash must find its earlier calls in the log instead of repeating them. So a call's id comes
-from where it is made, its `CallSite`, which also supplies its conversation and parent call. Sites nest:
+from the `CallSite` around it, which also supplies its conversation and parent call. Scopes nest:
 
     a model calls plan_trip                    create_model_call_site
       the fenced body of plan_trip runs        create_tool_site
@@ -10,8 +10,7 @@ from where it is made, its `CallSite`, which also supplies its conversation and 
             book_flight(); book_hotel()        get_current_site
 
 A *transaction* undoes its calls together if it fails. A *step* gives its calls an identity chosen by the application.
-Each site copies its parent and overrides a few fields, and CURRENT_SITE holds the innermost. Its `CallNumbering` gives
-each booking a number (*slot*), from which every process derives the same call id.
+Each scope copies its parent and overrides a few fields, and CURRENT_SITE holds the innermost.
 """
 
 import sys
@@ -20,23 +19,21 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from hashlib import sha256
 from typing import Any, NamedTuple, Protocol
 
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.turns import Turn
-from epochfence.agents.scope.block_coverage import BlockExtent, find_block_frame, walk_stack
+from epochfence.agents.scope.block_coverage import WithStatement, find_block_frame, walk_stack
+from epochfence.agents.scope.call_numbering import CallNumbering
+from epochfence.agents.scope.call_numbering import short_hash as short_hash
 from epochfence.agents.tool_options import FencedTool, FenceInterface
 from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
-from epochfence.calls.step_identity import StepSlots
 from epochfence.calls.transactions import Transaction
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.request_metadata import (
     ModelCallRef,
-    build_model_call_metadata,
-    build_step_metadata,
 )
 
 
@@ -74,15 +71,15 @@ class ModelCall:
     tool: FencedTool | None = None
     """The requested tool, if known. If the framework invokes it twice, as on a retry, both count as this call."""
     asks: tuple[type, ...] = ()
-    """Types that a tool raises or returns to request user input, before it has any effect."""
+    """A tool asks the user for input by raising or returning one of these, before it has any effect."""
     undo_if_cancelled: bool = False
     """Abort the call on cancellation, for requests that will not be retried."""
     refuse_changes: bool = False
     """Raise CallConflictError if the identity is reused with different arguments."""
     rebuild: Callable[[Any], Any] | None = None
-    """Converts a stored JSON result to the framework's type, if the function has no return annotation."""
+    """Rebuilds the framework's result type from stored JSON, if the function has no return annotation."""
     earlier: Callable[[], Iterable[CallIdentity]] | None = None
-    """Returns the identities that older releases gave this call."""
+    """Returns the identities that earlier releases gave this call."""
     conversation: Callable[[], str | None] | None = None
     """Returns the conversation's id, or None if there is none. Defaults to the identity's `scope`."""
     turn: Callable[[], Turn | None] | None = None
@@ -137,50 +134,6 @@ class RunningModelCall:
     """The number of fenced calls that were requested within it, at any depth."""
 
 
-def short_hash(text: str) -> str:
-    return sha256(text.encode()).hexdigest()[:16]
-
-
-class CallNumbering:
-    """The counters of one step, transaction or tool body. `identity` returns the identity of its first call.
-
-    With `deduplicate`, a second identical call gets the first one's result instead of running.
-    """
-
-    def __init__(self, identity: Callable[[], CallIdentity], *, deduplicate: bool) -> None:
-        self._identity = identity
-        self.deduplicate = deduplicate
-        self._slots: dict[FenceInterface, StepSlots] = {}
-        self._transaction_counts: dict[str, int] = {}
-        self.returned_fingerprints: set[str] = set()
-        """Fingerprints (of tool and arguments) of the calls that have returned, to warn of a repeat."""
-        self.instance_by_fingerprint: dict[str, object] = {}
-        """The `self` of each method call, so that calls on different objects are not merged."""
-
-    def reset_for_retry(self) -> None:
-        """Restart the numbering, so that the next attempt's calls match those of earlier attempts."""
-        self._slots.clear()
-        self._transaction_counts.clear()
-
-    def next_transaction_position(self, fence: FenceInterface, name: str) -> tuple[str, int]:
-        """Return (hash of the identity, count of earlier transactions with this name). `deduplicate` keeps it at 0."""
-        occurrence = self._transaction_counts.get(name, 0)
-        self._transaction_counts[name] = occurrence if self.deduplicate else occurrence + 1
-        return self.get_slots(fence).name, occurrence
-
-    def get_slots(self, fence: FenceInterface) -> StepSlots:
-        """Return the allocator of this fence's numbered ids. Propagates UsageError from `identity`."""
-        if fence not in self._slots:
-            identity = self._identity()
-            first_id = replace(identity, ordinal=0).call_id if identity.ordinal else identity.call_id
-
-            def slot_id(slot: int) -> str:
-                return replace(identity, ordinal=slot).call_id if slot else first_id
-
-            self._slots.setdefault(fence, StepSlots(slot_id, short_hash(first_id), merges_duplicates=self.deduplicate))
-        return self._slots[fence]
-
-
 class CallSite(NamedTuple):
     """What a call of a `@fenced` function inherits from the code around it."""
 
@@ -196,7 +149,7 @@ class CallSite(NamedTuple):
     parent_execution: ToolExecution | None = None
     parent_fence: FenceInterface | None = None
     running_tool: ExecutionContext | None = None  # the innermost fenced tool
-    tool_depth: int = 0  # how many of `model_calls` enclose `running_tool`
+    model_calls_outside_tool: int = 0  # how many enclose `running_tool`
     salt: str = ""  # mixed into nested calls' ids if the parent was undone and runs again
     transaction: Transaction | None = None  # None if the parent is a tool
 
@@ -210,23 +163,17 @@ class CallSite(NamedTuple):
     @property
     def exclusive_run(self) -> ExclusiveRun | None:
         """The enclosing agent run, if it must start no more calls once a newer run takes over its conversation."""
-        is_inside_started_tool = self.tool_depth > 0  # such a tool may complete, with all its nested calls
+        is_inside_started_tool = (
+            self.model_calls_outside_tool > 0
+        )  # such a tool may complete, with all its nested calls
         if not self.model_calls or is_inside_started_tool:
             return None
         return self.model_calls[0].call.exclusive_run
 
-    def register_request(self, tool: str, *, is_direct: bool) -> dict[str, Any]:
-        """Count a new request, and return the metadata to log with it, by which it is found in a chat history."""
-        for model_call in self.model_calls:
-            model_call.request_count += 1
-        if self.model_calls:
-            metadata = build_model_call_metadata(self.path, self.tool_depth, is_direct=is_direct)
-            find_turn = self.model_calls[0].call.turn  # identifies the user message being answered
-            turn = None if find_turn is None else find_turn()
-            return metadata if turn is None else metadata | turn.to_fields(self.conversation() or "")
-        if self.tool_call_id is not None and self.running_tool is None:
-            return build_step_metadata(self.tool_call_id, tool)
-        return {}
+    @property
+    def interrupt_types(self) -> tuple[type, ...]:
+        """The types by which a tool asks for user input, in any of the enclosing frameworks."""
+        return tuple(interrupt for running in self.model_calls for interrupt in running.call.asks)
 
     def apply_salt(self, identity: CallIdentity) -> CallIdentity:
         """Give a call in a rerun parent a new id. It would otherwise be taken for a retry of the undone call."""
@@ -250,116 +197,118 @@ IS_IN_UNDO: ContextVar[bool] = ContextVar("epochfence_undo", default=False)
 """Whether the running code is a tool's undo callback."""
 
 SITE_FINDERS: list[Callable[[FenceInterface], CallSite | None]] = []
-"""Fallbacks that adapters register to find the site when a tool runs outside their hooks, as in a worker."""
+"""Fallbacks that adapters register to find the scope when a tool runs outside their hooks, as in a worker."""
 
 
-class _EnteredSite:
-    def __init__(self, site: CallSite) -> None:
-        self._site = site
+class _EnteredScope:
+    def __init__(self, scope: CallSite) -> None:
+        self._scope = scope
 
     def __enter__(self) -> None:
-        self._token = CURRENT_SITE.set(self._site)
+        self._token = CURRENT_SITE.set(self._scope)
 
     def __exit__(self, *_: object) -> None:
         CURRENT_SITE.reset(self._token)
 
 
-def enter_site(site: CallSite) -> AbstractContextManager[None]:
-    return _EnteredSite(site)
+def enter_site(scope: CallSite) -> AbstractContextManager[None]:
+    return _EnteredScope(scope)
 
 
 class OpenBlock:
-    """Makes `site` current until `close`, for a `with fence.step(…)` or `with fence.transaction(…)` block."""
+    """Makes `scope` current until `close`, for a `with fence.step(…)` or `with fence.transaction(…)` block."""
 
-    def __init__(self, site: CallSite, parent_site: CallSite | None, extent: BlockExtent) -> None:
-        self.extent = extent
-        self.parent_site = parent_site
-        self.site: CallSite | None = site._replace(blocks=(*site.blocks, self))
-        self._token = CURRENT_SITE.set(self.site)
-        if self.extent.generator is not None:
+    def __init__(self, scope: CallSite, parent_scope: CallSite | None, statement: WithStatement) -> None:
+        self.statement = statement
+        self.is_committed = False  # set by a transaction
+        self.parent_scope = parent_scope
+        self.scope: CallSite | None = scope._replace(blocks=(*scope.blocks, self))
+        self._token = CURRENT_SITE.set(self.scope)
+        if self.statement.generator is not None:
             _GENERATOR_BLOCKS.append(self)
 
-    def encloses(self, site: CallSite | None) -> bool:
-        return site is not None and self in site.blocks
+    def encloses(self, scope: CallSite | None) -> bool:
+        return scope is not None and self in scope.blocks
 
     def close(self) -> None:
         """Close the block, possibly from a different context than the one that opened it."""
-        # A generator may close its block while its consumer is in another block, whose site must not be reset.
-        is_same_context = self.extent.generator is None or self.encloses(CURRENT_SITE.get())
+        # A generator may close its block while its consumer is in another block, whose scope must not be reset.
+        is_same_context = self.statement.generator is None or self.encloses(CURRENT_SITE.get())
         if is_same_context:
             try:
                 CURRENT_SITE.reset(self._token)
             except ValueError:  # the token belongs to another context
                 is_same_context = False
-        if self.extent.generator is not None:
+        if self.statement.generator is not None:
             _GENERATOR_BLOCKS.remove(self)
-        self.extent.end(is_same_context=is_same_context)
-        self.site = None  # breaks the reference cycle
+        self.statement.end(is_same_context=is_same_context)
+        self.scope = None  # breaks the reference cycle
 
 
 _GENERATOR_BLOCKS: list[OpenBlock] = []
 
 
 def get_current_site() -> CallSite | None:
-    """Return the innermost site that really encloses the running code.
+    """Return the innermost scope that really encloses the running code.
 
     CURRENT_SITE can be stale: a generator that yields inside a `with` block leaves it set for the code that iterates
-    the generator. So return the site just outside the outermost block that the caller is not in.
+    the generator. So return the scope just outside the outermost block that the caller is not in.
     """
-    site = CURRENT_SITE.get()
+    scope = CURRENT_SITE.get()
     if _GENERATOR_BLOCKS:
-        site = _find_generator_site(site)
-    if site is None:
+        scope = _find_generator_scope(scope)
+    if scope is None:
         return None
-    for open_block in site.blocks:  # outermost first
-        if open_block.extent.is_caller_outside():
-            return open_block.parent_site
-    return site
+    for open_block in scope.blocks:  # outermost first
+        if open_block.statement.is_caller_outside():
+            return open_block.parent_scope
+    return scope
 
 
-def _find_generator_site(site: CallSite | None) -> CallSite | None:
+def _find_generator_scope(scope: CallSite | None) -> CallSite | None:
     """Find a generator's block via the call stack, since a streaming response may resume it in another context."""
     newest_first = _GENERATOR_BLOCKS[::-1]
     for frame in walk_stack(sys._getframe()):
         for open_block in newest_first:
-            if open_block.extent.generator is frame:
-                return site if open_block.encloses(site) else open_block.site
-    return site
+            if open_block.statement.generator is frame:
+                return scope if open_block.encloses(scope) else open_block.scope
+    return scope
 
 
 def get_parent_site() -> CallSite | None:
-    """Return the parent site for a new block, skipping a committed transaction that this task has outlived."""
-    site = get_current_site()
-    if site is None:
+    """Return the parent scope for a new block, skipping a committed transaction that this task has outlived."""
+    scope = get_current_site()
+    if scope is None:
         return None
-    for open_block in site.blocks:  # outermost first
-        if open_block.extent.is_committed:
-            return open_block.parent_site
-    return site
+    for open_block in scope.blocks:  # outermost first
+        if open_block.is_committed:
+            return open_block.parent_scope
+    return scope
 
 
 def enter_fallback_site(fence: FenceInterface) -> AbstractContextManager[None]:
-    """If there is no current site, enter the first one that SITE_FINDERS supply."""
-    site = None
+    """If there is no current scope, enter the first one that SITE_FINDERS supply."""
+    scope = None
     if not get_current_site():
-        site = next(filter(None, (find(fence) for find in SITE_FINDERS)), None)
-    return nullcontext() if site is None else enter_site(site)
+        scope = next(filter(None, (find(fence) for find in SITE_FINDERS)), None)
+    return nullcontext() if scope is None else enter_site(scope)
 
 
 @contextmanager
 def enter_step(
     fence: FenceInterface, identity: CallIdentity, *, deduplicate: bool, undo_if_cancelled: bool = False
 ) -> Iterator[None]:
-    parent_site = get_parent_site()
-    salted_identity = identity if parent_site is None else parent_site.apply_salt(identity)
+    parent_scope = get_parent_site()
+    salted_identity = identity if parent_scope is None else parent_scope.apply_salt(identity)
     numbering = CallNumbering(lambda: salted_identity, deduplicate=deduplicate)
-    site = _derive_site(parent_site, fence, numbering, lambda: identity.scope, tool_call_id=str(identity.tool_call_id))
+    scope = _derive_scope(
+        parent_scope, fence, numbering, lambda: identity.scope, tool_call_id=str(identity.tool_call_id)
+    )
     abort_callbacks: set[Callable[[], None]] = set()
     if undo_if_cancelled:
-        site = site._replace(abort_callbacks=abort_callbacks)
-    # If the step is in a generator, the code that iterates it also counts as inside.
-    extent = BlockExtent(find_block_frame(sys._getframe(), "the step"), covers_consumer=True)
-    open_block = OpenBlock(site, parent_site, extent)
+        scope = scope._replace(abort_callbacks=abort_callbacks)
+    statement = WithStatement(find_block_frame(sys._getframe(), "the step"), is_step=True)
+    open_block = OpenBlock(scope, parent_scope, statement)
     try:
         yield
     except (CancelledError, KeyboardInterrupt):
@@ -372,9 +321,9 @@ def enter_step(
 
 
 def create_model_call_site(fence: FenceInterface, call: ModelCall) -> CallSite:
-    """Create the site for a model's tool call. Sub-agents inherit the outermost call's conversation."""
-    parent_site = get_parent_site()
-    parent_calls = () if parent_site is None else parent_site.model_calls
+    """Create the scope for a model's tool call. Sub-agents inherit the outermost call's conversation."""
+    parent_scope = get_parent_site()
+    parent_calls = () if parent_scope is None else parent_scope.model_calls
 
     def conversation() -> str | None:
         with suppress(UsageError):
@@ -383,63 +332,74 @@ def create_model_call_site(fence: FenceInterface, call: ModelCall) -> CallSite:
 
     def nested_identity() -> CallIdentity:
         # The requested tool uses `call.identity` itself. Other fenced functions called here need different ids.
-        identity = call.identity() if parent_site is None else parent_site.apply_salt(call.identity())
-        return CallIdentity(identity.call_id, "beside", "inside")  # arbitrary words, but hashed into logged call_ids
+        identity = call.identity() if parent_scope is None else parent_scope.apply_salt(call.identity())
+        return _derive_nested_identity(identity.call_id, label="beside")
 
-    get_conversation = parent_site.conversation if parent_site is not None and parent_calls else conversation
+    get_conversation = parent_scope.conversation if parent_scope is not None and parent_calls else conversation
     numbering = CallNumbering(nested_identity, deduplicate=False)
     calls = (*parent_calls, RunningModelCall(call))
-    site = _derive_site(
-        parent_site, fence, numbering, get_conversation, model_calls=calls, is_model_call=True, blocks=()
+    scope = _derive_scope(
+        parent_scope, fence, numbering, get_conversation, model_calls=calls, is_model_call=True, blocks=()
     )
     if parent_calls:
-        parent_calls[-1].sub_agent_sites.add(site.path[-1].site_id)
-    return site
+        parent_calls[-1].sub_agent_sites.add(scope.path[-1].site_id)
+    return scope
 
 
 def create_tool_site(
-    fence: FenceInterface, call: ExecutionContext, name: str, parent_site: CallSite | None, *, is_rerun: bool
+    fence: FenceInterface, context: ExecutionContext, name: str, parent_scope: CallSite | None, *, is_rerun: bool
 ) -> CallSite:
-    """Create the site for a fenced tool's body. `is_rerun`: an earlier execution made the same nested calls."""
-    conversation = None if parent_site is None else parent_site.conversation()
-    site = _create_site_under_call(fence, call.run, name, conversation, parent_site, is_rerun=is_rerun)
-    return site._replace(running_tool=call, tool_depth=len(site.model_calls), transaction=None, blocks=())
+    """Create the scope for a fenced tool's body. `is_rerun`: an earlier execution made the same nested calls."""
+    conversation = None if parent_scope is None else parent_scope.conversation()
+    scope = _create_scope_under_call(fence, context.run, name, conversation, parent_scope, is_rerun=is_rerun)
+    return scope._replace(
+        running_tool=context, model_calls_outside_tool=len(scope.model_calls), transaction=None, blocks=()
+    )
 
 
-def create_transaction_site(fence: FenceInterface, transaction: Transaction, parent_site: CallSite | None) -> CallSite:
+def create_transaction_site(fence: FenceInterface, transaction: Transaction, parent_scope: CallSite | None) -> CallSite:
     execution = transaction.outer  # the parent call that represents it in the log
     assert execution is not None
-    conversation = (None if parent_site is None else parent_site.conversation()) or transaction.name
+    conversation = (None if parent_scope is None else parent_scope.conversation()) or transaction.name
     is_rerun = transaction.number > 0  # an earlier transaction with this name was undone
-    site = _create_site_under_call(fence, execution, "transaction", conversation, parent_site, is_rerun=is_rerun)
-    return site._replace(transaction=transaction)
+    scope = _create_scope_under_call(fence, execution, "transaction", conversation, parent_scope, is_rerun=is_rerun)
+    return scope._replace(transaction=transaction)
 
 
-def _create_site_under_call(
+def _create_scope_under_call(
     fence: FenceInterface,
     execution: ToolExecution,
     name: str,
     conversation: str | None,
-    parent_site: CallSite | None,
+    parent_scope: CallSite | None,
     *,
     is_rerun: bool,
 ) -> CallSite:
-    # A tool that pauses for user input resumes as a new call. `lineage` is the original call, so nested ids are stable.
-    numbering = CallNumbering(lambda: CallIdentity(execution.lineage.call_id, name, "inside"), deduplicate=False)
-    site = _derive_site(
-        parent_site, fence, numbering, lambda: conversation, parent_execution=execution, parent_fence=fence
+    def nested_identity() -> CallIdentity:
+        # A tool that pauses for user input resumes as a new call, but its nested calls must keep their ids.
+        original_call = execution.lineage
+        return _derive_nested_identity(original_call.call_id, label=name)
+
+    numbering = CallNumbering(nested_identity, deduplicate=False)
+    scope = _derive_scope(
+        parent_scope, fence, numbering, lambda: conversation, parent_execution=execution, parent_fence=fence
     )
-    return site._replace(salt=short_hash(str(execution.lineage))) if is_rerun else site
+    return scope._replace(salt=short_hash(str(execution.lineage))) if is_rerun else scope
 
 
-def _derive_site(
-    parent_site: CallSite | None,
+def _derive_nested_identity(parent_call_id: str, *, label: str) -> CallIdentity:
+    """Identify calls that no model requested. The words are arbitrary, but are hashed into logged call ids."""
+    return CallIdentity(parent_call_id, label, "inside")
+
+
+def _derive_scope(
+    parent_scope: CallSite | None,
     fence: FenceInterface,
     numbering: CallNumbering,
     conversation: Callable[[], str | None],
     **overrides: Any,
 ) -> CallSite:
-    if parent_site is None:
+    if parent_scope is None:
         return CallSite(fence, numbering, conversation, **overrides)
     overrides.setdefault("is_model_call", False)
-    return parent_site._replace(fence=fence, numbering=numbering, conversation=conversation, **overrides)
+    return parent_scope._replace(fence=fence, numbering=numbering, conversation=conversation, **overrides)

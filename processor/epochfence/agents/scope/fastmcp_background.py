@@ -57,7 +57,7 @@ async def reject_key_for_background_task(fence: Fence, name: str, fastmcp_contex
         )
 
 
-_SITE_BY_DELIVERY: WeakKeyDictionary[object, CallSite] = WeakKeyDictionary()
+_SCOPE_BY_DELIVERY: WeakKeyDictionary[object, CallSite] = WeakKeyDictionary()
 
 
 def find_task_call_site(fence: FenceInterface) -> CallSite | None:
@@ -69,4 +69,4 @@ def find_task_call_site(fence: FenceInterface) -> CallSite | None:
     # The task id is stable across redeliveries and requests for input. The other two values are fixed labels.
     identity = CallIdentity(scope="mcp task", step=task.task_id, tool_call_id="task")
     call = ModelCall(lambda: identity, name="", asks=(InputRequiredResult,), conversation=lambda: None)
-    return _SITE_BY_DELIVERY.setdefault(delivery, create_model_call_site(fence, call))
+    return _SCOPE_BY_DELIVERY.setdefault(delivery, create_model_call_site(fence, call))

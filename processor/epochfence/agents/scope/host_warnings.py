@@ -1,19 +1,22 @@
-"""Warn when an undo would be missed or delayed, and close the fence when a Celery worker shuts down.
+"""Warn if a tool call may be on the wrong side of a transaction's boundary.
 
-If a `with fence.transaction(…)` block fails, the tool calls inside it are undone. A context variable tracks what is
-inside, and can be wrong. So each tool call runs `warn_if_scope_ambiguous`, in case:
+If a transaction fails, the tool calls inside it are undone. A call finds the blocks around it (its `CallSite`) in a
+context variable, which threads and generators can make misleading:
 
-- The block runs `pool.submit(book)`. The thread inherits no context, so the booking would not be undone.
-- A generator yields inside the block. The code that iterates over it (*consumer* or *reader*) shares its context.
-  By default a transaction leaves out the consumer's calls, while a `fence.step` includes them. Both cases warn.
+    def stream():
+        with fence.transaction("trip"):
+            pool.submit(book)   # 1. the thread inherits no context, so `book` is not undone
+            yield
+
+    for _ in stream():          # the generator's reader
+        await pay()             # 2. not undone, unless the transaction has `covers_reader=True`
+        create_task(notify())   # 3. cannot be traced to the reader, so it joins the transaction
+
+Each call runs `warn_if_scope_ambiguous`. Cases 1 and 2 are also counted, for the error of a transaction that fails.
 """
 
-import signal
-import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from contextvars import ContextVar
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
@@ -27,48 +30,46 @@ _DEFAULT_THREAD_PREFIXES = ("ThreadPoolExecutor", "asyncio_", "Thread-")
 _CARRY_HINT = (
     "wrap the thread's target in epochfence.agents.carry(function), or put an independent call in its own fence.step"
 )
+# A web framework's dependency yields so that the request runs inside its block. A stream only yields data.
 COVERS_READER_HINT = (
     "write fence.transaction(…, covers_reader=True) if the generator is a dependency, or False if it is a stream"
 )
 
 
-class ConsumerCallCounter:
+class ReaderCallCounter:
     """Counts the calls that a generator's transaction leaves out because `covers_reader` was not specified.
 
-    The transaction creates it on entry, in the context that the consumer shares, and clears `is_open` on exit.
+    The transaction creates it on entry, in the context that the reader shares, and clears `is_open` on exit.
     """
 
     def __init__(self, call_id: str) -> None:
         self.call_id = call_id
         self.is_open = True
-        self.consumer_calls: Counter[str] = Counter()
-        still_open = [counter for counter in _CONSUMER_COUNTERS.get() if counter.is_open]
-        _CONSUMER_COUNTERS.set((*still_open, self))
+        self.count_by_tool: Counter[str] = Counter()
+        still_open = [counter for counter in _READER_COUNTERS.get() if counter.is_open]
+        _READER_COUNTERS.set((*still_open, self))
 
 
-_CONSUMER_COUNTERS: ContextVar[tuple[ConsumerCallCounter, ...]] = ContextVar("epochfence_undeclared_scopes", default=())
+_READER_COUNTERS: ContextVar[tuple[ReaderCallCounter, ...]] = ContextVar("epochfence_undeclared_scopes", default=())
 
 
-def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, site: CallSite | None) -> None:
-    """`site` has the `with` blocks and tool calls around this call, if any."""
-    _warn_if_consumer_is_left_out(tool, site)
-    if site is None:
+def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, scope: CallSite | None) -> None:
+    _count_and_warn_if_reader(tool, scope)
+    if scope is None:
         if not IS_IN_UNDO.get():
-            _warn_if_context_was_lost(bridge, tool)
+            _count_and_warn_if_context_lost(bridge, tool)
         return
-    # The opposite case: the call has joined a paused generator's block, but may be the consumer's. That happens in a
-    # step, and in a transaction if the call comes from a task that cannot be traced to the consumer.
-    extent = site.blocks[-1].extent if site.blocks else None
-    if extent is not None and not extent.is_opt_in and extent.is_suspended_at_yield():
+    # Case 3. A `with fence.step(…)` block, which gives calls their ids, is joined by all of the reader's calls.
+    innermost = scope.blocks[-1].statement if scope.blocks else None
+    if innermost is not None and not innermost.covers_reader and innermost.is_suspended_at_yield():
         tool.warn_once(
             "this tool is called while a generator waits within a step or a transaction. The call joins that block",
             what_to_do="if the generator's consumer makes the call, open a fence.step there before starting a task",
         )
 
 
-def _warn_if_context_was_lost(bridge: RuntimeBridge, tool: FencedTool) -> None:
-    # A transaction that fails lists these counts in its error.
-    open_transaction_counters = list(bridge.unscoped_calls.values())
+def _count_and_warn_if_context_lost(bridge: RuntimeBridge, tool: FencedTool) -> None:
+    open_transaction_counters = list(bridge.outside_call_counts_by_transaction.values())
     for count_by_tool in open_transaction_counters:
         count_by_tool[tool.name] += 1
     if open_transaction_counters:
@@ -82,12 +83,12 @@ def _warn_if_context_was_lost(bridge: RuntimeBridge, tool: FencedTool) -> None:
         )
 
 
-def _warn_if_consumer_is_left_out(tool: FencedTool, site: CallSite | None) -> None:
-    """The generator's own calls have its transaction as an ancestor. Others in this context are the consumer's."""
-    for counter in _CONSUMER_COUNTERS.get():
-        parent_runs = () if site is None or site.parent_execution is None else site.parent_execution.chain
-        if counter.is_open and all(run.call_id != counter.call_id for run in parent_runs):
-            counter.consumer_calls[tool.name] += 1
+def _count_and_warn_if_reader(tool: FencedTool, scope: CallSite | None) -> None:
+    """The generator's own calls have its transaction as an ancestor. Others in this context are the reader's."""
+    for counter in _READER_COUNTERS.get():
+        ancestors = () if scope is None or scope.parent_execution is None else scope.parent_execution.chain
+        if counter.is_open and all(ancestor.call_id != counter.call_id for ancestor in ancestors):
+            counter.count_by_tool[tool.name] += 1
             tool.warn_once(
                 "the reader of a generator calls this tool. The call is not undone with the generator's transaction",
                 what_to_do=COVERS_READER_HINT,
@@ -98,36 +99,7 @@ def _may_be_tool_thread(bridge: RuntimeBridge, tool: FencedTool) -> bool:
     """Guess whether another running tool started this thread without passing on its context."""
     if not threading.current_thread().name.startswith(_DEFAULT_THREAD_PREFIXES):
         return False
-    runs = [
-        run
-        for run in list(bridge.runtime.unfinished.executions.values())
-        if parse_call_kind(run.call_id) != TRANSACTION
-    ]
-    return any(run.is_running and run.tool.name.rpartition("/")[2] != tool.name for run in runs)  # logged as agent/tool
-
-
-@contextmanager
-def close_on_celery_shutdown(close: Callable[[], None]) -> Iterator[None]:
-    """`close` finishes pending undos, normally from `atexit`. Celery's pool processes skip that."""
-    if "celery.signals" not in sys.modules:
-        yield
-        return
-    shutdown = sys.modules["celery.signals"].worker_process_shutdown
-
-    def on_shutdown(**_: object) -> None:
-        close()
-
-    shutdown.connect(on_shutdown, weak=False)
-    try:
-        yield
-    finally:
-        shutdown.disconnect(on_shutdown)
-
-
-def warn_if_never_closed(tool: FencedTool) -> None:
-    """Warn if `atexit` cannot close the fence, because Uvicorn exits by re-raising the signal that stopped it."""
-    if getattr(signal.getsignal(signal.SIGTERM), "__module__", "") == "uvicorn.server":
-        tool.warn_once(
-            "Uvicorn ends this process without closing a fence of Fence.start, so its last undos would have to wait",
-            what_to_do="open the fence with `async with Fence.open(…)` in the app's lifespan, or close it there",
-        )
+    calls = list(bridge.runtime.unfinished.executions.values())
+    tool_calls = [call for call in calls if parse_call_kind(call.call_id) != TRANSACTION]
+    # The runtime names a tool "agent/tool".
+    return any(call.is_running and call.tool.name.rpartition("/")[2] != tool.name for call in tool_calls)

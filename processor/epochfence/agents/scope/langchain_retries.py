@@ -10,7 +10,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from epochfence.agents.scope.call_sites import CallNumbering, get_current_site
+from epochfence.agents.scope.call_numbering import CallNumbering
+from epochfence.agents.scope.call_sites import get_current_site
 from epochfence.errors import extra
 
 with extra("langchain"):
@@ -46,9 +47,9 @@ register_configure_hook(_RETRY_HANDLER, inheritable=False)
 
 @contextmanager
 def track_retries(request: ToolCallRequest) -> Iterator[None]:
-    site = get_current_site()
-    assert site is not None, "the fence is around this block"
-    token = _RETRY_HANDLER.set(_ToolRetryHandler(request.tool_call["id"], site.numbering))
+    scope = get_current_site()
+    assert scope is not None, "the fence is around this block"
+    token = _RETRY_HANDLER.set(_ToolRetryHandler(request.tool_call["id"], scope.numbering))
     try:
         yield
     finally:

@@ -3,26 +3,30 @@
 A failed block undoes the tool calls inside it. Two kinds of call look as if they were inside, but are not:
 
 - calls from a thread that the block started without passing on its context;
-- if the block is in a generator, the calls of its consumer (the public option `covers_reader=True` includes them).
+- if the block is in a generator, the calls of the code that reads from it, unless `covers_reader=True`.
 """
 
 import sys
 from collections import Counter
 
-from epochfence.agents.scope.block_coverage import BlockExtent
-from epochfence.agents.scope.host_warnings import COVERS_READER_HINT, ConsumerCallCounter
-from epochfence.calls import NotUndone
+from epochfence.agents.fence_hints import has_timed_out
+from epochfence.agents.history.model_messages import NotDone, build_aborted_error, build_no_effect_error
+from epochfence.agents.scope.block_coverage import WithStatement
+from epochfence.agents.scope.host_warnings import COVERS_READER_HINT, ReaderCallCounter
+from epochfence.calls import NotUndone, OuterCallEndedError
+from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.calls.request import CallResult
 from epochfence.calls.transactions import Transaction
-from epochfence.clients.outcomes import Compensated, Escalated
+from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
 from epochfence.logger import Logger
 
 log = Logger()
 
 _MAX_LISTED_CALLS = 10
+_TIMEOUT_HINT = "The transaction timed out. If its block needs longer, write fence.transaction(NAME, timeout=SECONDS)."
 
 
-class CoverageChecks:
+class OutsideCallChecks:
     """Detects blocks that undo less than their author expects. It only adds warnings and exception notes."""
 
     def __init__(self, name: str, covers_reader: bool | None) -> None:
@@ -30,21 +34,21 @@ class CoverageChecks:
         self._covers_reader = covers_reader
         self._initial_exception_id = id(sys.exception())
         # While the block is open, `host_warnings` counts the calls that it does not cover:
-        self._consumer_counter: ConsumerCallCounter | None = None  # those of the generator's consumer
-        self.unscoped_calls: Counter[str] = Counter()  # those of threads that inherit no context
+        self._reader_counter: ReaderCallCounter | None = None  # those of the generator's reader
+        self.outside_call_counts: Counter[str] = Counter()  # those of threads that inherit no context
 
-    def on_enter(self, block: BlockExtent, call_id: str) -> None:
+    def on_enter(self, block: WithStatement, call_id: str) -> None:
         if block.generator is not None and self._covers_reader is None:
-            self._consumer_counter = ConsumerCallCounter(call_id)
+            self._reader_counter = ReaderCallCounter(call_id)
 
-    def on_exit(self, block: BlockExtent, transaction: Transaction, error: BaseException | None) -> None:
-        if self._consumer_counter is not None:
-            self._consumer_counter.is_open = False
+    def on_exit(self, block: WithStatement, transaction: Transaction, error: BaseException | None) -> None:
+        if self._reader_counter is not None:
+            self._reader_counter.is_open = False
         self._warn_if_context_was_dropped(block, transaction)
         if error is None:
             self._warn_if_error_was_not_raised()
 
-    def _warn_if_context_was_dropped(self, block: BlockExtent, transaction: Transaction) -> None:
+    def _warn_if_context_was_dropped(self, block: WithStatement, transaction: Transaction) -> None:
         """Detect a block opened in a short-lived setup task, whose context the request handler never saw."""
         if self._covers_reader is False or not block.is_opener_done() or transaction.calls_with_effect:
             return
@@ -69,15 +73,41 @@ class CoverageChecks:
             )
 
     def report_outside_calls(self, error: BaseException) -> None:
-        if self._consumer_counter is not None and self._consumer_counter.consumer_calls:
-            tools = _format_counts(self._consumer_counter.consumer_calls)
+        if self._reader_counter is not None and self._reader_counter.count_by_tool:
+            tools = _format_counts(self._reader_counter.count_by_tool)
             error.add_note(f"The calls of the generator's reader were not undone ({tools}): {COVERS_READER_HINT}.")
-        if self.unscoped_calls:
-            tools = _format_counts(self.unscoped_calls)
+        if self.outside_call_counts:
+            tools = _format_counts(self.outside_call_counts)
             error.add_note(
                 f"Meanwhile this process made calls outside of any step or transaction, which were not undone: {tools}."
                 " If the block starts a thread, wrap its target in epochfence.agents.carry(function)."
             )
+
+
+def raise_unless_committed(label: str, transaction: Transaction, call_result: CallResult) -> None:
+    if isinstance(call_result.outcome, Failed):
+        raise build_no_effect_error(label, call_result.outcome, "it did not begin")
+    if not isinstance(call_result.outcome, Committed):
+        error = build_aborted_error(label, call_result.outcome, AdviceInputs(can_undo=transaction.has_all_undos))
+        if has_timed_out(error):
+            error.add_note(_TIMEOUT_HINT)
+        raise error
+
+
+def add_usage_hint(error: BaseException, context_manager: object, call_result: CallResult) -> None:
+    """Explain a block's exception if it comes from a call such as `transaction.commit()`, or from its timeout."""
+    if isinstance(error, AttributeError) and error.obj is context_manager:
+        # Python would quote the class name, "Fence.transaction() [use `async with` …]", a hint for another mistake.
+        error.args = (f"a transaction has no attribute {error.name!r}",)
+        error.add_note("A transaction has only .call_id. It commits when its block ends. To roll back, raise in it.")
+    elif isinstance(error, NotDone) and getattr(call_result.outcome, "reason", "").startswith("deadline"):
+        error.add_note(_TIMEOUT_HINT)
+
+
+def add_already_committed_note(error: BaseException, label: str) -> None:
+    error.add_note(f"An earlier run of {label} was committed. Its calls remain in effect, and were not undone.")
+    if isinstance(error.__cause__, OuterCallEndedError):  # the block made a call that the earlier run did not
+        error.add_note('Give each unit of work its own name, as in fence.transaction(f"order {order_id}").')
 
 
 def describe_rollback(

@@ -1,4 +1,4 @@
-"""Serialize a tool's return value into the payload of its result event.
+"""Serialize a tool's return value into the payload of its result event, and restore it.
 
 A successful call is never undone just because its result cannot be serialized:
 
@@ -12,17 +12,20 @@ A successful call is never undone just because its result cannot be serialized:
 """
 
 import inspect
-from collections.abc import AsyncIterator, Iterator, Mapping, Sized
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sized
 from contextlib import suppress
 from typing import Any, get_args
 
-from epochfence.agents.values.codec import ValueCodec
+from epochfence.agents.values.codec import StoredValue, ValueCodec
 from epochfence.agents.values.serialization import pack_value
-from epochfence.agents.values.shapes import decode_bytes
+from epochfence.agents.values.shapes import decode_bytes, get_snapshot, has_omitted_fields
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import PortableError
 from epochfence.wire.jsonl import canonical_json
 
+RETURN_VALUE = "returned"
+NEEDS_USER_INPUT = "asks"  # the tool has stopped before it had any effect
+RETURNED_FAILURE = "refused"  # the tool has reported a failure through its return value
 AWAITED = "awaited"
 CONVERTED = "converted"
 NOT_STORED = "not_stored"
@@ -45,9 +48,33 @@ def serialize_result(codec: ValueCodec, returned: Any) -> tuple[dict[str, Any], 
     return _with_bytes({NOT_STORED: f"this {type(returned).__name__} has no JSON form"})
 
 
+def deserialize_result(
+    codec: ValueCodec, payload: dict[str, Any], *, for_framework: bool, to_framework_type: Callable[[Any], Any] | None
+) -> Any:
+    """Restore a return value. Raises ValueChangedError if the current return annotation would alter it.
+
+    Without an annotation, application code gets plain JSON, and an agent framework gets the logged types.
+    """
+    json_value = payload.get(RETURN_VALUE)
+    shape = payload.get("shape")
+    type_tag = payload.get("kind")
+    if CONVERTED in payload:
+        return decode_bytes(json_value, shape)
+    if for_framework and (snapshot := get_snapshot(shape)) and has_omitted_fields(shape):
+        # Restoring the exact classes would drop the secret fields. The model should see them masked, as it first did.
+        shape = snapshot.regular_shape
+        type_tag = None
+    if codec.is_annotated:
+        return codec.deserialize_checked(StoredValue(json_value, shape, type_tag))
+    if not for_framework:
+        return decode_bytes(json_value, shape)
+    value = codec.deserialize(json_value, shape)
+    return value if to_framework_type is None else to_framework_type(value)
+
+
 def extract_result_json(payload: dict[str, Any]) -> Any:
     """Return the result as JSON values with bytes decoded, or None if it was not stored."""
-    return decode_bytes(payload.get("returned"), payload.get("shape"))
+    return decode_bytes(payload.get(RETURN_VALUE), payload.get("shape"))
 
 
 def mark_awaited(payload: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
@@ -80,14 +107,14 @@ def may_mean_absent(value: object) -> bool:
 def _serialize(codec: ValueCodec, value: Any, methods: tuple[str, ...]) -> tuple[dict[str, Any], bytes]:
     with suppress(NoBodyError):
         json_form, shape, type_tag = codec.serialize(value, preserve_classes=codec.is_annotated)
-        payload = {"returned": json_form}
+        payload = {RETURN_VALUE: json_form}
         if shape is not None:
             payload["shape"] = shape
         if type_tag and codec.is_annotated:
             payload["kind"] = type_tag
         return _with_bytes(payload)
     json_form, shape = pack_value(_convert_objects(value, methods))
-    return _with_bytes({"returned": json_form, "shape": shape, CONVERTED: True})
+    return _with_bytes({RETURN_VALUE: json_form, "shape": shape, CONVERTED: True})
 
 
 def _with_bytes(payload: dict[str, Any]) -> tuple[dict[str, Any], bytes]:

@@ -52,7 +52,7 @@ class CallArguments:
     """The arguments of one call. Raises NoBodyError if a logged argument is not serializable.
 
     - `name_in_log`: the tool's name, which also salts the digests of secrets.
-    - `instance`: the `self` of a method. Unless `is_only_instance`, calls on different objects count as different.
+    - `instance`: the `self` of a method. Unless `identity_ignores_self`, calls on different objects count as different.
     - `model_arguments`: the raw arguments before the framework converted them, if an LLM requested this call.
     """
 
@@ -63,7 +63,7 @@ class CallArguments:
         name_in_log: str,
         *,
         instance: Any = UNSET,
-        is_only_instance: bool = True,
+        identity_ignores_self: bool = True,
         model_arguments: Mapping[str, Any] | None = None,
     ) -> None:
         self.tool = tool
@@ -71,17 +71,17 @@ class CallArguments:
         self.name_in_log = name_in_log
         self.instance = instance
         self.model_arguments = model_arguments
-        self._is_only_instance = is_only_instance
+        self._identity_ignores_self = identity_ignores_self
 
         self.values = self._build_callback_arguments()  # `passed` plus the defaults
         self._serializer = _ArgumentSerializer(tool, arguments, model_arguments)
-        self.stored = self._serializer.stored
+        self.serialized = self._serializer.stored
         self.model_input = (
             None if model_arguments is None else _ModelInput(model_arguments, self._serializer, salt=name_in_log)
         )
         self._store_digests()
-        self.body = as_bytes(canonical_json(self.stored.to_json()))
-        self.fingerprint = fingerprint_arguments(tool, self.stored)
+        self.body = as_bytes(canonical_json(self.serialized.to_json()))
+        self.fingerprint = fingerprint_arguments(tool, self.serialized)
 
     def with_tool_name(self, name: str) -> "CallArguments":
         """Return a copy serialized under a former tool name, which changes the salt."""
@@ -90,7 +90,7 @@ class CallArguments:
             self.passed,
             name,
             instance=self.instance,
-            is_only_instance=self._is_only_instance,
+            identity_ignores_self=self._identity_ignores_self,
             model_arguments=self.model_arguments,
         )
 
@@ -104,12 +104,12 @@ class CallArguments:
     def _store_digests(self) -> None:
         """Hash what distinguishes calls but is not logged: the LLM's input, secrets, and a method's `self`."""
         if self.model_input is not None:
-            self.model_input.add_digests_to(self.stored)
+            self.model_input.add_digests_to(self.serialized)
         if unlogged := self._get_comparable_unlogged():
             unlogged_json = json.dumps(unlogged, sort_keys=True, default=repr)
-            self.stored.digests[UNLOGGED_KEY] = slow_digest(unlogged_json, salt=self.name_in_log)
-        if self.instance is not UNSET and not self._is_only_instance:
-            self.stored.digests[INSTANCE_KEY] = make_instance_tag(self.instance)
+            self.serialized.digests[UNLOGGED_KEY] = slow_digest(unlogged_json, salt=self.name_in_log)
+        if self.instance is not UNSET and not self._identity_ignores_self:
+            self.serialized.digests[INSTANCE_KEY] = make_instance_tag(self.instance)
 
     def _get_comparable_unlogged(self) -> dict[str, list[Any]]:
         """Skip the unlogged arguments that the framework injected: an access token may change with each attempt."""
@@ -119,7 +119,7 @@ class CallArguments:
     @property
     def digest(self) -> str:
         """A digest for deriving a call id. It must be stable across attempts, so the LLM's input takes precedence."""
-        digests = self.stored.digests
+        digests = self.serialized.digests
         text = self.fingerprint
         if NORMALIZED_INPUT_KEY in digests:
             text = f"{digests[NORMALIZED_INPUT_KEY]} {digests.get(UNLOGGED_KEY)}"
@@ -129,7 +129,7 @@ class CallArguments:
         """Rebuild the arguments that the tool mutated, so a retry gets the originals. Raises ValueChangedError."""
         parameters = self.tool.parameters
         originals = {}
-        for name, as_json in self.stored.explicit.items():
+        for name, as_json in self.serialized.explicit.items():
             value = self.passed[name]
             is_kwargs = name == parameters.kwargs_name
             with suppress(NoBodyError):
@@ -137,7 +137,7 @@ class CallArguments:
                 current_json, _ = pack_value(logged_part)
                 if current_json == as_json:
                     continue
-            stored = StoredValue(deepcopy(as_json), self.stored.shapes.get(name))
+            stored = StoredValue(deepcopy(as_json), self.serialized.shapes.get(name))
             rebuilt = parameters.codecs.get(name, parameters.untyped_codec).deserialize_checked(stored)
             originals[name] = value | rebuilt if is_kwargs else rebuilt
         return originals
@@ -203,7 +203,7 @@ class _ArgumentSerializer:
                 self._add_unlogged(name, value)
             else:
                 self._store(name, value)
-        for name, default in parameters.stored_defaults.items():
+        for name, default in parameters.stored_defaults.items():  # logged, since a deploy may change them
             if name not in self.passed:
                 stored.defaults[name] = default
 
@@ -258,26 +258,26 @@ class _ArgumentSerializer:
 class _ModelInput:
     """Hashes the raw arguments that an LLM sent, to recognize a retry even if the framework alters them.
 
-    The LLM sends `{"item": "tea"}`, but the tool has `received` an `Order(item="tea", id=uuid4())`, whose id differs on
+    The LLM sends `{"item": "tea"}`, but the tool receives an `Order(item="tea", id=uuid4())`, whose id differs on
     a retry. The *normalized* digest ignores arguments that equal their defaults, and reads 20.0 as 20. The *verbatim*
     digest ignores nothing, so it still matches after a deploy has changed the defaults.
     """
 
-    def __init__(self, raw_arguments: Mapping[str, Any], received: _ArgumentSerializer, salt: str) -> None:
+    def __init__(self, raw_arguments: Mapping[str, Any], serializer: _ArgumentSerializer, salt: str) -> None:
         self._raw_arguments = raw_arguments
-        self._received = received
+        self._serializer = serializer
         self._salt = salt
 
     def to_json(self) -> dict[str, Any]:
         """Return the input without its secret and unserializable arguments."""
-        logged = {name: value for name, value in self._raw_arguments.items() if name not in self._received.unlogged}
+        logged = {name: value for name, value in self._raw_arguments.items() if name not in self._serializer.unlogged}
         return {name: as_json for name, value in logged.items() if (as_json := to_json_value(value)) is not UNSET}
 
     def add_digests_to(self, stored: StoredArguments) -> None:
         """Add each digest only if the input differs from the tool's arguments, which are logged anyway."""
         as_json = self.to_json()
-        normalized = fingerprint_arguments(self._received.tool, StoredArguments(explicit=as_json))
-        if normalized != fingerprint_arguments(self._received.tool, stored):
+        normalized = fingerprint_arguments(self._serializer.tool, StoredArguments(explicit=as_json))
+        if normalized != fingerprint_arguments(self._serializer.tool, stored):
             stored.digests[NORMALIZED_INPUT_KEY] = self._hash(normalized)
         if as_json != stored.explicit:
             stored.verbatim_input_digest = self.compute_verbatim_digest()
@@ -286,7 +286,7 @@ class _ModelInput:
         return self._hash(_SORTED_ENCODER.encode(self.to_json()))[:16]
 
     def _hash(self, text: str) -> str:
-        if self._received.has_secrets:
+        if self._serializer.has_secrets:
             return slow_digest(text, self._salt)  # resists guessing a secret
         return sha256(text.encode()).hexdigest()[:32]
 

@@ -94,9 +94,9 @@ class _AnnotationValidator:
 class StoredValue(NamedTuple):
     """A serialized value. Its repr is hashed into the log, so the class and its fields cannot be renamed."""
 
-    form: Any
-    shape: Shape
-    kind: str | None = None
+    form: Any  # the JSON
+    shape: Shape  # None if the annotation restores the types
+    kind: str | None = None  # the type tag. "" means plain JSON if there is no shape, and else "not checked"
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> "StoredValue":
@@ -242,7 +242,7 @@ def _store_snapshot(as_json: Any, snapshot: Snapshot) -> StoredValue:
     shape = list(snapshot)
     try:
         return StoredValue(as_json, shape, compute_type_tag(unpack_value(as_json, shape)))
-    except ValueChangedError:
+    except ValueChangedError:  # the trial restore has failed, so there are no types to checksum
         return StoredValue(as_json, shape, _UNTAGGED)
 
 

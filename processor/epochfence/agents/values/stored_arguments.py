@@ -86,6 +86,11 @@ class StoredArguments:
         return self.format >= CURRENT_FORMAT
 
     @property
+    def has_all_values(self) -> bool:
+        """False if the log has only a digest of a secret, or of a method's `self`."""
+        return self.digests.keys() <= {NORMALIZED_INPUT_KEY}
+
+    @property
     def has_newer_format(self) -> bool:
         return self.format > CURRENT_FORMAT
 

@@ -1,0 +1,60 @@
+"""Number the calls made in one `fence.step`, transaction or tool body, so that a rerun derives the same call ids.
+
+If a tool runs `book_flight(); book_hotel()`, the flight takes slot 0 and the hotel slot 1. A slot's call id depends
+only on its number and on the identity of the enclosing code. So after a crash, any process finds both in the log.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from hashlib import sha256
+from typing import TYPE_CHECKING
+
+from epochfence.agents.tool_options import FenceInterface
+from epochfence.calls.step_identity import StepSlots
+
+if TYPE_CHECKING:
+    from epochfence.agents.scope.call_sites import CallIdentity
+
+
+def short_hash(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:16]
+
+
+class CallNumbering:
+    """The counters of one step, transaction or tool body. `identity` returns the identity of its first call.
+
+    With `deduplicate`, a second identical call gets the first one's result instead of running.
+    """
+
+    def __init__(self, identity: Callable[[], "CallIdentity"], *, deduplicate: bool) -> None:
+        self._identity = identity
+        self.deduplicate = deduplicate
+        self._slots: dict[FenceInterface, StepSlots] = {}
+        self._transaction_counts: dict[str, int] = {}
+        self.returned_fingerprints: set[str] = set()
+        """Fingerprints (of tool and arguments) of the calls that have returned, to warn of a repeat."""
+        self.instance_by_fingerprint: dict[str, object] = {}
+        """The `self` of each method call, so that calls on different objects are not merged."""
+
+    def reset_for_retry(self) -> None:
+        """Restart the numbering, so that the next attempt's calls match those of earlier attempts."""
+        self._slots.clear()
+        self._transaction_counts.clear()
+
+    def next_transaction_position(self, fence: FenceInterface, name: str) -> tuple[str, int]:
+        """Return (hash of the identity, count of earlier transactions with this name). `deduplicate` keeps it at 0."""
+        occurrence = self._transaction_counts.get(name, 0)
+        self._transaction_counts[name] = occurrence if self.deduplicate else occurrence + 1
+        return self.get_slots(fence).name, occurrence
+
+    def get_slots(self, fence: FenceInterface) -> StepSlots:
+        """Return the allocator of this fence's numbered ids. Propagates UsageError from `identity`."""
+        if fence not in self._slots:
+            identity = self._identity()
+            first_id = replace(identity, ordinal=0).call_id if identity.ordinal else identity.call_id
+
+            def slot_id(slot: int) -> str:
+                return replace(identity, ordinal=slot).call_id if slot else first_id
+
+            self._slots.setdefault(fence, StepSlots(slot_id, short_hash(first_id), merges_duplicates=self.deduplicate))
+        return self._slots[fence]

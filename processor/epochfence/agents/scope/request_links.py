@@ -1,0 +1,49 @@
+"""Link a new call's request to the calls around it.
+
+A model requests `plan_trip`, which calls `book`. The request for `book` names the outer call, so that both are undone
+together. It also gets a note for the log with the model's tool call id, by which it is later found in a chat history.
+"""
+
+from typing import Any
+
+from epochfence.agents.event_loop_bridge import RuntimeBridge
+from epochfence.agents.scope.call_sites import CallSite
+from epochfence.agents.tool_options import FencedTool, FenceInterface
+from epochfence.calls import Request
+from epochfence.protocol.conventions.request_metadata import add_run_id, build_model_call_metadata, build_step_metadata
+
+
+def link_to_enclosing_calls(
+    request: Request,
+    scope: CallSite,
+    fence: FenceInterface,
+    bridge: RuntimeBridge,
+    tool: FencedTool,
+    *,
+    is_direct: bool,
+) -> None:
+    """`is_direct` means that the model itself requested `tool`."""
+    request.outer = scope.parent_execution if scope.parent_fence is fence else None
+    if scope.parent_execution is not None and scope.parent_fence is not fence:
+        tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
+    for model_call in scope.model_calls:  # more than one in a sub-agent
+        model_call.request_count += 1
+    request.note = _build_note(scope, tool.name, is_direct=is_direct)
+    # An exclusive agent run may start tools only while it is its conversation's newest. The runtime can check
+    # that only if the run was recorded in this fence's log.
+    if (agent_run := scope.exclusive_run) and agent_run.has_begun_in(bridge.runtime.log):
+        request.exclusive_run = agent_run
+        if agent_run.conversation == request.conversation:
+            request.note = add_run_id(request.note, agent_run.id)
+
+
+def _build_note(scope: CallSite, tool_name: str, *, is_direct: bool) -> dict[str, Any]:
+    if scope.model_calls:
+        note = build_model_call_metadata(scope.path, scope.model_calls_outside_tool, is_direct=is_direct)
+        find_user_turn = scope.model_calls[0].call.turn
+        user_turn = None if find_user_turn is None else find_user_turn()
+        return note if user_turn is None else note | user_turn.to_fields(scope.conversation() or "")
+    # An application without a framework adapter passes the model's tool call id to `fence.step`.
+    if scope.tool_call_id is not None and scope.running_tool is None:
+        return build_step_metadata(scope.tool_call_id, tool_name)
+    return {}
