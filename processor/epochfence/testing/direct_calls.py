@@ -1,7 +1,7 @@
 """Implements `unfenced()`, which lets unit tests call fenced tools as ordinary functions.
 
 A `@fenced` function normally delegates to an open `Fence`. Here it delegates to a `PassThroughFence`: there is no log,
-deadline or undo, but `this_call()` still works. The probe subclasses it to intercept calls.
+deadline or undo, but `this_call()` still works. `probe`, which tests a tool's undo, subclasses it to intercept calls.
 """
 
 import inspect
@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
-from epochfence.agents.scope.call_sites import CallIdentity, CallNumbering, CallSite, enter_site
+from epochfence.agents.scope.call_numbering import CallNumbering
+from epochfence.agents.scope.call_sites import CallIdentity, CallSite, enter_site
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.clients.lazy_results import await_fully
@@ -35,7 +36,7 @@ class DirectCall(ExecutionContext):
             execution_id=uuid.uuid4().hex,
             deadline_s=time.monotonic() + tool.timeout_ms / 1000,
             attempt=1,
-            run=cast(Any, None),
+            run=cast(Any, None),  # needed only by a real fence and by `heartbeat`, which is overridden
         )
 
     def heartbeat(self) -> None:

@@ -74,7 +74,7 @@ class MemoryCluster:
     ) -> None:
         self.prefix = prefix
         self.facts = build_memory_metadata(prefix, partitions)
-        self.partitions = default_extents(self.facts)
+        self.partitions = default_extents(self.facts)  # the offset ranges that an audit reads
         self.lookup: SchemaLookup = NoLookup()
         self.parameters = parameters = parameters or Parameters()
         self._partitions = [
@@ -240,7 +240,7 @@ class MemoryConnection(LogReader):
     """A Connection to a MemoryCluster."""
 
     def __init__(self, cluster: MemoryCluster) -> None:
-        self.home = OwnerLoop()
+        self.home = OwnerLoop()  # callers in other threads hand their work to this event loop
         self._cluster = cluster
         self._watches = WatchRegistry()
         self._has_new_decisions = asyncio.Event()

@@ -49,7 +49,7 @@ class MemoryFence(Fence):
     """A `Fence` for tests. It needs no broker and no file, and works with the real clock and with `testing.run`.
 
     Closing waits for all calls and undos to finish, so the test can then inspect its backend. `alerts` collects a
-    summary (`Story`) of each call escalated to an operator. Closing raises UndoKeepsFailingError if an undo failed
+    `CallSummary` of each call escalated to an operator. Closing raises UndoKeepsFailingError if an undo failed
     three times in a row, and AssertionError if an injected fault was never triggered.
 
     Example:
@@ -88,6 +88,8 @@ class MemoryFence(Fence):
         **options: Any,
     ) -> "AsyncIterator[MemoryFence]":
         """Open the fence. `timeout` and `settle` (seconds) override those of all its tools until it closes.
+
+        `settle` is how long the final undo waits for a request that may still take effect after the timeout.
 
         Accepts all other options of `Fence.open` except `connection`.
         """

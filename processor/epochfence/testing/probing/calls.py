@@ -34,7 +34,7 @@ from epochfence.system.event_loops import find_running_loop
 from epochfence.testing.direct_calls import DirectCall, PassThroughFence
 from epochfence.testing.probing.exchanges import Traffic
 from epochfence.testing.probing.sockets import attribute_sends_to
-from epochfence.testing.probing.workers import call_detached
+from epochfence.testing.probing.workers import call_without_blocking
 
 
 class ProbedCall:
@@ -46,6 +46,7 @@ class ProbedCall:
 
     def __init__(self, arguments: CallArguments, keyed_calls: "dict[str, ProbedCall]") -> None:
         self.tool = arguments.tool  # the user's function and its `@fenced` options
+        self._result_codec = self.tool.parameters.codecs["return"]
         self._arguments = arguments
         self._keyed_calls = keyed_calls
         self._keyed_call_id = ""
@@ -54,7 +55,7 @@ class ProbedCall:
             self._keyed_call_id = list_key_call_ids(arguments, self.tool.key, former_names=[], model_call=None)[0]
         self._this_call = replace(DirectCall.new(self.tool), arguments=arguments.body, attempt=0)
         """What `this_call()` returns inside the tool."""
-        self._runtime_tool = to_runtime_tool(_with_detached_callbacks(self.tool), agent_prefix="")
+        self._runtime_tool = to_runtime_tool(_with_nonblocking_callbacks(self.tool), agent_prefix="")
         """The tool with an undo and a lookup that take serialized values."""
         self._loop = asyncio.get_running_loop()
         self._epoch = 1  # as in production, each undo gets a higher fencing token
@@ -70,8 +71,8 @@ class ProbedCall:
         """The serialized result of the latest successful attempt."""
         self.return_value: Any = None
         self.error: Exception | None = None
-        self.is_refused = False
-        """Whether the tool declares that the latest attempt had no effect."""
+        self.declares_no_effect = False
+        """Whether the tool's options say that this error or return value, such as `SoldOut`, changed nothing."""
         self.returned_awaitable = False
         self._nested_calls: list[ProbedCall] = []
         self._reusable_nested_calls: list[ProbedCall] = []
@@ -79,7 +80,7 @@ class ProbedCall:
 
     @property
     def has_succeeded(self) -> bool:
-        return self.stored_result is not None and self.error is None and not self.is_refused
+        return self.stored_result is not None and self.error is None and not self.declares_no_effect
 
     @property
     def has_nested_calls(self) -> bool:
@@ -87,29 +88,32 @@ class ProbedCall:
 
     @property
     def is_retryable(self) -> bool:
-        """Whether the fence would retry the latest attempt, provided that a retry cannot duplicate the effect."""
+        """Whether production would retry the latest attempt, provided that a retry cannot duplicate the effect.
+
+        An attempt that fails but may have had an effect, as on a timeout, is in doubt. Only those are retried, and only
+        for a tool that finishes such calls instead of undoing them.
+        """
+        tool = self._runtime_tool
         attempts = self._this_call.attempt
         verdict = classify_attempt(
             self.error,
-            is_declared_no_effect=self.is_refused,
-            earlier_in_doubt=attempts > 1,  # in doubt: it failed, but may have had an effect
-            trusts_own_status=self._runtime_tool.trusts_own_status,  # may `ShopError(status=400)` stop retries?
+            is_declared_no_effect=self.declares_no_effect,
+            earlier_in_doubt=attempts > 1,
+            trusts_own_status=tool.trusts_own_status,
         )
-        is_in_doubt = verdict is AttemptVerdict.IN_DOUBT
-        retries_in_doubt = self._runtime_tool.finishes  # its policy is to complete such a call, not undo it
-        return is_in_doubt and retries_in_doubt and self._runtime_tool.has_attempt_after(attempts)
+        return verdict is AttemptVerdict.IN_DOUBT and tool.finishes and tool.has_attempt_after(attempts)
 
     async def prepare(self) -> None:
         """Run the user's callbacks that name the affected resource, label the call, and save the state `before` it."""
         tool = self.tool
         values = self._arguments.values
         if tool.resource is not None:
-            await call_detached(tool.resource, values)  # only to see whether it raises
+            await call_without_blocking(tool.resource, values)  # only to see whether it raises
         if tool.labels is not None:
-            labels = await call_detached(tool.labels, values) or {}
+            labels = await call_without_blocking(tool.labels, values) or {}
             self._labels = {str(name): str(value) for name, value in labels.items()}
         if tool.before is not None:
-            self._before_state = as_bytes(serialize_before(tool, await call_detached(tool.before, values)))
+            self._before_state = as_bytes(serialize_before(tool, await call_without_blocking(tool.before, values)))
 
     async def attempt(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         with self._record_attempt():
@@ -138,31 +142,34 @@ class ProbedCall:
         self._reusable_nested_calls = [nested for nested in self._nested_calls if nested.has_succeeded]
         self.error = None
         try:
-            with _NestedCallFence(self, self._loop).intercept_calls(self._this_call), attribute_sends_to(self.traffic):
+            with (
+                _NestedCallInterceptor(self, self._loop).intercept_calls(self._this_call),
+                attribute_sends_to(self.traffic),
+            ):
                 yield
                 is_lazy = inspect.isgenerator(self.return_value) or isinstance(self.return_value, map)
                 # A generator has done no work yet, so run it while its calls are still intercepted. With a return
                 # annotation, a list might not match the declared type, so the value is left as it is.
-                if is_lazy and not self.tool.forms["return"].is_annotated:
+                if is_lazy and not self._result_codec.is_annotated:
                     self.return_value = list(self.return_value)
             require_has_run(self.tool.function, self.return_value)  # rejects, say, a coroutine that was not awaited
-            self.is_refused = self.tool.refused is not None and bool(self.tool.refused(self.return_value))
-            if not self.is_refused:
-                _, self.stored_result = serialize_result(self.tool.forms["return"], self.return_value)
+            self.declares_no_effect = self.tool.refused is not None and bool(self.tool.refused(self.return_value))
+            if not self.declares_no_effect:
+                _, self.stored_result = serialize_result(self._result_codec, self.return_value)
         except Exception as error:  # noqa: BLE001 - the scenario inspects it
             self.error = error
-            self.is_refused = self.tool.declared_errors.covers(error)
+            self.declares_no_effect = self.tool.declared_errors.covers(error)
 
     async def look_up(self) -> bytes | None:
         """Run the tool's lookup. Return the serialized result, or None if it finds no effect."""
         assert self._runtime_tool.lookup is not None
         try:
-            return await self._runtime_tool.lookup(self._build_effect(result=None))
+            return await self._runtime_tool.lookup(self._build_callback_input(result=None))
         except NoEffect:
             return None
 
     async def undo(self, *, with_result: bool) -> None:
-        """Undo the nested calls and then this one. Like the fence, fall back to the lookup if there is no result."""
+        """Undo the nested calls and then this one. As in production, fall back to the lookup if there is no result."""
         await self.undo_nested_calls(with_result=with_result)
         if self._runtime_tool.undo is None:
             raise PersonNeeded(f"the inner call {self.tool.name} has no undo")
@@ -171,18 +178,18 @@ class ProbedCall:
         if result is None and self._runtime_tool.lookup is not None:
             with suppress(Exception):
                 result = await self.look_up()
-        await self._runtime_tool.undo(self._build_effect(result))
+        await self._runtime_tool.undo(self._build_callback_input(result))
         self._keyed_calls.pop(self._keyed_call_id, None)
 
     async def undo_nested_calls(self, *, with_result: bool) -> None:
         for nested in reversed(self._nested_calls):
-            if nested.is_refused:  # it had no effect itself, but the tools that it called may have
+            if nested.declares_no_effect:  # it had no effect itself, but the tools that it called may have
                 await nested.undo_nested_calls(with_result=with_result)
             else:
                 await nested.undo(with_result=with_result)
 
-    def _build_effect(self, result: bytes | None) -> Effect:
-        """Build the argument of an undo or lookup. `is_last` tells the undo not to count on being run again."""
+    def _build_callback_input(self, result: bytes | None) -> Effect:
+        """Describe the call's possible effect to its undo or lookup, as production does before the last undo."""
         call = self._this_call
         key = call.idempotency_key
         run = CompensationRun(
@@ -198,7 +205,14 @@ class ProbedCall:
             attempt=1,
         )
         return Effect(
-            call.call_id, self._arguments.body, key, result, self._before_state, self._labels, is_last=True, run=run
+            call.call_id,
+            self._arguments.body,
+            key,
+            result,
+            before=self._before_state,
+            labels=self._labels,
+            is_last=True,
+            run=run,
         )
 
     async def open_nested_call(self, arguments: CallArguments) -> "ProbedCall":
@@ -224,7 +238,7 @@ class ProbedCall:
         return self.return_value
 
 
-class _NestedCallFence(PassThroughFence):
+class _NestedCallInterceptor(PassThroughFence):
     """Inside `intercept_calls`, receives each call that the parent's tool makes to another `@fenced` tool."""
 
     def __init__(self, parent: ProbedCall, loop: asyncio.AbstractEventLoop) -> None:
@@ -255,10 +269,10 @@ class _NestedCallFence(PassThroughFence):
         return nested.get_result()
 
 
-def _with_detached_callbacks(tool: FencedTool) -> FencedTool:
+def _with_nonblocking_callbacks(tool: FencedTool) -> FencedTool:
     """Return a copy of the tool whose undo and lookup can be abandoned if they hang."""
-    undo = None if tool.undo is None else partial(call_detached, tool.undo)
-    lookup = None if tool.lookup is None else partial(call_detached, tool.lookup)
+    undo = None if tool.undo is None else partial(call_without_blocking, tool.undo)
+    lookup = None if tool.lookup is None else partial(call_without_blocking, tool.lookup)
     return replace(tool, undo=undo, lookup=lookup)
 
 

@@ -1,7 +1,9 @@
 """The entry points `probe` and `probe_blocking`, which test a tool's undo and lookup against a test backend.
 
-They skip the checks that do not apply to the tool, run each scenario (a lost request, a late result and so on), and
-restore the backend in between. A check that already has a result ignores `add_skip`.
+The lookup searches the backend for a call's effect, which may appear up to `settle` seconds after its timeout.
+
+Both skip the checks that do not apply to the tool, run each scenario (a lost request, a late result and so on), and
+restore the backend in between. `run_check` records a failure and carries on. `add_skip` never overwrites a result.
 """
 
 import asyncio
@@ -27,7 +29,7 @@ from epochfence.testing.probing.network import check_network_faults
 from epochfence.testing.probing.scenarios import SCENARIOS, CannotRepeatError
 from epochfence.testing.probing.session import CheckFailedError, ProbeSession, ProbeStoppedError
 from epochfence.testing.probing.states import format_difference
-from epochfence.testing.probing.workers import run_detached
+from epochfence.testing.probing.workers import run_in_new_loop
 from epochfence.testing.virtual_time import VirtualTimeLoop
 
 _MIN_HANG_TIMEOUT_S = 5.0
@@ -130,7 +132,7 @@ def probe_blocking(
         limit=limit,
         network=network,
     )
-    return run_detached(coroutine)
+    return run_in_new_loop(coroutine)
 
 
 def _require_function(option: str, function: object) -> None:
@@ -188,7 +190,7 @@ async def _run_probe(session: ProbeSession) -> None:
         _require_fence_opens(session.tool)
     try:
         with session.run_check(ProbeCheck.EFFECT, record_pass=False):
-            await session.start_scenario()
+            await session.reset_and_observe()
         initial_state = session.start_state
         skip_reason = await _run_scenarios(session)
         results.left_behind = _describe_leftovers(session, initial_state)
@@ -214,7 +216,8 @@ async def _run_scenarios(session: ProbeSession) -> str:
         if is_blocked or check in session.results.skipped:
             continue
         stop_reason = ""
-        # A broken undo can fail this check but not pass it: half of the scenario is left out.
+        # This check undoes a second, equal call, once unsent and once sent, and expects the first call to survive.
+        # With a broken undo it is never sent, so the check can fail but not pass.
         is_partial = check is ProbeCheck.UNDO_SPARES_EQUAL_CALL and session.has_failed(ProbeCheck.UNDO_WITH_ANSWER)
         try:
             with session.run_check(check, record_pass=not is_partial):
@@ -225,7 +228,7 @@ async def _run_scenarios(session: ProbeSession) -> str:
         with session.run_check(check, record_pass=False):
             if not await session.clean_up():
                 stop_reason = stop_reason or "the undo could not restore the backend: give reset="
-            await session.start_scenario()
+            await session.reset_and_observe()
         if stop_reason:
             if not session.results.findings:
                 session.results.incomplete = stop_reason

@@ -1,4 +1,4 @@
-"""Invokes a probed tool the way its agent framework would.
+"""Invokes a tool the way its agent framework would, for `probe`, which tests the tool's undo on a real backend.
 
 The probe accepts framework tool objects as well as bare functions. Going through the framework ensures that the fenced
 function gets the same validated and converted arguments as in production. Frameworks are optional dependencies, so they
@@ -19,7 +19,7 @@ from epochfence.errors import UsageError
 from epochfence.system.annotations import get_signature
 from epochfence.testing.direct_calls import PassThroughFence
 from epochfence.testing.probing.calls import ProbedCall, bind_arguments
-from epochfence.testing.probing.workers import call_detached, run_detached
+from epochfence.testing.probing.workers import call_without_blocking, run_in_new_loop
 
 Arguments = dict[str, Any]
 _PLACEHOLDER_ID = "probe"
@@ -46,17 +46,17 @@ class ToolInvoker:
 
     async def invoke(self, arguments: Arguments) -> Any:
         """Call the tool once. A sync tool runs in another thread, so that it cannot block this event loop."""
-        unlogged = self.tool.unlogged
+        unlogged = self.tool.unlogged  # these may be shared state, which must keep its identity
         arguments = {name: value if name in unlogged else _copy_containers(value) for name, value in arguments.items()}
         if self._driver is None:
             parameters = get_signature(self._target).parameters.values()
             positional = [param.name for param in parameters if param.kind is param.POSITIONAL_ONLY]
             args = [arguments.pop(name) for name in positional if name in arguments]
-            return await call_detached(partial(self._target, *args, **arguments))
+            return await call_without_blocking(partial(self._target, *args, **arguments))
         coroutine = self._driver(self._target, self.tool.name, arguments, self._context)
         if inspect.iscoroutinefunction(self.tool.function):
             return await coroutine
-        return await call_detached(run_detached, coroutine)
+        return await call_without_blocking(run_in_new_loop, coroutine)
 
 
 def _copy_containers(value: Any) -> Any:

@@ -56,7 +56,7 @@ async def check_network_faults(session: ProbeSession) -> None:
     session.results.network = f"faults played: {runner.injected_count}. {advice.COVERAGE_NOTE}"
     with session.run_check(check, record_pass=False):
         await session.clean_up()
-        await session.start_scenario()
+        await session.reset_and_observe()
 
 
 def _drop_repeated_polls(exchanges: list[NetworkExchange]) -> list[NetworkExchange]:
@@ -118,7 +118,7 @@ class _NetworkFaultRunner:
         session = self._session
         if not await session.clean_up():
             raise CannotRepeatError("the undo could not restore the backend")
-        await session.start_scenario()
+        await session.reset_and_observe()
         call = await session.open_call()
         if self._tool.key is None or self._tool.lookup is None:
             return call
@@ -179,7 +179,7 @@ class _NetworkFaultRunner:
     async def _verify_outcome(self, call: ProbedCall) -> None:
         if call.has_succeeded:
             await self._expect_one_effect("the tool succeeds", advice.SDK_RETRY_FIX)
-        elif call.is_refused:
+        elif call.declares_no_effect:
             problem = "the call is declared to have no effect, and it changed the state"
             await self._session.expect_restored(self._session.start_state, problem, advice.FALSE_REFUSAL_FIX)
         else:

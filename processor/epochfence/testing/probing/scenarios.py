@@ -42,6 +42,7 @@ async def _check_first_call(session: ProbeSession) -> None:
     if session.tool.lookup is not None:
         with session.run_check(ProbeCheck.LOOKUP_BEFORE_CALL):
             _expect_not_found(await session.look_up(call, when="before its request is sent"))
+    # Record its network traffic, so that a later check can fail each exchange in turn.
     await session.send(call, traffic=None if ProbeCheck.NETWORK_FAULTS in session.results.skipped else Traffic())
     if not call.has_succeeded:
         problem = f"the tool does not succeed with these arguments: it {session.describe_outcome(call)}"
@@ -264,7 +265,7 @@ async def _check_undo_spares_sibling(session: ProbeSession) -> None:
 
     call_c = await session.open_call(session.sibling_overrides)
     await session.send(call_c, description=f"is sent with {session.sibling_description}")
-    if call_c.is_refused:
+    if call_c.declares_no_effect:
         await session.expect_restored(state_after_a, "call C is declared to have no effect, and it changed the state")
     else:
         await session.wait_out_lag()
@@ -285,7 +286,7 @@ async def _check_refused_call(session: ProbeSession) -> None:
         problem = "the backend accepted the call"
         await session.expect_unchanged(session.start_state, problem, "Give refused= arguments that it refuses.")
         raise CheckFailedError("the tool returned normally, so the fence would commit the refused call as a success")
-    if call.is_refused:
+    if call.declares_no_effect:
         problem = "the call is declared to have no effect, and it changed the state"
         await session.expect_restored(session.start_state, problem)
         return

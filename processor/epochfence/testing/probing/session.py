@@ -28,7 +28,7 @@ from epochfence.testing.probing.exchanges import Traffic
 from epochfence.testing.probing.invoking import Arguments, ToolInvoker, invoke_and_intercept
 from epochfence.testing.probing.sockets import patch_sockets
 from epochfence.testing.probing.states import format_difference, snapshot, truncate
-from epochfence.testing.probing.workers import call_detached
+from epochfence.testing.probing.workers import call_without_blocking
 from epochfence.text.secret_masking import mask_credentials
 
 Value = TypeVar("Value")
@@ -234,7 +234,7 @@ class ProbeSession:
             return state if inspect.isawaitable(state) else snapshot(state)
 
         async def read() -> Any:
-            state = await call_detached(observe_and_copy)
+            state = await call_without_blocking(observe_and_copy)
             state_copy = snapshot(state)
             bool(state_copy == state)  # raises for an array or a data frame, which cannot be compared
             return state_copy
@@ -246,12 +246,12 @@ class ProbeSession:
         await asyncio.sleep(2 * self.results.lags_s.get("observe", 0))
         return await self._read_state()
 
-    async def start_scenario(self) -> None:
+    async def reset_and_observe(self) -> None:
         """Clear the previous scenario, call `reset` if there is one, and record the start state."""
         for collection in (self._steps, self._arguments_by_call, self._keyed_calls, self.sent_calls):
             collection.clear()
         if self._reset is not None:
-            await self._run_test_callback("reset", partial(call_detached, self._reset))
+            await self._run_test_callback("reset", partial(call_without_blocking, self._reset))
         self.start_state = await self.observe()
         self._seen_states = [self.start_state]
 
@@ -340,7 +340,9 @@ class ProbeSession:
         timeout_s = (self.tool.max_timeout_ms or self.tool.timeout_ms) / 1000
         if not has_fault and time.monotonic() - started_s > timeout_s:
             self.results.add_note("a call took longer than the tool's timeout, so the fence would have found it late")
-        if call.is_refused and call.stored_result is None:  # it declared no effect, and no attempt has succeeded
+        if (
+            call.declares_no_effect and call.stored_result is None
+        ):  # it declared no effect, and no attempt has succeeded
             await self._run_user_code("the undo of an inner call", partial(call.undo_nested_calls, with_result=True))
 
     @contextmanager

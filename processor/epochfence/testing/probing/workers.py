@@ -34,7 +34,7 @@ class _DaemonExecutor(ThreadPoolExecutor):
         return future
 
 
-async def call_detached(function: Callable[..., Any], *args: Any) -> Any:
+async def call_without_blocking(function: Callable[..., Any], *args: Any) -> Any:
     """Await an async function, or run a sync function in a daemon thread."""
     if inspect.iscoroutinefunction(function):
         return await await_fully(function(*args))
@@ -42,7 +42,7 @@ async def call_detached(function: Callable[..., Any], *args: Any) -> Any:
     return await await_fully(result)
 
 
-def run_detached(coroutine: Coroutine[Any, Any, Value]) -> Value:
+def run_in_new_loop(coroutine: Coroutine[Any, Any, Value]) -> Value:
     """Run a coroutine like `asyncio.run`, but abandon tasks and threads that hang at shutdown."""
     loop = asyncio.new_event_loop()
     loop.set_default_executor(_DaemonExecutor())
