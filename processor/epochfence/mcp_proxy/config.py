@@ -89,7 +89,7 @@ def _validate_template(template: Any) -> Any:
             fix = ". A path must be the whole value, and cannot be joined to another" if "$." in path[1:] else ""
             raise ValueError(f"{error}{fix}") from None
     for node in iter_nodes(template):
-        if isinstance(node, dict) and IN in node:
+        if isinstance(node, dict) and IN in node:  # such as { "$in" = "$.result.text", "$match" = 'id: (\w+)' }
             pattern = node.get(MATCH)
             if not isinstance(pattern, str) or not re.compile(_validate_pattern(pattern)).groups:
                 raise ValueError(f"`{IN}` needs `{MATCH}`, a pattern with a capture group, such as 'id: (\\w+)'")
@@ -208,6 +208,11 @@ class ToolConfig(_TomlTable):
     def has_undo(self) -> bool:
         return self.undo is not None or self.undo_new is not None
 
+    @property
+    def takes_locks(self) -> bool:
+        """Whether a call may have to wait for others that change the same data."""
+        return bool(self.resource or self.before or self.has_undo)
+
     @cached_property
     def needs_result(self) -> bool:
         """Whether the undo depends on the tool's result."""
@@ -216,10 +221,10 @@ class ToolConfig(_TomlTable):
     @property
     def templates(self) -> list[Any]:
         """All settings that may contain paths."""
-        return [self.key, self.resource, *(arguments for _, arguments in self.calls.values())]
+        return [self.key, self.resource, *(arguments for _, arguments in self.helper_calls.values())]
 
     @property
-    def calls(self) -> dict[str, tuple[str, Template]]:
+    def helper_calls(self) -> dict[str, tuple[str, Template]]:
         """The configured helper tools, as `{config key: (tool name, arguments template)}`."""
         tool_by_key = {key: getattr(self, key) for key in ("before", "undo", "undo_new", "lookup")}
         return {key: (name, getattr(self, f"{key}_arguments")) for key, name in tool_by_key.items() if name is not None}
@@ -311,7 +316,7 @@ class Config(_TomlTable):
     tools: dict[str, ToolConfig] = {}
 
     @cached_property
-    def finishes(self) -> bool:
+    def has_finish_mode_tools(self) -> bool:
         """Whether any tool runs its in-doubt calls to completion instead of undoing them."""
         return self.server.other_tools == "finish" or any(tool.in_doubt == "finish" for tool in self.tools.values())
 
@@ -337,7 +342,7 @@ def read_config(path: Path) -> Config:
     if config.server.command == [MASK] and SERVER_VARIABLE in os.environ:
         server = config.server.model_dump(exclude={"command"}) | json.loads(os.environ[SERVER_VARIABLE])
         try:
-            return Config.model_validate({"server": server})
+            return Config.model_validate({"server": server})  # a generated config lists no tools
         except ValidationError as error:
             raise UsageError(_format_validation_errors(error)) from None
     return config

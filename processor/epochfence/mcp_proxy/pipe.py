@@ -108,12 +108,12 @@ def _forward_stdin(daemon_socket: socket.socket) -> None:
 def _exit_when_stdout_closes() -> None:
     """Exit as soon as the client closes our stdout, so the daemon learns that nobody is waiting for its calls."""
     while True:
-        was_woken = poll_events(1, select.POLLHUP, timeout_ms=1000)  # only a hint on macOS
+        events = poll_events(1, select.POLLHUP, timeout_ms=1000)  # only a hint on macOS
         if is_reader_gone(1):
             os._exit(0)
-        if was_woken & select.POLLNVAL:  # macOS cannot poll devices
+        if events & select.POLLNVAL:  # macOS cannot poll devices
             return
-        if was_woken:
+        if events:
             time.sleep(0.1)  # a false wake-up would repeat immediately
 
 
@@ -122,7 +122,8 @@ def _connect_or_start_daemon(config_path: Path, files: DaemonFiles) -> socket.so
     with files.start_lock.open("w") as lock:
         wait_for_lock(lock)
         environment = client_environment.build_daemon_environment(config_path)
-        files = files.claim(client_environment.compute_context_digests(environment))  # by the client's settings
+        # Clients with different settings need separate daemons, so select the directory for these settings.
+        files = files.claim(client_environment.compute_context_digests(environment))
         daemon_info = files.read_info()
         if daemon_info is None or not daemon_info.is_alive:
             daemon_info = _start_daemon(config_path, files, environment)

@@ -74,6 +74,7 @@ def _iter_configs(config_path: Path | None) -> Iterator[tuple[Path, DaemonFiles]
 
 async def _fetch_status(path: Path, files: DaemonFiles) -> ConfigStatus:
     """Fetch a config's status from the event log. If that is unavailable, fall back to the daemons' local files."""
+    # A config has several daemons if its clients differ in their settings or sandbox.
     daemons = [sibling for sibling in files.list_with_siblings() if sibling.read_info() is not None]
     is_daemon_running = any(daemon.is_in_use for daemon in daemons)
     pending = [(call, daemon) for daemon in daemons for call in read_outstanding_calls(daemon)]

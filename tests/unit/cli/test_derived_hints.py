@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 
 from epochfence.cli._location_hints import explain_location
 from epochfence.cli.main import app
-from epochfence.mcp_proxy.authoring import drafts, suspect_values
+from epochfence.mcp_proxy.authoring import drafts, suspect_arguments
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 
@@ -47,7 +47,7 @@ def test_dotenv_is_named_until_it_is_exported(tmp_path, monkeypatch):
 @pytest.mark.parametrize(("path", "count"), [("$.before", 1), ("$.result", 1), ("$.before.text", 0)])
 def test_whole_result_as_an_argument(path, count):
     table = ToolConfig(before="get", undo="set", undo_arguments={"value": path})
-    assert len(list(suspect_values.find_suspect_names(table, ListedTool("set")))) == count
+    assert len(list(suspect_arguments.find_suspect_names(table, ListedTool("set")))) == count
 
 
 def test_only_the_drafted_finish_line_counts_as_left_over():

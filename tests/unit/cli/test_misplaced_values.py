@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.authoring import config_mistakes, suspect_values
+from epochfence.mcp_proxy.authoring import config_mistakes, suspect_arguments, suspect_values
 from epochfence.mcp_proxy.config import ToolConfig, parse_config
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.text.input import read_file
@@ -46,7 +46,7 @@ WRITE_BACK = {
     ],
 )
 def test_a_tool_in_the_wrong_role(change, fix):
-    warnings = suspect_values.find_suspect_roles("set", ToolConfig(**WRITE_BACK | change), TOOLS)
+    warnings = suspect_arguments.find_suspect_roles("set", ToolConfig(**WRITE_BACK | change), TOOLS)
     assert [fix in warning for warning in warnings] == ([True] if fix else [])
 
 

@@ -113,18 +113,21 @@ def account(**variables):
     "name", ["SSH_HOST", "PYTHONANYWHERE_SITE", "TERMINAL_ID", "LESSON", "SHOP_SESSION_ID", "HOSTNAME", "TMPDIR"]
 )
 def test_clients_that_differ_in_a_variable_do_not_own_each_others_calls(name):
-    assert not account(**{name: "production"}).owns(account(**{name: "staging"}).account_digest)
-    assert not account(**{name: "production"}).owns(account().account_digest)
+    assert not account(**{name: "production"}).matches_digest(account(**{name: "staging"}).account_digest)
+    assert not account(**{name: "production"}).matches_digest(account().account_digest)
 
 
 def test_another_terminal_is_the_same_account_but_an_undo_can_tell_them_apart():
     first, second = account(SHLVL="1", PATH="/a"), account(SHLVL="2", PATH="/b")
-    assert (first.owns(second.account_digest), first.exact_digest == second.exact_digest) == (True, False)
+    assert (first.matches_digest(second.account_digest), first.exact_digest == second.exact_digest) == (True, False)
 
 
 def test_a_call_of_0_4_is_not_claimed_by_a_client_whose_host_it_did_not_record():
     stored = account().legacy_digest
-    assert (account(PYTHONPATH="x").owns(stored), account(SSH_HOST="production").owns(stored)) == (True, False)
+    assert (account(PYTHONPATH="x").matches_digest(stored), account(SSH_HOST="production").matches_digest(stored)) == (
+        True,
+        False,
+    )
 
 
 @pytest.mark.parametrize("reason", ["Stop, the deadline has moved", "wrong timeout value", "I need a time out"])

@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.authoring import config_mistakes, suspect_values
+from epochfence.mcp_proxy.authoring import config_mistakes, suspect_arguments, suspect_commands, suspect_values
 from epochfence.mcp_proxy.config import parse_config
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 
@@ -23,7 +23,7 @@ def check(tool: str = "", server: str = "") -> str:
     table = config.tools["set"]
     mismatches = config_mistakes.find_server_mismatches("set", table, {"set": SET, "drop": ListedTool("drop")})
     return "\n".join(
-        [*suspect_values.find_suspect_values(config), *suspect_values.find_suspect_names(table, SET), *mismatches]
+        [*suspect_values.find_suspect_values(config), *suspect_arguments.find_suspect_names(table, SET), *mismatches]
     )
 
 
@@ -69,8 +69,8 @@ def test_correct_values_get_no_warning() -> None:
 
 def test_a_failed_command_gets_a_likely_reason() -> None:
     for argument, fix in (("absent.py", "absolute path"), ("-m kv", "its own string")):
-        assert fix in str(suspect_values.explain_failed_command(["python", argument]))
-    assert suspect_values.explain_failed_command(["python", __file__]) is None
+        assert fix in str(suspect_commands.explain_failed_command(["python", argument]))
+    assert suspect_commands.explain_failed_command(["python", __file__]) is None
 
 
 def test_the_proxy_config_is_not_an_option(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.authoring import check, probe_inputs, suspect_values
+from epochfence.mcp_proxy.authoring import check, probe_inputs, suspect_arguments, suspect_values
 from epochfence.mcp_proxy.config import ToolConfig, parse_config
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
@@ -28,13 +28,13 @@ def assert_fix(warnings, fix):
 @pytest.mark.parametrize("hint", [None, False, True])
 def test_a_reader_is_not_judged_by_its_name(name, hint):
     tools = {name: ListedTool(name, is_read_only=hint)}
-    assert_fix(suspect_values.find_suspect_roles("book", ToolConfig(before=name, lookup=name), tools), None)
+    assert_fix(suspect_arguments.find_suspect_roles("book", ToolConfig(before=name, lookup=name), tools), None)
 
 
 @pytest.mark.parametrize(("action", "fix"), [("read", None), ("drop", "must only read")])
 def test_one_tool_reads_and_undoes_only_with_different_arguments(action, fix):
     table = ToolConfig(before="run", before_arguments={"do": action}, undo="run", undo_arguments={"do": "drop"})
-    assert_fix(suspect_values.find_suspect_roles("book", table, {"run": ListedTool("run")}), fix)
+    assert_fix(suspect_arguments.find_suspect_roles("book", table, {"run": ListedTool("run")}), fix)
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_an_alert_script_is_found_beside_the_config(tmp_path, monkeypatch, comma
 )
 def test_a_setting_that_always_or_never_applies(lines, fix):
     config = parse_config(SERVER + TABLE + lines, Path("kv.toml"))
-    names = suspect_values.find_suspect_names(config.tools["book"], BOOK)
+    names = suspect_arguments.find_suspect_names(config.tools["book"], BOOK)
     assert_fix([*suspect_values.find_suspect_values(config), *names], fix)
 
 

@@ -18,7 +18,7 @@ class Fenced(PassThrough):
     def __init__(self) -> None:
         self.called: list[RpcMessage] = []
 
-    def is_fenced(self, session: Session, tool: str) -> bool:
+    def should_intercept(self, session: Session, tool: str) -> bool:
         return tool != "read"
 
     async def call(self, session: Session, request: RpcMessage, line: bytes) -> bytes | None:

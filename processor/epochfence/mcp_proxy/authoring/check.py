@@ -7,6 +7,8 @@ so the guess is written only as a comment, until the user has proven it with rea
 2. `_assess_tool` validates each tool's table, and guesses an undo from names and schemas.
 3. `_add_resources` suggests lock keys, such as `$.arguments.issue_id`, so that calls on one issue run one at a time.
 4. With `--apply`, the CLI passes the assessments to `apply_draft`, which edits the file.
+
+A tool in "finish" mode needs no undo: a call that times out runs to completion, and its effect is kept.
 """
 
 import asyncio
@@ -19,7 +21,15 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy.authoring import config_mistakes, drafts, proofs, resource_guessing, suspect_values
+from epochfence.mcp_proxy.authoring import (
+    config_mistakes,
+    drafts,
+    proofs,
+    resource_guessing,
+    suspect_arguments,
+    suspect_commands,
+    suspect_values,
+)
 from epochfence.mcp_proxy.authoring.drafts import ToolTable
 from epochfence.mcp_proxy.authoring.observed import load_observations
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, guess_undo
@@ -65,7 +75,7 @@ async def open_session(
     advice = "Check that its URL is an MCP endpoint"
     if config.server.command:  # its arguments may hold secrets
         advice = f"Run its command ({config.server.command[0]} ...) by hand, and check that it serves MCP on stdio"
-        if hint := suspect_values.explain_failed_command(config.server.command):
+        if hint := suspect_commands.explain_failed_command(config.server.command):
             advice += f". {hint}"
     try:
         async with timeout(_HANDSHAKE_TIMEOUT_S):
@@ -155,15 +165,15 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
     """
     config_text = config_text or read_file(path)
     config = parse_config(config_text, path)
-    # Kept apart from the assessments' warnings, which fail the check: a long time may be intended.
+    # Kept apart from the assessments' warnings, which fail the check: a suspect value may be intended.
     for warning in suspect_values.find_suspect_values(config, Path(os.path.realpath(path)).parent):
         print(printable(f"epochfence: {path} {warning}"), file=sys.stderr)
     async with open_session(config) as session:
         tools = await fetch_tools(session, path)
     for name, table in config.tools.items():
-        for warning in suspect_values.find_suspect_names(table, tools[name]) if name in tools else ():
+        for warning in suspect_arguments.find_suspect_names(table, tools[name]) if name in tools else ():
             print(printable(f"epochfence: {path} [tools.{name}]: {warning}"), file=sys.stderr)
-        for warning in suspect_values.find_suspect_roles(name, table, tools):
+        for warning in suspect_arguments.find_suspect_roles(name, table, tools):
             print(printable(f"epochfence: {path} [tools.{name}]: {warning}"), file=sys.stderr)
         if table.has_undo and drafts.has_finish_line(config_text, name):
             print(printable(f"epochfence: {path} [tools.{name}]: {_LEFTOVER_FINISH_HINT}"), file=sys.stderr)

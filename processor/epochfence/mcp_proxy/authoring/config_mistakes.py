@@ -2,7 +2,7 @@
 
 A table's argument *templates* contain JSON paths into the call's `$.arguments`, its `$.result`, or `$.before` (the
 result of the tool that reads the old state). A typical mistake is `$.result.id` for `$.result.json.id`.
-`table.calls` maps each helper's config key, such as "undo", to its (tool name, arguments template).
+`table.helper_calls` maps each helper's config key, such as "undo", to its (tool name, arguments template).
 """
 
 import re
@@ -87,7 +87,7 @@ def _check_result_path(path: str) -> str | None:
 
 def find_undo_blockers(table: ToolConfig, tool: ListedTool, tools: Mapping[str, ListedTool]) -> Iterator[str]:
     """Yield the mistakes that would make an undo fail whatever the call returns."""
-    for key, (name, arguments) in table.calls.items():
+    for key, (name, arguments) in table.helper_calls.items():
         if key not in ("undo", "undo_new"):
             continue
         if name not in tools:
@@ -119,7 +119,7 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
         yield f"the server has no such tool, so this table fences nothing. {fix}"
         return
     yield from _check_unlogged(table, tool)
-    for key, (called_tool, arguments) in table.calls.items():
+    for key, (called_tool, arguments) in table.helper_calls.items():
         if called_tool not in tools:
             yield f"`{key}`: the server has no tool {called_tool!r}. {suggest_name(called_tool, tools)}"
         else:
@@ -134,7 +134,7 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
         before_tool = tools.get(table.before or "")
         if warning := _check_path_in_schema(path, tool, before_tool):
             yield warning
-    for path in dict.fromkeys(iter_paths([arguments for _, arguments in table.calls.values()])):
+    for path in dict.fromkeys(iter_paths([arguments for _, arguments in table.helper_calls.values()])):
         if _requires_optional_argument(path, tool) and table.undo_covers is None:  # no explicit argument list
             yield f"{path}: a call may leave it out, and its undo is then escalated. Append `?` to make it optional"
 
@@ -187,7 +187,7 @@ def find_dropped_options(
 
     Requests built from a result are skipped, because the result already identifies the object.
     """
-    for key, (called_tool, arguments) in table.calls.items():
+    for key, (called_tool, arguments) in table.helper_calls.items():
         uses_response = uses_root(arguments, "result") or uses_root(arguments, "before")
         if called_tool not in tools or called_tool == tool.name or uses_response:
             continue

@@ -47,7 +47,7 @@ class ConfigWarnings:
 
     def _report_legacy_guess_once(self, tool_name: str, tool_config: ToolConfig) -> None:
         """Warn that an older release may have guessed this undo. A marker file limits this to the first client."""
-        digest = hashlib.sha256(repr((tool_name, tool_config.calls)).encode()).hexdigest()
+        digest = hashlib.sha256(repr((tool_name, tool_config.helper_calls)).encode()).hexdigest()
         marker_file = self._files.warning_markers / digest[:16]
         if marker_file.exists():
             return

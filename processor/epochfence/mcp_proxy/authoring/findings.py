@@ -25,7 +25,7 @@ class ProbeRecorder:
         self.exercised: set[ProbeCheck] = set()
         """The checks in which an undo was really sent after a visible effect. No other check can pass."""
         self.skip_reasons: dict[ProbeCheck, str] = {}
-        self.open_calls: list[str] = []
+        self.calls_not_undone: list[str] = []
         """The calls that were sent, and are not yet known to be undone."""
         self.writing_reads: list[str] = []
         """Each `--read` after which the state differed."""
@@ -63,7 +63,7 @@ class ProbeRecorder:
             results.add_skip(check, self.skip_reasons.get(check, reason))
         for check in ProbeCheck:  # `add_skip` keeps an earlier result or reason
             results.add_skip(check, "only the probe of Python tools has this check")
-        if not_undone := self.writing_reads + self.open_calls:
+        if not_undone := self.writing_reads + self.calls_not_undone:
             results.left_behind = f"check the backend for the effects of {'; '.join(not_undone)}"
         elif not results.calls:
             results.left_behind = "nothing"

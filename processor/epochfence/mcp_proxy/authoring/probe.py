@@ -36,7 +36,7 @@ from epochfence.mcp_proxy.authoring.server_state import (
     read_stable_state,
     read_state,
 )
-from epochfence.mcp_proxy.authoring.suspect_values import find_suspect_roles
+from epochfence.mcp_proxy.authoring.suspect_arguments import find_suspect_roles
 from epochfence.mcp_proxy.authoring.undo_guessing import guess_undo
 from epochfence.mcp_proxy.authoring.undo_trial import UndoTrial, WrongUndoError, format_not_restored
 from epochfence.mcp_proxy.config import read_config
@@ -290,7 +290,7 @@ class McpProbe:
             elif state_diff is not None:
                 raise WrongUndoError(format_not_restored(state_diff))
             else:
-                self._recorder.open_calls.clear()
+                self._recorder.calls_not_undone.clear()
         return is_escalated
 
     async def _make_fenced_late_call(self, fence: ProxyFence) -> str | None:
@@ -314,7 +314,7 @@ class McpProbe:
                 self._report_step("client", f"is told: {get_result_text(response['result'])}")
                 await asyncio.sleep(_POLL_INTERVAL_S)
             self._recorder.results.calls += 1
-            self._recorder.open_calls.append(format_request(self._call))
+            self._recorder.calls_not_undone.append(format_request(self._call))
             server.before_call = partial(self._observe_late_effect, session, reads, state)
             await server.release()
             while not fence.is_idle:
@@ -380,7 +380,7 @@ class McpProbe:
 
     @property
     def open_calls(self) -> list[str]:
-        return self._recorder.open_calls
+        return self._recorder.calls_not_undone
 
     def save_proof(self) -> None:
         """Store the proof, so that `check --apply` activates the guess and `serve` stops warning about the undo."""

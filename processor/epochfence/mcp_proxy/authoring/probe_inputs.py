@@ -7,7 +7,7 @@ import sys
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring.server_state import ServerState, call_tool, format_request
-from epochfence.mcp_proxy.authoring.suspect_values import check_value
+from epochfence.mcp_proxy.authoring.suspect_arguments import check_value
 from epochfence.mcp_proxy.fence.not_found_patterns import looks_like_not_found
 from epochfence.mcp_proxy.fence.server_errors import get_error_text, never_ran
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest

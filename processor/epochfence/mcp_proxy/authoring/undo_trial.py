@@ -11,6 +11,8 @@ arguments come from the call's `values`: a dict of its "arguments", its "result"
 
 The config under test is the `candidate`. The user's own passes or fails. A guessed one consists of *learned keys*,
 which its `learn_*`, `drop_*` and `restrict_*` methods add or remove along the way. They never touch the user's keys.
+
+The `ProbeRecorder` collects the report: the result of each check, and the calls that are not yet undone.
 """
 
 import time
@@ -168,9 +170,9 @@ class UndoTrial:
 
     async def _track_call(self, make_call: MakeCall, arguments: Arguments) -> ServerResponse:
         """List the call as open before it is sent, since it may take effect without an answer."""
-        self._recorder.open_calls.append(server_state.format_request(ToolRequest(self._tool_name, arguments)))
+        self._recorder.calls_not_undone.append(server_state.format_request(ToolRequest(self._tool_name, arguments)))
         response = await make_call(arguments)
-        self._recorder.open_calls[-1] += f" (answer: {server_state.get_response_text(response):.200})"
+        self._recorder.calls_not_undone[-1] += f" (answer: {server_state.get_response_text(response):.200})"
         return response
 
     async def _rehearse_on_new_object(self, arguments: Arguments) -> None:
@@ -202,7 +204,7 @@ class UndoTrial:
         new_state = await read_state(self._session, reads)
         if (error := get_error_text(response)) is not None:
             if new_state == old_state and had_no_effect(response, self.candidate.config, arguments=arguments):
-                self._recorder.open_calls.pop()
+                self._recorder.calls_not_undone.pop()
             raise self._build_call_error(error, effect=describe_difference(old_state, new_state))
         values["result"] = response.result
         self.changed_reads = {key for key in old_state if old_state[key] != new_state[key]}
@@ -234,9 +236,10 @@ class UndoTrial:
             is_already_undone = has_changed and await read_state(self._session, reads) == old_state
             if not is_already_undone:
                 await self._undo_first_call(values, reads, old_state)
-            self._recorder.open_calls.clear()
+            self._recorder.calls_not_undone.clear()
 
     async def _check_extra_reads(self, old_state: ServerState, new_state: ServerState) -> None:
+        """Mark the report incomplete if a read that the user supplied cannot show the call's effect."""
         problems = [
             await explain_unusable_read(self._session, read, self._tools[read.tool], old_state, new_state)
             for read in self._extra_reads
@@ -266,6 +269,7 @@ class UndoTrial:
             await self._test_other_item(arguments, reads, expected_state)
 
     async def _test_other_item(self, arguments: Arguments, reads: list[ToolRequest], expected: ServerState) -> None:
+        """Catch an undo that deletes every item of a returned list, including those that existed before."""
         self._report_step("tries another item, because the list in the answer may also have the old ones")
         successes = 0
         for variant in list(iter_string_variants(arguments))[-_MAX_LIST_VARIANTS:]:
@@ -276,7 +280,7 @@ class UndoTrial:
 
     async def _call_and_undo(self, arguments: Arguments, reads: list[ToolRequest], expected_state: ServerState) -> bool:
         """Return whether the call succeeded and was undone. Raises WrongUndoError if the state is not restored."""
-        if len(self._recorder.open_calls) > 1:  # an earlier further call was not undone
+        if len(self._recorder.calls_not_undone) > 1:  # an earlier further call was not undone
             return False
         values = await self._fetch_pre_call_values(arguments)
         try:
@@ -299,13 +303,13 @@ class UndoTrial:
             except NeedsPersonError as error:
                 self._report_no_undo(f"a person would be asked: {error}")
                 if await read_state(self._session, reads) == expected_state:
-                    self._recorder.open_calls.pop()
+                    self._recorder.calls_not_undone.pop()
                 return False
         if (diff := describe_difference(expected_state, await read_state(self._session, reads))) is not None:
             raise WrongUndoError(
                 f"the undo is WRONG for an object that existed before the call: {diff}. See also --ignore"
             )
-        self._recorder.open_calls.pop()
+        self._recorder.calls_not_undone.pop()
         return get_error_text(response) is None
 
     def _report_no_undo(self, reason: str) -> None:

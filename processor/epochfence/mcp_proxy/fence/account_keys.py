@@ -1,15 +1,11 @@
-"""Scopes a deduplication key, such as an order id, to the client's account.
+"""Derives a call's id from its deduplication key, such as an order id, and the client's credentials.
 
-Two users may each pay their own order 17, so the call id includes the account. But the proxy knows an account only as
-a digest of the client's credentials, which can mislead it in two ways:
+Two users may each pay their own order 17, so the call id includes a digest of the credentials. But after a token
+rotation one user looks like two, and could pay twice. So before the payment starts, `AccountKey`:
 
-- One user looks like two after a token rotation, and could pay twice. So before a call opens, the runtime calls
-  `choose`: `_register_account` finds the other accounts that used the key, and `_reject_or_warn` judges their calls.
-- Two users look like one if they differ only in, say, their working directory. So before the proxy reveals an earlier
-  call's result, it calls `require_same_environment`.
-
-Three digests describe a client: *identity* covers non-secret names (`GITHUB_ORG`), *credentials* adds the secrets, and
-*account* adds whatever else may matter. The proxy guesses the variables, unless the `account` setting lists them.
+1. Registers the credentials in the key's ledger (a list in the log), and reads who else has used the key.
+2. Looks for a payment of theirs that may still be in effect.
+3. Rejects the new payment if that one seems to be the same user's, under an old token.
 """
 
 import asyncio
@@ -32,6 +28,7 @@ from epochfence.mcp_proxy.transport.tool_hints import Schema, get_properties
 from epochfence.protocol.conventions.proxy_entries import AccountEntry, accounts_ledger
 from epochfence.protocol.events import ToolCall
 
+_EMPTY_LEDGER = 0
 _MAX_ACCOUNTS_CHECKED = 16
 _LEDGER_RETENTION_MS = 24 * 3600 * 1000
 
@@ -41,12 +38,9 @@ class PerhapsRepeatedError(EpochfenceError):
 
 
 class AccountKey(Key):
-    """A call identity made from a tool, a key and an account.
+    """Gives the call runtime the id for one request.
 
-    - `body`: this call's arguments and metadata, as stored in the log.
-    - `read_body`: decodes the stored body of another call.
-    - `is_account_active`: checks whether an account still has a connected client with a valid token.
-    - `schema`: the tool's input schema, or empty if the client has not listed the tools.
+    `read_body` decodes another call's logged request. `schema` is the tool's input schema, or empty if unknown.
     """
 
     def __init__(
@@ -55,30 +49,26 @@ class AccountKey(Key):
         tool: str,
         key: str,
         session: Session,
-        body: CallValues,
+        arguments: CallValues,
         read_body: Callable[[bytes | None], CallValues],
-        is_account_active: Callable[[str], Awaitable[bool]],
+        is_token_in_use: Callable[[str], Awaitable[bool]],
         schema: Schema,
     ) -> None:
         self._tool = tool
         self._key = key
         self._session = session
-        self._body = body
+        self._arguments = arguments
         self._read_body = read_body
-        self._is_account_active = is_account_active
+        self._is_token_in_use = is_token_in_use
         self._credentials_digest = session.account.credentials_digest
-        self._own_entry = AccountEntry(
-            account=self._credentials_digest,
-            stable_name=session.account.identity_digest,
-            account_setting=server.account,
-        )
-        self._has_chosen = False
+        self._own_entry = AccountEntry(self._credentials_digest, session.account.identity_digest, server.account)
+        self._has_checked = False
         self._schema = schema
         super().__init__(self.run_id(0), differences=self._find_differing_parameters, refuses_conflicts=True)
 
     def _find_differing_parameters(self, call: ToolCall) -> list[str]:
         previous = self._read_body(call.arguments).get("arguments", {})
-        return find_differing_arguments(self._body["arguments"], previous, self._schema)
+        return find_differing_arguments(self._arguments, previous, self._schema)
 
     def _build_call_id(self, credentials_digest: str, run_number: int) -> str:
         scope = [credentials_digest] if credentials_digest else []
@@ -89,23 +79,23 @@ class AccountKey(Key):
         return self._build_call_id(self._credentials_digest, number)
 
     async def choose(self, calls: CallLog) -> None:
-        """Check other accounts' calls with this key (`Key`'s hook before a call opens). Raises PerhapsRepeatedError."""
-        if self._has_chosen:
+        """The runtime's hook before it logs the call. May change the id, and raises PerhapsRepeatedError."""
+        if self._has_checked:
             return
-        self._has_chosen = True
-        others, _ = await asyncio.gather(self._register_account(calls), self._legacy_drop_account_from_ids(calls))
-        # If this account already has a call in effect, ordinary deduplication applies.
+        self._has_checked = True
+        others, _ = await asyncio.gather(self._register_and_list_others(calls), self._switch_to_old_ids_if_used(calls))
+        # If these credentials already have a call in effect, ordinary deduplication applies.
         if others and await self._find_call_with_effect(calls, self._credentials_digest) is None:
-            for entry in others:
-                if (state := await self._find_call_with_effect(calls, entry.account)) is not None:
-                    await self._reject_or_warn(calls, entry, state)
+            for credentials_digest, entry in others.items():
+                if (state := await self._find_call_with_effect(calls, credentials_digest)) is not None:
+                    await self._reject_or_warn(calls, credentials_digest, entry, state)
 
-    async def _register_account(self, call_log: CallLog) -> list[AccountEntry]:
-        """Add this account to the key's ledger (a list in the log), and return each other account's latest entry."""
+    async def _register_and_list_others(self, call_log: CallLog) -> dict[str, AccountEntry]:
+        """Return the latest entry of each other user of the key, by credentials digest."""
         unscoped_id = self._build_call_id(credentials_digest="", run_number=0)
         ledger = call_log.ledger(with_warnings(accounts_ledger(unscoped_id)))
-        head = await ledger.append(self._own_entry, expect=0, keep_ms=_LEDGER_RETENTION_MS)
-        if head is None or head.accepted:  # the processor's rules predate ledgers, or this is the first entry
+        head = await ledger.append(self._own_entry, expect=_EMPTY_LEDGER, keep_ms=_LEDGER_RETENTION_MS)
+        if head is None or head.accepted:  # the log is too old for ledgers, or the ledger was indeed empty
             return []
         records = await ledger.read_records(head, max(head.count - _MAX_ACCOUNTS_CHECKED, 0))
         entries = [record.entry for record in records]
@@ -114,25 +104,29 @@ class AccountKey(Key):
             await ledger.fetch_head(keep_ms=_LEDGER_RETENTION_MS)
         else:
             await ledger.append(self._own_entry, keep_ms=_LEDGER_RETENTION_MS)
-        entry_by_account = {entry.account: entry for entry in entries if entry.account != self._own_entry.account}
-        return list(entry_by_account.values())
+        return {entry.account: entry for entry in entries if entry.account != self._own_entry.account}
 
     async def _find_call_with_effect(self, call_log: CallLog, credentials_digest: str) -> CallState | None:
         newest_run = await fetch_newest_run(call_log, self._build_call_id(credentials_digest, 0))
         state = await find_run_with_effect(call_log, partial(self._build_call_id, credentials_digest), newest_run)
-        return state if state is not None and await call_log.may_have_effect(state.call_id) else None
+        # The run's own state does not show whether it was rolled back afterwards.
+        is_still_in_effect = state is not None and await call_log.may_have_effect(state.call_id)
+        return state if is_still_in_effect else None
 
-    async def _reject_or_warn(self, call_log: CallLog, other_entry: AccountEntry, state: CallState) -> None:
-        """Reject what looks like a repeat after a token rotation, and warn if there is only some resemblance.
+    async def _reject_or_warn(
+        self, call_log: CallLog, other_credentials: str, other_entry: AccountEntry, state: CallState
+    ) -> None:
+        """Reject what looks like a duplicate after a token rotation, and warn if there is only some resemblance.
 
         A rotated token goes out of use. So if the other token is still active, it is taken for another user's.
         """
+        # This digest covers only non-secret variables, such as GITHUB_ORG. A config setting can choose which.
         has_same_identity = other_entry.stable_name == self._own_entry.stable_name
         are_digests_comparable = other_entry.account_setting == self._own_entry.account_setting
         may_be_same_account = has_same_identity or not are_digests_comparable
-        other_body = self._read_body(await _fetch_body(call_log, state))
-        has_same_arguments = other_body.get("arguments") == self._body["arguments"]
-        if may_be_same_account and has_same_arguments and not await self._is_account_active(other_entry.account):
+        other_body = self._read_body(await fetch_body(call_log, state))
+        has_same_arguments = other_body.get("arguments") == self._arguments
+        if may_be_same_account and has_same_arguments and not await self._is_token_in_use(other_credentials):
             raise PerhapsRepeatedError("a client with another token has made the same call")
         if may_be_same_account or has_same_arguments:
             self._session.warn(
@@ -140,21 +134,15 @@ class AccountKey(Key):
                 "If both have one account, it takes effect twice: see `account` in the config"
             )
 
-    async def require_same_environment(self, call_log: CallLog, state: CallState) -> None:
-        """Raise PerhapsRepeatedError unless the earlier call certainly belongs to this account."""
-        account = self._session.account
-        body = parse_json_object(await _fetch_body(call_log, state))
-        logged_digest = body.get("environment", account.account_digest)
-        is_account_guessed = self._own_entry.account_setting is None
-        if is_account_guessed and not account.owns(logged_digest):
-            raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
-
-    async def _legacy_drop_account_from_ids(self, call_log: CallLog) -> None:
-        """Release 0.2.0 had no account in its call ids. Use those ids if such a call may still be in effect."""
+    async def _switch_to_old_ids_if_used(self, call_log: CallLog) -> None:
+        """Release 0.2.0 had no credentials in its call ids. Use those ids if such a call may still be in effect."""
         if not self._credentials_digest:
             return
         state = await find_run_with_effect(call_log, partial(self._build_call_id, ""))
-        if state is not None and "account" not in parse_json_object(await _fetch_body(call_log, state)):
+        if state is None:
+            return
+        is_from_old_release = "account" not in parse_json_object(await fetch_body(call_log, state))
+        if is_from_old_release:
             self._credentials_digest = ""
             self.first_id = self.run_id(0)
 
@@ -172,7 +160,7 @@ def find_differing_arguments(current: CallValues, previous: CallValues, schema: 
     return [name for name in differing if name not in added | removed]
 
 
-async def _fetch_body(call_log: CallLog, state: CallState) -> bytes | None:
+async def fetch_body(call_log: CallLog, state: CallState) -> bytes | None:
     if isinstance(state, Cancelled):  # cancelled before it opened
         return None
     return (await call_log.fetch_tool_call(state.call_id, state.incarnation)).arguments

@@ -1,11 +1,12 @@
 """Sees an MCP tool call through to its outcome, even if its client stops waiting (`in_doubt = "finish"`).
 
-If `send_email` is slow and the client keeps waiting, it gets the server's response as the reply. If the client times
-out, the email still goes out, and the outcome (`call.delivery`) is *undelivered*: owed to the client. The proxy later
-sends an undelivered outcome in reply to a retry, or as a *notice* appended to another tool's result.
+A client calls `send_email`, which is slow. The call runtime logs and sends the request, while `supervise`:
 
-The call runtime logs and sends the request, in `runtime_task`. That task returns the log's decision, which
-`_resolve_outcome` combines with the server's response into `delivery.status`: SUCCEEDED, FAILED or UNKNOWN.
+1. Waits for the server's response. After `max_timeout_s` it replies "still running", and goes on waiting.
+2. Waits for the log's decision, which says whether the call counts as a success.
+3. Combines the two into `call.outcome`: SUCCEEDED, FAILED or UNKNOWN.
+4. Replies. If the client has timed out by then, the outcome is marked undelivered. The proxy later sends it in reply to
+   a duplicate of the call, or as a notice appended to another tool's result.
 """
 
 import asyncio
@@ -18,141 +19,143 @@ from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Logger
 from epochfence.mcp_proxy.fence import model_messages
 from epochfence.mcp_proxy.fence.call_replies import build_reply
-from epochfence.mcp_proxy.fence.client_retries import RepeatHandler
+from epochfence.mcp_proxy.fence.client_retries import DuplicateHandler
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall
-from epochfence.mcp_proxy.fence.recipients import RecipientTracker, WriteHistory
+from epochfence.mcp_proxy.fence.recipients import ReplyTracker, WriteHistory
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.system.tasks import wait_for_first
 
 log = Logger()
 
+_MATCHES_NO_CALL = ""
+
 
 class CallSupervisor:
-    def __init__(self, deliveries: DeliveryTracker, recipients: RecipientTracker, read_body: ReadBody) -> None:
+    def __init__(self, deliveries: DeliveryTracker, reply_tracker: ReplyTracker, read_body: ReadBody) -> None:
         self._deliveries = deliveries  # the undelivered outcomes, shared with other daemons through the log
-        self._recipients = recipients  # makes an outcome undelivered again if the client drops the reply
-        self._writes = WriteHistory(deliveries)  # tells whether another write came between two identical calls
+        self._reply_tracker = reply_tracker  # makes an outcome undelivered again if the client drops the reply
+        self._writes = WriteHistory(deliveries)
         self._running: dict[TrackedOutcome, RunToCompletionCall] = {}  # the calls running in this daemon
         self._read_body = read_body
-        self.repeat_handler = RepeatHandler(deliveries, recipients, self._writes, self._running, read_body)
+        self.duplicate_handler = DuplicateHandler(deliveries, reply_tracker, self._writes, self._running, read_body)
 
     @property
-    def has_repeatable_calls(self) -> bool:
+    def has_running_or_undelivered_calls(self) -> bool:
         return bool(self._running or self._deliveries.undelivered)
 
-    def record_write(self, session: Session, digest: str) -> None:
+    def record_write(self, session: Session, digest: str = _MATCHES_NO_CALL) -> None:
+        """In create, delete, create, the write in between shows that the second create is deliberate."""
         self._writes.record_write(session, digest, self._running)
 
     async def supervise(self, call: RunToCompletionCall, runtime_task: asyncio.Future[CallResult]) -> None:
         """Wait for `runtime_task`, which runs the call, and reply. Its errors propagate only if nothing was sent."""
-        self.record_write(call.session, call.delivery.digest)
-        self._running[call.delivery] = call
+        self.record_write(call.session, call.outcome.digest)
+        self._running[call.outcome] = call
         if call.tool_config.key is None:  # a deduplication key already prevents duplicates across daemons
-            announcement = asyncio.create_task(self._deliveries.record_request(call.delivery))
-            call.before_sending = partial(self._check_other_daemons, call, announcement)
+            announcement = asyncio.create_task(self._deliveries.record_request(call.outcome))
+            call.reply_if_sent_by_other_daemon = partial(self._check_other_daemons, call, announcement)
         try:
-            await wait_for_first(runtime_task, call.server_wait_started)
-            if (
-                not call.server_wait_started.done()
-            ):  # decided without running, for example as a duplicate of a logged call
+            await wait_for_first(runtime_task, call.sending_started)
+            if not call.sending_started.done():
+                # Decided without running, for example because its deduplication key already has a result.
                 call.send_reply(build_reply(call, runtime_task.result(), self._read_body))
                 return
-            await wait_for_first(call.response_wait_ended, timeout_s=call.tool_config.max_timeout_s)
-            if not call.response_wait_ended.done():  # the server has yet to respond
+            await wait_for_first(call.response_received_or_lost, timeout_s=call.tool_config.max_timeout_s)
+            if not call.response_received_or_lost.done():
                 self._reply_still_running(call)
-                await wait_for_first(call.response_wait_ended)
+                await wait_for_first(call.response_received_or_lost)
             call_result = await _wait_for_decision(call, runtime_task)
             reply = self._resolve_outcome(call, call_result)
             self._deliver_outcome(call, reply, is_decided=call_result is not None)
         finally:
-            del self._running[call.delivery]
-            if not call.server_wait_started.done():
-                call.delivery.set_outcome(EffectStatus.FAILED)
+            del self._running[call.outcome]
+            if not call.sending_started.done():
+                call.outcome.set_outcome(EffectStatus.FAILED)
 
     async def _check_other_daemons(
         self, call: RunToCompletionCall, announcement: asyncio.Task[None], call_id: str
     ) -> None:
-        """Once the request is in the log for other daemons to find, look for an identical one of theirs."""
+        """Once the request is in the log for other daemons to find, look for a duplicate among theirs."""
         await announcement
-        if call.delivery.call_id != call_id:  # it was announced before the runtime chose its final id
-            call.delivery.call_id = call_id
-            await self._deliveries.record_request(call.delivery)
-        await self.repeat_handler.reply_if_remote_repeat(call)
+        if call.outcome.call_id != call_id:  # it was announced before the runtime chose its final id
+            call.outcome.call_id = call_id
+            await self._deliveries.record_request(call.outcome)
+        await self.duplicate_handler.reply_if_remote_duplicate(call)
 
     def _reply_still_running(self, call: RunToCompletionCall) -> None:
-        if call.is_client_waiting:
+        if call.needs_reply:
             call.was_reported_running = True
             call.send_reply(model_messages.format_still_running(call.name))
             self.record_abandoned(call)
 
     def record_abandoned(self, call: RunToCompletionCall) -> None:
         """Make the outcome undelivered, because the client no longer waits for the reply."""
-        # A client with an MCP task handle polls the server for the result itself.
-        if call.server_wait_started.done() and call.delivery in self._running and not call.has_task_handle:
-            self._deliveries.mark_undelivered(call.delivery)
+        if call.sending_started.done() and call.outcome in self._running and not call.client_polls_for_result:
+            self._deliveries.mark_undelivered(call.outcome)
 
     def _resolve_outcome(self, call: RunToCompletionCall, call_result: CallResult | None) -> bytes | str:
-        """Set the delivery's outcome, and return the matching reply. If there is none yet, send "still running".
+        """Set the outcome from the best evidence, and return the matching reply.
 
-        The sources are the log, the server's response, and the tool's *lookup*, which asks the backend for the effect.
+        If the response is inconclusive, the runtime may ask the backend for the effect, with the configured `lookup`
+        tool. While that lookup is under way, the outcome stays RUNNING, and the client is told so here.
         """
-        delivery = call.delivery
+        outcome = call.outcome
         decision = None if call_result is None else call_result.outcome
         reply: bytes | str = model_messages.format_undecided(call.name)
         if call_result is not None:
             reply = build_reply(call, call_result, self._read_body)
         if isinstance(decision, Committed):  # the log accepted a success
-            delivery.set_outcome(EffectStatus.SUCCEEDED, decision.payload)
-        elif call.proven_status is not None:  # the server's response is conclusive, whatever the log decides
-            delivery.set_outcome(call.proven_status, call.payload)
+            outcome.set_outcome(EffectStatus.SUCCEEDED, decision.payload)
+        elif call.status_proven_by_response is not None:
+            outcome.set_outcome(call.status_proven_by_response, call.payload)
             reply = call.encode_server_response()
         elif call.runtime_call is not None and call.runtime_call.advice_inputs.lookup_found_nothing:
-            delivery.set_outcome(EffectStatus.FAILED)
-        elif isinstance(decision, UnderWay):  # the lookup is still running
+            outcome.set_outcome(EffectStatus.FAILED)
+        elif isinstance(decision, UnderWay):
             self._reply_still_running(call)
         else:
-            delivery.set_outcome(EffectStatus.UNKNOWN)
+            outcome.set_outcome(EffectStatus.UNKNOWN)
         return reply
 
     def _deliver_outcome(self, call: RunToCompletionCall, reply: bytes | str, *, is_decided: bool) -> None:
-        delivery = call.delivery
-        is_being_undone = delivery.status is EffectStatus.UNKNOWN and is_decided and call.can_be_undone
+        outcome = call.outcome
+        is_being_undone = outcome.status is EffectStatus.UNKNOWN and is_decided and call.can_be_undone
         if not is_being_undone:
-            self._deliveries.watcher.watch(delivery)  # in the background, until its outcome is known
-        if call.is_client_waiting:
+            self._deliveries.watcher.watch(outcome)  # in the background, until its outcome is known
+        if call.needs_reply:
             self._send_final_reply(call, reply)
         else:
             self._queue_or_drop_notice(call, is_being_undone=is_being_undone)
 
     def _send_final_reply(self, call: RunToCompletionCall, reply: bytes | str) -> None:
-        delivery = call.delivery
-        if delivery.status is EffectStatus.UNKNOWN and _has_ambiguous_error(call):
+        outcome = call.outcome
+        if outcome.status is EffectStatus.UNKNOWN and _has_ambiguous_error(call):
             # Forward the server's error. An "in doubt" notice is appended to it, or to a later result.
-            self._deliveries.mark_undelivered(delivery)
+            self._deliveries.mark_undelivered(outcome)
             call.send_reply(call.encode_server_response())
-        elif delivery.status is EffectStatus.FAILED:
+        elif outcome.status is EffectStatus.FAILED:
             call.send_reply(reply)  # not tracked: if this reply is lost, a retry can safely run
         else:
             call.send_reply(reply)
-            self._recipients.record_sent(delivery, call.session, call.request["id"])
+            self._reply_tracker.record_sent(outcome, call.session, call.request["id"])
 
     def _queue_or_drop_notice(self, call: RunToCompletionCall, *, is_being_undone: bool) -> None:
         """A model that got no result assumes that nothing happened. It needs no notice if that is right."""
-        delivery = call.delivery
-        failed_as_assumed = delivery.status is EffectStatus.FAILED and not call.was_reported_running
+        outcome = call.outcome
+        failed_as_assumed = outcome.status is EffectStatus.FAILED and not call.was_reported_running
         if is_being_undone or failed_as_assumed:
-            self._deliveries.mark_received(delivery)  # the model already believes the right thing
-        elif delivery.status is not EffectStatus.UNKNOWN and delivery.call_id not in self._deliveries.undelivered:
+            self._deliveries.mark_received(outcome)  # nothing is sent, but nothing is owed any longer
+        elif outcome.status is not EffectStatus.UNKNOWN and outcome.call_id not in self._deliveries.undelivered:
             self.record_abandoned(call)  # an UNKNOWN outcome is left to the watcher, which may yet resolve it
 
 
 async def _wait_for_decision(call: RunToCompletionCall, runtime_task: asyncio.Future[CallResult]) -> CallResult | None:
     """Return the log's decision once the tool has finished, or None if none arrives. Waits briefly for a lookup."""
-    needs_lookup = call.tool_config.lookup is not None and not (call.has_succeeded or call.had_no_effect)
+    needs_lookup = call.tool_config.lookup is not None and not _has_conclusive_response(call)
     if needs_lookup and call.runtime_call is not None:
-        # A lost request may take effect for another `settle_s`, so the lookup can need that long.
-        await wait_for_first(runtime_task, timeout_s=max(call.settle_s, DECISION_TIMEOUT_S))
+        # A lost request may take effect late, and the lookup has to wait for that.
+        await wait_for_first(runtime_task, timeout_s=max(call.max_effect_delay_s, DECISION_TIMEOUT_S))
         call.runtime_call.stop_waiting()  # makes `runtime_task` return, with UnderWay if the lookup is still running
     await wait_for_first(runtime_task, timeout_s=DECISION_TIMEOUT_S)
     if not runtime_task.done() or runtime_task.cancelled():
@@ -164,7 +167,11 @@ async def _wait_for_decision(call: RunToCompletionCall, runtime_task: asyncio.Fu
 
 
 def _has_ambiguous_error(call: RunToCompletionCall) -> bool:
-    """Whether the server returned an error that leaves the effect in doubt, and no undo will follow."""
+    """Whether the server returned an error that leaves the effect in doubt, and the tool has no undo."""
     if call.response is None or call.response.is_lost or call.tool_config.has_undo:
         return False
-    return not call.has_succeeded and not call.had_no_effect
+    return not _has_conclusive_response(call)
+
+
+def _has_conclusive_response(call: RunToCompletionCall) -> bool:
+    return call.has_succeeded or call.had_no_effect

@@ -5,7 +5,7 @@ and the proxy's `reply` to the client are separate. A call goes through these st
 
 1. Submitted: `runtime_call` is set. The call runtime waits for conflicting calls, then logs this one.
 2. Sent: the runtime invokes `execute`, which sets `execution` and forwards the request.
-3. No longer awaited: `response_wait_ended` resolves, because the tool finished or a subclass stopped waiting for it.
+3. No longer awaited: `response_received_or_lost` resolves, because the tool finished or a subclass stopped waiting.
 4. Replied: the proxy passes the logged outcome to `send_reply`. A cancellation or timeout can resolve `reply` earlier.
 
 The subclasses differ in what happens when the client stops waiting: an `UndoableCall` is aborted and undone, while a
@@ -57,13 +57,12 @@ class ProxiedCall(ABC):
         self.name: str = request["params"]["name"]
         self.arguments = get_object(request["params"], "arguments")
         self.meta = get_object(request["params"], "_meta")
-        self.identity = Identity()
-        """Supplies a random call id. A tool with a deduplication key derives the id from that key instead."""
+        self.random_id_source = Identity()  # a tool with a deduplication key derives the call id from that instead
         self.request_state = LocalRequestState(session)  # tells the undo how far the request got
         loop = asyncio.get_running_loop()
         self.reply: asyncio.Future[bytes | None] = loop.create_future()
         """Resolves to the line for the client, or to None if the proxy has nothing to send."""
-        self.response_wait_ended: asyncio.Future[None] = loop.create_future()
+        self.response_received_or_lost: asyncio.Future[None] = loop.create_future()
         """Resolves when the proxy stops waiting for the response, after which the server may be shut down."""
         self.is_cancelled = False
 
@@ -93,7 +92,8 @@ class ProxiedCall(ABC):
         return self.execution is not None
 
     @property
-    def is_client_waiting(self) -> bool:
+    def needs_reply(self) -> bool:
+        """False once the call is answered or cancelled."""
         return not self.reply.done()
 
     @property
@@ -133,7 +133,7 @@ class ProxiedCall(ABC):
 
         Raises NoEffect if the tool did nothing, and ToolError or ServerGoneError if its effect is in doubt.
         """
-        if not self.is_client_waiting:  # the client has cancelled the call, or was told that nothing was done
+        if not self.needs_reply:  # the client has cancelled the call, or was told that nothing was done
             raise NoEffect
         self.execution = context.run
         self.request_state.is_sent = self.request_state.awaits_response = True
@@ -164,8 +164,8 @@ class ProxiedCall(ABC):
 
     def stop_waiting_for_server(self) -> None:
         self.request_state.awaits_response = False
-        if not self.response_wait_ended.done():
-            self.response_wait_ended.set_result(None)
+        if not self.response_received_or_lost.done():
+            self.response_received_or_lost.set_result(None)
 
     @property
     def had_no_effect(self) -> bool:
@@ -184,8 +184,8 @@ class ProxiedCall(ABC):
         """False if it is already certain that aborting the call would escalate it to an operator."""
         if self.execution is None:
             return self.tool_config.has_undo
-        if self.execution.key_has_earlier_effect:  # an expired call with the same key may have an effect too
-            return False
+        if self.execution.key_has_earlier_effect:
+            return False  # the undo could also remove the effect of an expired call with the same key
         try:
             select_undo(self.tool_config, {"arguments": self.arguments, **self._old_state})
         except NeedsPersonError:
@@ -196,7 +196,7 @@ class ProxiedCall(ABC):
 
     def send_reply(self, reply: bytes | str) -> None:
         """Reply with a line (bytes) or a tool error message (str). Only the first reply is sent."""
-        if self.is_client_waiting:
+        if self.needs_reply:
             self.reply.set_result(self._encode_reply(reply))
 
     def _encode_reply(self, reply: bytes | str) -> bytes:

@@ -55,7 +55,7 @@ def format_still_running(tool: str) -> str:
     return f"{tool} is still under way, and its outcome is not known yet. {_REPEAT_UNCHANGED} {NO_FOLLOW_UP}"
 
 
-def format_repeat_in_doubt(tool: str, *, has_key: bool) -> str:
+def format_duplicate_in_doubt(tool: str, *, has_key: bool) -> str:
     """Reject a repeat of a call with an unknown effect. A key stays in use until that call is resolved."""
     summary = f"{tool} was not run again: the server has not said whether an equal, earlier call took effect."
     if has_key:
@@ -75,7 +75,7 @@ def format_replay_notice(tool: str, *, is_same_client: bool) -> str:
     )
 
 
-def format_ambiguous_repeat(tool: str, age_s: float, outcome: str | None) -> str:
+def format_ambiguous_duplicate(tool: str, age_s: float, outcome: str | None) -> str:
     """Reject a repeat that may be meant as a new call. `outcome` is None if the accounts may differ."""
     if outcome is None:
         detail = "by a client with another environment, which may be yours. It has left without the answer."

@@ -1,15 +1,14 @@
-"""*Fences* MCP tool calls: logs each one before it is sent, so that an effect after a timeout is not overlooked.
+"""Logs each MCP tool call before it is sent, so that an effect after a timeout is not overlooked.
 
-Suppose a client stops waiting for `create_issue`, but the server creates the issue anyway. With `in_doubt = "undo"`,
-the proxy removes it. With "finish" (a `RunToCompletionCall`), the issue stays and the proxy delivers the result later:
-in reply to a *repeat* (an identical call), or as a notice appended to another result.
+Suppose a client stops waiting for `create_issue`, but the server creates the issue anyway. The tool's `in_doubt` mode
+says what follows. In "undo" mode the proxy removes the issue. In "finish" mode the issue stays, and the proxy delivers
+the result later: in reply to a duplicate of the call, or as a notice appended to another result.
 
 The daemon runs one `ProxyFence` per config, and `run` keeps it connected to the log. For each `tools/call`:
 
-1. The session passes the request to `call` if `is_fenced` says so.
+1. The session passes the request to `call` if `should_intercept` says so.
 2. `call` starts `_handle_call` as an asyncio task, which can outlive the client's wait for the reply.
-3. `_handle_finishing_call` answers repeats. It also gets the tools that the config does not name, and forwards them
-   unlogged if they prove to be read-only, or if the config has `other_tools = "pass"`.
+3. A call that proves not to need logging, such as a read, is only forwarded. A duplicate gets the original's result.
 4. For the rest, `_run_in_runtime` logs the call and sends it to the server, once no conflicting call is in its way.
    If that does not happen in time, `StartTimeouts` tells the model why.
 5. The client gets the outcome that the log decided.
@@ -34,14 +33,15 @@ from epochfence.mcp_proxy.config import Config
 from epochfence.mcp_proxy.fence import model_messages, takeover, unconfigured_tools
 from epochfence.mcp_proxy.fence.account_keys import PerhapsRepeatedError
 from epochfence.mcp_proxy.fence.bodies import BodyStore
-from epochfence.mcp_proxy.fence.call_opener import CallOpener, find_key_problem
+from epochfence.mcp_proxy.fence.call_opener import CallSubmitter
 from epochfence.mcp_proxy.fence.call_order import CallOrder
 from epochfence.mcp_proxy.fence.call_replies import build_reply, describe_not_started
 from epochfence.mcp_proxy.fence.call_supervisor import CallSupervisor
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ProxiedCall
 from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall
 from epochfence.mcp_proxy.fence.housekeeping import Housekeeper
-from epochfence.mcp_proxy.fence.recipients import RecipientTracker
+from epochfence.mcp_proxy.fence.keyed_calls import find_key_problem
+from epochfence.mcp_proxy.fence.recipients import ReplyTracker
 from epochfence.mcp_proxy.fence.start_timeouts import StartTimeouts
 from epochfence.mcp_proxy.fence.task_recovery import RecoveredTask, recover_task
 from epochfence.mcp_proxy.fence.tool_registry import ToolRegistry
@@ -86,7 +86,7 @@ class ProxyFence(SessionFence):
 
     # Replaced on each connection to the log, before `_ready` is set.
     _runtime: CallRuntime
-    _opener: CallOpener
+    _submitter: CallSubmitter
     _body_store: BodyStore  # encodes bodies (arguments and results) for the log, spilling large ones to files
     _housekeeper: Housekeeper  # publishes the open calls' status and deletes expired files
 
@@ -102,7 +102,7 @@ class ProxyFence(SessionFence):
         self._get_undo_session = get_undo_session
         self._settings = settings
         self._daemon_name = files.get_or_create_name()
-        self._undoer: McpUndoer | None = None  # sends undos to the server
+        self._undoer: McpUndoer | None = None
         self._tools = ToolRegistry(files, lambda: self._runtime, lambda: self._undoer, self._read_body)
 
         self._ready = asyncio.Event()  # set while the log is connected and recovery is complete
@@ -114,10 +114,8 @@ class ProxyFence(SessionFence):
         """Calls submitted to the runtime whose tools are running or may still start."""
 
         self._deliveries = DeliveryTracker()  # stores which outcomes are still owed to clients
-        # Decides which client is owed each outcome, and adds the notices.
-        self._recipients = RecipientTracker(self._deliveries, self._read_body)
-        # Waits for a `RunToCompletionCall`, then replies to its client or marks the outcome undelivered.
-        self._supervisor = CallSupervisor(self._deliveries, self._recipients, self._read_body)
+        self._reply_tracker = ReplyTracker(self._deliveries, self._read_body)
+        self._supervisor = CallSupervisor(self._deliveries, self._reply_tracker, self._read_body)
         self._order = CallOrder()
         self._prepare_locks: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()
         self._prepared_sessions: WeakSet[Session] = WeakSet()
@@ -131,8 +129,8 @@ class ProxyFence(SessionFence):
             get_not_ready_reason=lambda: None if self._ready.is_set() else self._not_ready_reason,
         )
         self._stopping = asyncio.Event()
-        self._alert = _AlertCommand()  # runs when a call needs an operator
-        self._all_clear = _AlertCommand()  # runs when it no longer does
+        self._alert_on_escalation = _AlertCommand()
+        self._alert_on_resolution = _AlertCommand()
         self.apply_config(config)
 
     # ---- lifecycle ---------------------------------------------------------------------------------------------------
@@ -165,20 +163,20 @@ class ProxyFence(SessionFence):
                 name=self._daemon_name,
                 agent=f"{server_name}/",
                 journal=journal,
-                on_attention=with_all_clear(self._alert, self._all_clear),
+                on_attention=with_all_clear(self._alert_on_escalation, self._alert_on_resolution),
             )
             async with (
                 runtime_context as self._runtime,
                 self._deliveries.connected(self._runtime.log, f"{server_name}/"),
             ):
-                self._opener = CallOpener(
+                self._submitter = CallSubmitter(
                     self._runtime, body_store, self._undoer, self._daemon_name, self._on_tool_done
                 )
-                self._housekeeper = Housekeeper(self._runtime, self._undoer.waiting)  # undos that lack credentials
+                self._housekeeper = Housekeeper(self._runtime, self._undoer.awaiting_credentials)
                 await self._recover_and_serve(server_name, legacy_journal)
 
     async def _recover_and_serve(self, server_name: str, legacy_journal: LegacyCallJournal) -> None:
-        """Recover the previous daemon's calls first, so that a client's retry is recognized as a repeat."""
+        """Recover the previous daemon's calls first, so that a client's retry is recognized as a duplicate."""
         cleanup_tasks = RunningTasks()
         try:
             await self._runtime.until_log_is_read()
@@ -186,7 +184,7 @@ class ProxyFence(SessionFence):
             await import_undelivered_calls(self._runtime, self._deliveries, self._files, server_name)
             self._ready.set()
             self.apply_config(self.config)  # it may have changed during recovery
-            log.info("the fence is held", server=server_name)  # that is, connected and serving
+            log.info("the fence is held", server=server_name)
             if any(tool.key is not None for tool in self.config.tools.values()):
                 # A deduplication key works only for as long as the log retains its call.
                 await self._runtime.say_how_long_keys_last()
@@ -194,7 +192,7 @@ class ProxyFence(SessionFence):
             await self._housekeeper.write_status_until_stopped(self._files.pending_calls, self._stopping)
         finally:
             self._ready.clear()
-            self._recipients.requeue_unconfirmed_notices()
+            self._reply_tracker.requeue_unconfirmed_notices()
             await cancel_and_wait(list(cleanup_tasks))
 
     def stop(self) -> None:
@@ -215,18 +213,18 @@ class ProxyFence(SessionFence):
         return runtime.is_idle and not any(map(self._housekeeper.has_active_undo, runtime.unfinished))
 
     async def drain_session(self, session: Session, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for a disconnected client's running tools, or longer while a repeat awaits one."""
+        """Wait up to `timeout_s` for a disconnected client's running tools, or longer while a duplicate awaits one."""
         while calls := [c for c in self._in_flight if c.session is session and c.request_state.awaits_response]:
-            await asyncio.wait([call.response_wait_ended for call in calls], timeout=timeout_s)
-            if not any(isinstance(call, RunToCompletionCall) and call.repeats for call in calls):
+            await asyncio.wait([call.response_received_or_lost for call in calls], timeout=timeout_s)
+            if not any(isinstance(call, RunToCompletionCall) and call.waiting_duplicates for call in calls):
                 return
             timeout_s = max(timeout_s, 1)  # avoids a busy loop
 
     def apply_config(self, config: Config) -> None:
         """Switch to this config. Its undo settings also apply to calls that are already open."""
         self.config = config
-        self._alert.command = config.server.on_attention
-        self._all_clear.command = config.server.on_attention if config.server.all_clear else None
+        self._alert_on_escalation.command = config.server.on_attention
+        self._alert_on_resolution.command = config.server.on_attention if config.server.all_clear else None
         if self._ready.is_set():
             self._tools.update(config)
             for tool in self._tools.by_name.values():
@@ -234,25 +232,25 @@ class ProxyFence(SessionFence):
 
     # ---- SessionFence interface --------------------------------------------------------------------------------------
 
-    def is_fenced(self, session: Session, tool: str) -> bool:
+    def should_intercept(self, session: Session, tool: str) -> bool:
         """Whether the session must pass calls of this tool to `call`, instead of straight to the server."""
         if tool in self.config.tools:
             return True
         if self._order.has_unsent_calls(session):
             return True  # it must not overtake them
-        if not self.config.finishes:  # no tool is set to "finish", so there are no repeats to detect
+        if not self.config.has_finish_mode_tools:  # only their duplicates are detected
             return False
         if session not in self._prepared_sessions:
             return True  # the first call runs `_prepare_session`
         if self.config.server.other_tools == "pass":
-            # The tool is not logged, but `_record_write` must see it while an earlier call may be repeated.
-            return self._supervisor.has_repeatable_calls
+            # The tool is not logged, but `_record_write` must see it while a duplicate may still come.
+            return self._supervisor.has_running_or_undelivered_calls
         return unconfigured_tools.may_have_effect(session, tool)
 
     async def call(self, session: Session, request: RpcMessage, line: bytes) -> bytes | None:
         """Run a call and return the encoded response. The call may keep running afterwards."""
         call = self._create_call(session, request, line)
-        self._recipients.record_new_request(session, request["id"])
+        self._reply_tracker.record_new_request(session, request["id"])
         self._awaiting_reply[session, request["id"]] = call
         handler_task = self._tasks.spawn(self._handle_call(call))
         self._start_timeouts.schedule(call, handler_task)
@@ -265,10 +263,10 @@ class ProxyFence(SessionFence):
 
     def cancel(self, session: Session, request_id: object, cancellation: RpcMessage | None) -> None:
         """Handle the client's cancellation message, or its disconnect if `cancellation` is None."""
-        self._recipients.on_stream_dropped(session, request_id)
+        self._reply_tracker.on_stream_dropped(session, request_id)
         # After a disconnect, the model sees no result of its current batch of calls, nor their notices.
         if cancellation is None:
-            self._recipients.requeue_unconfirmed_notices(session)
+            self._reply_tracker.requeue_unconfirmed_notices(session)
         call = self._awaiting_reply.get((session, request_id))
         if call is not None:
             call.cancel(cancellation)
@@ -278,16 +276,16 @@ class ProxyFence(SessionFence):
     def set_reading(self, session: Session, request_id: object, *, is_reading: bool) -> None:
         """Record that the client resumed or dropped the HTTP stream that carries a response."""
         if is_reading:
-            self._recipients.on_stream_resumed(session, request_id)
+            self._reply_tracker.on_stream_resumed(session, request_id)
         else:
-            self._recipients.on_stream_dropped(session, request_id)
+            self._reply_tracker.on_stream_dropped(session, request_id)
 
     def add_notices(self, session: Session, request_id: object, line: bytes) -> bytes:
         """Return the response line with notices about outcomes that the model has not seen."""
-        return self._recipients.add_notices(session, request_id, line)
+        return self._reply_tracker.add_notices(session, request_id, line)
 
     async def recover_mcp_task(self, session: Session, task_id: str) -> RecoveredTask | None:
-        """Find an MCP task (a call that clients poll) of an earlier daemon or token. None lets the server respond."""
+        """Find a polled MCP task from before a restart or a change of access token. None lets the server respond."""
         if all(tool_config.in_doubt == "finish" for tool_config in self.config.tools.values()):
             return None  # nothing is undone on a timeout, so the server's own answer is right
         async with timeout(DECISION_TIMEOUT_S):
@@ -297,24 +295,30 @@ class ProxyFence(SessionFence):
     # ---- handling a call ---------------------------------------------------------------------------------------------
 
     def _create_call(self, session: Session, request: RpcMessage, line: bytes) -> ProxiedCall:
+        """A tool that the config does not name gets "finish" mode. `_needs_logging` may exempt it later."""
         tool_config = self.config.tools.get(request["params"]["name"], self.config.default_tool_config)
         if tool_config.in_doubt == "undo":
             return UndoableCall(session, request, line, tool_config, self.config.server, lambda: self._runtime)
         ticket = self._order.enqueue(session)  # the session's later calls wait until this is released
-        if tool_config.resource or tool_config.before or tool_config.has_undo:
-            # Such a call takes locks, so it may be blocked for a long time. It must not delay the session's later ones.
+        if tool_config.takes_locks:  # it may be blocked for a long time, and must not delay them
             ticket.release()
-        return RunToCompletionCall(session, request, line, tool_config, self.config.server, self._is_blocking, ticket)
+        return RunToCompletionCall(
+            session, request, line, tool_config, self.config.server, self._blocks_another_call, ticket
+        )
 
     async def _handle_call(self, call: ProxiedCall) -> None:
         """Run a call and reply to its client, converting exceptions into messages for the model."""
         try:
-            if self.config.finishes:  # some tool is set to "finish"
+            if self.config.has_finish_mode_tools:
                 await self._prepare_session(call.session, call.name)
             if (reason := find_key_problem(call)) is not None:
                 call.send_reply(model_messages.format_not_started(call.name, reason))
             elif isinstance(call, RunToCompletionCall):
-                await self._handle_finishing_call(call)
+                if self._needs_logging(call):
+                    await self._run_unless_duplicate(call)
+                else:
+                    self._record_write(call)
+                    await self._forward_unlogged(call)
             elif "task" in call.request["params"]:  # the client asks for an MCP task
                 reason = "it is fenced, and a fenced tool cannot run as a task"
                 call.send_reply(model_messages.format_not_started(call.name, reason))
@@ -350,21 +354,25 @@ class ProxyFence(SessionFence):
             self._prepared_sessions.add(session)
 
     def _record_write(self, call: ProxiedCall) -> None:
-        """Report a write to the detection of repeats: in create, delete, create, the last call is a new request."""
+        """Report a write to the detection of duplicates: in create, delete, create, the last call is a new request."""
         if call.name in self.config.tools or unconfigured_tools.may_have_effect(call.session, call.name):
-            # The empty digest matches no call, so this write differs from all of them.
-            self._supervisor.record_write(call.session, digest="")
+            self._supervisor.record_write(call.session)
 
-    async def _handle_finishing_call(self, call: RunToCompletionCall) -> None:
+    def _needs_logging(self, call: ProxiedCall) -> bool:
         may_write = unconfigured_tools.may_have_effect(call.session, call.name)
-        needs_logging = call.name in self.config.tools or (self.config.server.other_tools != "pass" and may_write)
-        if not needs_logging:
-            self._record_write(call)
-            await call.pass_through()
-            return
+        return call.name in self.config.tools or (self.config.server.other_tools != "pass" and may_write)
+
+    async def _forward_unlogged(self, call: RunToCompletionCall) -> None:
+        await call.ticket.wait_for_turn()
+        call.ticket.release()
+        if call.needs_reply:
+            call.reply.set_result(None)  # the server's response goes straight to the client
+            await call.session.forward_to_server(call.request, call.line)
+
+    async def _run_unless_duplicate(self, call: RunToCompletionCall) -> None:
         await self._ready.wait()
-        await self._supervisor.repeat_handler.reply_if_repeat(call)
-        if not call.is_client_waiting:  # it was answered as a repeat, or cancelled
+        await self._supervisor.duplicate_handler.reply_if_duplicate(call)
+        if not call.needs_reply:  # it was answered as a duplicate, or cancelled
             return
         runtime_task = self._tasks.spawn(self._run_in_runtime(call))
         try:
@@ -378,17 +386,17 @@ class ProxyFence(SessionFence):
         await self._ready.wait()
         self._in_flight.add(call)
         tool = self._tools.register_if_new(self.config, call)
-        return await self._opener.run(call, tool, self.config.server)
+        return await self._submitter.run(call, tool, self.config.server)
 
     def _on_tool_done(self, call: ProxiedCall) -> None:
         """If a late response proves success or failure, correct the outcome already set, such as "unknown"."""
         self._in_flight.discard(call)
         if not isinstance(call, RunToCompletionCall):
             return
-        if call.delivery.outcome_ready.done() and call.proven_status is not None:
-            self._deliveries.watcher.resolve(call.delivery, call.proven_status, call.payload)
+        if call.outcome.outcome_ready.done() and call.status_proven_by_response is not None:
+            self._deliveries.watcher.resolve(call.outcome, call.status_proven_by_response, call.payload)
 
-    def _is_blocking(self, call: ProxiedCall) -> bool:
+    def _blocks_another_call(self, call: ProxiedCall) -> bool:
         """Whether a local client is waiting for another call that cannot start until this one finishes."""
         return any(not other.is_sent and other.conflicts_with(call) for other in self._awaiting_reply.values())
 

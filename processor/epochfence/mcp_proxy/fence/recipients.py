@@ -5,13 +5,14 @@
 the reply to such a retry, or as a *notice*: text appended to another tool's result.
 
     undelivered --(sent as a reply)------------------------------------------> received
-    undelivered --(sent as a notice)--> unconfirmed --(client idle for 1 s)--> received
+    undelivered --(sent as a notice)--> unconfirmed --(idle TURN_WINDOW_S)---> received
     unconfirmed or received --(client drops that response within 5 s)--------> undelivered
 
 An unconfirmed notice leaves the outcome undelivered: a model sees no results until all calls in its message finish,
 and one of those may still be the retry.
 
-MCP has no client ids, so a client that has reconnected is recognized by hashes of its credentials.
+MCP has no client ids, so a client that has reconnected is recognized by hashes of its credentials. If the proxy cannot
+tell whether an identical call is a retry, it rejects the call once, and runs it if the client sends it again.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.calls.finishing.deliveries import DELIVERY_RETENTION_S, DeliveryTracker, TrackedOutcome
 from epochfence.mcp_proxy.fence import model_messages, result_notices
-from epochfence.mcp_proxy.fence.fenced_call import ReadBody
+from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import strip_server_name
 from epochfence.mcp_proxy.transport.client_presence import TURN_WINDOW_S
 from epochfence.mcp_proxy.transport.messages import normalize_id, parse_message, to_line
@@ -33,43 +34,56 @@ _CANCEL_RACE_WINDOW_S = 5.0
 """A cancellation this soon after a response is assumed to have raced with it, so the client discarded the response."""
 
 
-def may_be_same_client(session: Session, delivery: TrackedOutcome) -> bool:
+def create_tracked_outcome(call: ProxiedCall, received_at_s: float, digest: str) -> TrackedOutcome:
+    return TrackedOutcome(
+        call.random_id_source.first_id,  # provisional: the runtime chooses the final call id
+        f"{call.server_config.name}/{call.name}",
+        received_at_s,
+        digest=digest,  # of the tool and arguments
+        account_digest=call.session.account.account_digest,  # of the client's credentials and settings
+        identity_digest=call.session.account.identity_digest,  # omits secrets, so it survives a token rotation
+        timeout_ms=int(call.tool_config.timeout_s * 1000),
+        client=ref(call.session),
+    )
+
+
+def may_be_same_client(session: Session, outcome: TrackedOutcome) -> bool:
     """Whether an identical call from this session could be a retry. A wrong "no" would repeat the effect."""
-    if delivery.age_s > DELIVERY_RETENTION_S:
+    if outcome.age_s > DELIVERY_RETENTION_S:
         return False
-    if session.account.account_digest in delivery.rejected_accounts:
+    if session.account.account_digest in outcome.rejected_accounts:
         return False  # the proxy has rejected this call once as a possible duplicate, so the client means it
-    if delivery.has_client:  # the original client is still connected
-        return delivery.client() is session
-    return _is_same_account(session, delivery) or _may_have_rotated_token(session, delivery)
+    if outcome.has_client:  # the original client is still connected
+        return outcome.client() is session
+    return _is_same_account(session, outcome) or _may_have_rotated_token(session, outcome)
 
 
-def _is_recipient(session: Session, delivery: TrackedOutcome) -> bool:
+def _is_recipient(session: Session, outcome: TrackedOutcome) -> bool:
     """Whether this is the original client, perhaps reconnected. A wrong "yes" would reveal another user's outcome."""
-    if delivery.client() is session:
+    if outcome.client() is session:
         return True
-    may_have_reconnected = not delivery.has_client and session.started_at_s > delivery.requested_at_s
-    return may_have_reconnected and _is_same_account(session, delivery)
+    may_have_reconnected = not outcome.has_client and session.started_at_s > outcome.requested_at_s
+    return may_have_reconnected and _is_same_account(session, outcome)
 
 
-def _is_same_account(session: Session, delivery: TrackedOutcome) -> bool:
+def _is_same_account(session: Session, outcome: TrackedOutcome) -> bool:
     """Compare a hash of the client's credentials and settings. A match is certain."""
-    return session.account.owns(delivery.account_digest)
+    return session.account.matches_digest(outcome.account_digest)
 
 
-def _may_have_rotated_token(session: Session, delivery: TrackedOutcome) -> bool:
+def _may_have_rotated_token(session: Session, outcome: TrackedOutcome) -> bool:
     """Compare by `identity_digest`, which omits secrets. Version 0.4.0 stored None."""
-    return delivery.identity_digest in (session.account.identity_digest, None)
+    return outcome.identity_digest in (session.account.identity_digest, None)
 
 
-def describe_outcome(delivery: TrackedOutcome, session: Session, read_body: ReadBody) -> str:
-    if delivery.status is EffectStatus.SUCCEEDED:
-        return model_messages.format_success_outcome(read_body(delivery.payload))
-    if delivery.status is EffectStatus.FAILED:
-        return model_messages.format_failure_outcome(delivery.payload)
-    if delivery.status is EffectStatus.RUNNING:
+def describe_outcome(outcome: TrackedOutcome, session: Session, read_body: ReadBody) -> str:
+    if outcome.status is EffectStatus.SUCCEEDED:
+        return model_messages.format_success_outcome(read_body(outcome.payload))
+    if outcome.status is EffectStatus.FAILED:
+        return model_messages.format_failure_outcome(outcome.payload)
+    if outcome.status is EffectStatus.RUNNING:
         return model_messages.RUNNING_OUTCOME
-    listed_tool = session.tools.get(strip_server_name(delivery.tool))
+    listed_tool = session.tools.get(strip_server_name(outcome.tool))
     is_idempotent = listed_tool is not None and listed_tool.is_idempotent
     return model_messages.format_in_doubt_outcome(is_idempotent=is_idempotent)
 
@@ -83,7 +97,7 @@ class _UnconfirmedNotice:
     callers: set[Session]
 
 
-class RecipientTracker:
+class ReplyTracker:
     """One per daemon. `deliveries` stores which outcomes are undelivered."""
 
     def __init__(self, deliveries: DeliveryTracker, read_body: ReadBody) -> None:
@@ -101,97 +115,97 @@ class RecipientTracker:
         undelivered = self._deliveries.undelivered.values()
         if not undelivered or not session.has_client or not session.presence.is_reading(request_id):
             return line
-        due_deliveries = [other for other in undelivered if self._needs_notice(session, other)]
-        response = parse_message(line) if due_deliveries else None
+        due_outcomes = [other for other in undelivered if self._needs_notice(session, other)]
+        response = parse_message(line) if due_outcomes else None
         if response is None or not result_notices.can_append_notices(response):
             return line
         notices = []
-        for delivery in due_deliveries[:_MAX_NOTICES_PER_RESPONSE]:
-            arguments = self._read_body(delivery.arguments).get("arguments")
-            outcome = describe_outcome(delivery, session, self._read_body)
-            notices.append(model_messages.format_outcome_notice(strip_server_name(delivery.tool), arguments, outcome))
-            self.record_sent(delivery, session, request_id, as_notice=True)
+        for outcome in due_outcomes[:_MAX_NOTICES_PER_RESPONSE]:
+            arguments = self._read_body(outcome.arguments).get("arguments")
+            text = describe_outcome(outcome, session, self._read_body)
+            notices.append(model_messages.format_outcome_notice(strip_server_name(outcome.tool), arguments, text))
+            self.record_sent(outcome, session, request_id, as_notice=True)
         return to_line(result_notices.append_notices(response, notices))
 
-    def _needs_notice(self, session: Session, delivery: TrackedOutcome) -> bool:
+    def _needs_notice(self, session: Session, outcome: TrackedOutcome) -> bool:
         """Whether the call has ended, this session is its client, and no notice of this status is on its way."""
-        notice = self._unconfirmed_notices.get(delivery)
-        is_status_sent = notice is not None and notice.status is delivery.status
-        return delivery.status is not EffectStatus.RUNNING and not is_status_sent and _is_recipient(session, delivery)
+        notice = self._unconfirmed_notices.get(outcome)
+        is_status_sent = notice is not None and notice.status is outcome.status
+        return outcome.status is not EffectStatus.RUNNING and not is_status_sent and _is_recipient(session, outcome)
 
     def record_sent(
-        self, delivery: TrackedOutcome, session: Session, request_id: object, *, as_notice: bool = False
+        self, outcome: TrackedOutcome, session: Session, request_id: object, *, as_notice: bool = False
     ) -> None:
         """Record that the response to `request_id` carries this outcome."""
-        self._sent_as_notice.discard(delivery)
+        self._sent_as_notice.discard(outcome)
         if not session.presence.is_reading(request_id):  # the client has dropped the response stream
-            self._record_dropped(delivery, session, request_id)
+            self._record_dropped(outcome, session, request_id)
             return
         if as_notice:
-            self._sent_as_notice.add(delivery)
-            notice = self._unconfirmed_notices[delivery] = _UnconfirmedNotice(delivery.status, session, {session})
-            asyncio.get_running_loop().call_later(TURN_WINDOW_S, self._mark_received_when_idle, delivery, notice)
+            self._sent_as_notice.add(outcome)
+            notice = self._unconfirmed_notices[outcome] = _UnconfirmedNotice(outcome.status, session, {session})
+            asyncio.get_running_loop().call_later(TURN_WINDOW_S, self._mark_received_when_idle, outcome, notice)
         else:
-            self._mark_received(delivery, session)
-        self._remember_response(delivery, session, request_id)
+            self._mark_received(outcome, session)
+        self._remember_response(outcome, session, request_id)
 
-    def _remember_response(self, delivery: TrackedOutcome, session: Session, request_id: object) -> None:
+    def _remember_response(self, outcome: TrackedOutcome, session: Session, request_id: object) -> None:
         key = session, normalize_id(request_id)
         if key not in self._recently_sent:
             sent = self._recently_sent[key] = []
             asyncio.get_running_loop().call_later(_CANCEL_RACE_WINDOW_S, self._expire_response, key, sent)
-        self._recently_sent[key].append(delivery)
+        self._recently_sent[key].append(outcome)
 
     def _expire_response(self, key: tuple[Session, str], sent: list[TrackedOutcome]) -> None:
         if self._recently_sent.get(key) is sent:  # a later response may have reused the id
             del self._recently_sent[key]
 
-    def _mark_received_when_idle(self, delivery: TrackedOutcome, notice: _UnconfirmedNotice) -> None:
-        if self._unconfirmed_notices.get(delivery) is not notice:
+    def _mark_received_when_idle(self, outcome: TrackedOutcome, notice: _UnconfirmedNotice) -> None:
+        if self._unconfirmed_notices.get(outcome) is not notice:
             return
         remaining_s = round(TURN_WINDOW_S - min(caller.idle_s for caller in notice.callers), 3)
-        if notice.status is not delivery.status or delivery.call_id not in self._deliveries.undelivered:
+        if notice.status is not outcome.status or outcome.call_id not in self._deliveries.undelivered:
             # The outcome has changed and needs a new notice, or is no longer undelivered.
-            del self._unconfirmed_notices[delivery]
+            del self._unconfirmed_notices[outcome]
         elif remaining_s > 0:
-            asyncio.get_running_loop().call_later(remaining_s, self._mark_received_when_idle, delivery, notice)
+            asyncio.get_running_loop().call_later(remaining_s, self._mark_received_when_idle, outcome, notice)
         else:
-            self._mark_received(delivery, notice.session)
+            self._mark_received(outcome, notice.session)
 
-    def _mark_received(self, delivery: TrackedOutcome, session: Session) -> None:
-        self._unconfirmed_notices.pop(delivery, None)
-        delivery.client = ref(session)
-        self._deliveries.mark_received(delivery)
+    def _mark_received(self, outcome: TrackedOutcome, session: Session) -> None:
+        self._unconfirmed_notices.pop(outcome, None)
+        outcome.client = ref(session)
+        self._deliveries.mark_received(outcome)
 
     def requeue_unconfirmed_notices(self, session: Session | None = None) -> None:
         """Have a session's unconfirmed notices sent again. None selects all sessions."""
-        for delivery, notice in list(self._unconfirmed_notices.items()):
+        for outcome, notice in list(self._unconfirmed_notices.items()):
             if session in (notice.session, None):
-                del self._unconfirmed_notices[delivery]
+                del self._unconfirmed_notices[outcome]
 
     def record_new_request(self, session: Session, request_id: object) -> None:
         # If the id is being reused, a cancellation now refers to the new request.
         self._recently_sent.pop((session, normalize_id(request_id)), None)
-        for delivery, notice in self._unconfirmed_notices.items():
-            if may_be_same_client(session, delivery):
+        for outcome, notice in self._unconfirmed_notices.items():
+            if may_be_same_client(session, outcome):
                 notice.callers.add(session)
 
     def on_stream_dropped(self, session: Session, request_id: object) -> None:
         """Make the outcomes that a response carried undelivered again, since the client stopped listening for it."""
-        for delivery in self._recently_sent.pop((session, normalize_id(request_id)), []):
-            self._record_dropped(delivery, session, request_id)
+        for outcome in self._recently_sent.pop((session, normalize_id(request_id)), []):
+            self._record_dropped(outcome, session, request_id)
 
     def on_stream_resumed(self, session: Session, request_id: object) -> None:
         """Count a dropped response as sent again, since the client has reconnected to fetch it."""
-        for delivery in list(self._deliveries.undelivered.values()):
-            if delivery.client() is session and self._dropped_response_ids.get(delivery) == normalize_id(request_id):
-                self.record_sent(delivery, session, request_id, as_notice=delivery in self._sent_as_notice)
+        for outcome in list(self._deliveries.undelivered.values()):
+            if outcome.client() is session and self._dropped_response_ids.get(outcome) == normalize_id(request_id):
+                self.record_sent(outcome, session, request_id, as_notice=outcome in self._sent_as_notice)
 
-    def _record_dropped(self, delivery: TrackedOutcome, session: Session, request_id: object) -> None:
-        self._unconfirmed_notices.pop(delivery, None)
-        delivery.client = ref(session)
-        self._dropped_response_ids[delivery] = normalize_id(request_id)
-        self._deliveries.mark_undelivered(delivery)
+    def _record_dropped(self, outcome: TrackedOutcome, session: Session, request_id: object) -> None:
+        self._unconfirmed_notices.pop(outcome, None)
+        outcome.client = ref(session)
+        self._dropped_response_ids[outcome] = normalize_id(request_id)
+        self._deliveries.mark_undelivered(outcome)
 
 
 class WriteHistory:
@@ -206,12 +220,12 @@ class WriteHistory:
         """Record a write, so that in `set(1)`, `set(2)`, `set(1)` the third call is not taken for a retry."""
         self._last_write[session] = digest, asyncio.get_running_loop().time()
         self._deliveries.record_account_call(session.account.account_digest, digest)
-        for delivery in [*self._deliveries.undelivered.values(), *running]:
-            if not delivery.has_write_after and delivery.digest != digest and _is_recipient(session, delivery):
-                delivery.has_write_after = True
-                self._deliveries.save_if_undelivered(delivery)
+        for outcome in [*self._deliveries.undelivered.values(), *running]:
+            if not outcome.has_write_after and outcome.digest != digest and _is_recipient(session, outcome):
+                outcome.has_write_after = True
+                self._deliveries.save_if_undelivered(outcome)
 
-    def has_written_since(self, session: Session, delivery: TrackedOutcome) -> bool:
+    def has_written_since(self, session: Session, outcome: TrackedOutcome) -> bool:
         """Whether the original client or this session has made a different write since the call."""
-        digest, written_at_s = self._last_write.get(session, (delivery.digest, 0))
-        return delivery.has_write_after or (digest != delivery.digest and written_at_s > delivery.requested_at_s)
+        digest, written_at_s = self._last_write.get(session, (outcome.digest, 0))
+        return outcome.has_write_after or (digest != outcome.digest and written_at_s > outcome.requested_at_s)

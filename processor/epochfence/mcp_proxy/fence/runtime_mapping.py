@@ -1,9 +1,10 @@
 """Translates a tool's config into what the call runtime needs: its timeouts, and which calls conflict.
 
-Suppose two `write_file` calls are both undone by `delete_file("a.txt")`. Undoing one would remove the other's effect,
-so they must not overlap. The runtime detects this by their equal *target*, a digest of the undo request.
+Timeouts: a `write_file` call has 30 s, which are extended while the server waits for user input. The log's own timeout
+is fixed when the call starts, so it must include the longest possible extension.
 
-That request is a template in the config, filled from the call's logged JSON `body`, such as its `arguments`.
+Conflicts: two `write_file` calls are both undone by `delete_file("a.txt")`. Undoing one would remove the other's
+effect, so they must not overlap. The runtime detects this by comparing digests of their undo requests.
 """
 
 import hashlib
@@ -17,62 +18,57 @@ from epochfence.mcp_proxy.fence.undo_plan import CallValues
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, uses_root
 from epochfence.mcp_proxy.transport.session import USER_INPUT_TIMEOUT_S
 
-_INPUT_PAUSE_MS = USER_INPUT_TIMEOUT_S * 1000
 FINISH_TIMEOUT_S = 24 * 3600
-"""How long to wait for a call that should complete, not be undone (`in_doubt = "finish"`). A later result is kept."""
-_FINISH_PAUSE_MS = FINISH_TIMEOUT_S * 1000
+"""A call that runs to completion (`in_doubt = "finish"`), is extended this much. A later result is kept."""
+_EXTENSION_TO_FINISH_MS = FINISH_TIMEOUT_S * 1000
+_EXTENSION_FOR_INPUT_MS = USER_INPUT_TIMEOUT_S * 1000
+
+
+def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
+    """Return the keyword arguments for a `PausingTool`."""
+    max_extension_ms = _EXTENSION_TO_FINISH_MS if tool.in_doubt == "finish" else _EXTENSION_FOR_INPUT_MS
+    max_running_ms = int((tool.max_timeout_s or tool.timeout_s) * 1000)  # progress reports renew `timeout_s` up to this
+    return {
+        "timeout_ms": max(int(tool.timeout_s * 1000), 1),
+        "max_timeout_ms": max_running_ms + max_extension_ms,
+        "max_extension_ms": max_extension_ms,
+        "settle_ms": int(get_max_effect_delay_s(server, tool) * 1000),
+        "linger_ms": int(server.linger_s * 1000),
+        "in_doubt": tool.in_doubt,
+    }
 
 
 @dataclass(frozen=True, slots=True)
 class PausingTool(Tool):
-    """A tool whose timeout can be suspended, for example while the server waits for user input.
+    """Overrides the durations that `Tool` derives from its maximum timeout, since here that includes an extension."""
 
-    A timeline from the call's start, with a 30 s timeout that progress notifications can extend to 60 s:
-
-          30 s  timeout_ms         the first deadline
-          70 s  quiet_ms           60 s + `settle_ms` (say 10 s), for which a timed-out request may still take effect
-          75 s                     `quiet_ms` + `linger_ms` (say 5 s), for which an undo waits for a late result
-        1860 s  longest_ms         the latest deadline, 60 s + `pause_ms`; this property returns `max_timeout_ms`
-        1860 s  timeout_in_log_ms  the later of the previous two
-    """
-
-    pause_ms: int = _INPUT_PAUSE_MS
+    max_extension_ms: int = _EXTENSION_FOR_INPUT_MS
 
     @property
     def quiet_ms(self) -> int:
-        """How long after its start a call may still take effect.
-
-        A call locks the resources (named data) that it writes. If aborted without an undo, it keeps them this long.
-        """
+        """How long after its start a call may take effect. If aborted without an undo, it keeps its locks this long."""
+        max_effect_delay_ms = self.settle_ms
         if self.in_doubt == "finish" and self.undo is None:
-            return self.settle_ms  # the proxy has already waited for the call before aborting it
-        unpaused_timeout_ms = self.longest_ms - self.pause_ms  # pauses are too rare to hold every lock for one
-        return unpaused_timeout_ms + self.settle_ms
+            return max_effect_delay_ms  # the proxy has already waited for the call before aborting it
+        max_timeout_ms = self.longest_ms
+        max_running_ms = max_timeout_ms - self.max_extension_ms  # extensions are too rare to hold every lock for one
+        return max_running_ms + max_effect_delay_ms
 
     @property
     def timeout_in_log_ms(self) -> int:
-        """When the log's processor times the call out by itself, in case the proxy has died."""
-        return max(self.longest_ms, self.quiet_ms + self.linger_ms)
+        """When the log times the call out by itself, in case the proxy has died. A live proxy must get there first."""
+        max_timeout_ms = self.longest_ms
+        end_of_wait_for_late_result_ms = self.quiet_ms + self.linger_ms
+        return max(max_timeout_ms, end_of_wait_for_late_result_ms)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
-        """Return a logged call's timeout without and with the pause."""
+        """Return (initial timeout, maximum timeout) for a call that is recovered from the log."""
         if timeout_in_log_ms == self.timeout_in_log_ms:
             return self.timeout_ms, self.longest_ms
-        # The config has changed since the call opened. Guess from the total which pause it included.
-        pause_ms = _FINISH_PAUSE_MS if timeout_in_log_ms > _FINISH_PAUSE_MS else _INPUT_PAUSE_MS
-        return max(timeout_in_log_ms - pause_ms, 1), timeout_in_log_ms
-
-
-def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
-    pause_ms = _FINISH_PAUSE_MS if tool.in_doubt == "finish" else _INPUT_PAUSE_MS
-    return {
-        "timeout_ms": max(int(tool.timeout_s * 1000), 1),
-        "max_timeout_ms": int((tool.max_timeout_s or tool.timeout_s) * 1000) + pause_ms,
-        "settle_ms": int(get_settle_s(server, tool) * 1000),
-        "linger_ms": int(server.linger_s * 1000),
-        "pause_ms": pause_ms,
-        "in_doubt": tool.in_doubt,
-    }
+        # The config has changed since the call started. Guess from the total which extension it included.
+        was_in_finish_mode = timeout_in_log_ms > _EXTENSION_TO_FINISH_MS
+        extension_ms = _EXTENSION_TO_FINISH_MS if was_in_finish_mode else _EXTENSION_FOR_INPUT_MS
+        return max(timeout_in_log_ms - extension_ms, 1), timeout_in_log_ms
 
 
 def strip_server_name(runtime_tool_name: str) -> str:
@@ -80,14 +76,15 @@ def strip_server_name(runtime_tool_name: str) -> str:
     return runtime_tool_name.partition("/")[2]
 
 
-def get_settle_s(server: ServerConfig, tool: ToolConfig) -> float:
+def get_max_effect_delay_s(server: ServerConfig, tool: ToolConfig) -> float:
+    """How long after its timeout a request may still take effect."""
     return server.settle_s if tool.settle_s is None else tool.settle_s
 
 
 def compute_undo_target(tool: ToolConfig, body: CallValues) -> bytes | None:
-    """Hash the undo request. Return None if there is no undo, or if it depends on the tool's result."""
+    """Hash the undo request for a call's logged `body`. Return None if there is no undo, or if it needs the result."""
     # `undo_new` is the undo for a call that created its object.
-    undo_tool, template = tool.calls.get("undo") or tool.calls.get("undo_new") or (None, {})
+    undo_tool, template = tool.helper_calls.get("undo") or tool.helper_calls.get("undo_new") or (None, {})
     if undo_tool is None or uses_root(template, "result"):
         return None
     # Skip arguments that carry the old state (`$.before`): they say what to restore, not where.
@@ -96,7 +93,7 @@ def compute_undo_target(tool: ToolConfig, body: CallValues) -> bytes | None:
 
 
 def compute_target(name: str, tool: ToolConfig, body: CallValues) -> bytes:
-    """Return the undo's digest, or else the call's own. A new call waits for aborted calls with the same target."""
+    """Return the undo's digest, or else the call's own. A new call waits for aborted calls with the same one."""
     return compute_undo_target(tool, body) or hash_normalized([name, body.get("arguments"), body.get("account")])
 
 

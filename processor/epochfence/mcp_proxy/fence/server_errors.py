@@ -15,7 +15,7 @@ from epochfence.mcp_proxy.transport.messages import ServerResponse
 MAX_EXCERPT_CHARS = 1_000
 _SDK_REJECTION = re.compile(
     # The MCP SDKs' messages for invalid arguments and unknown tools. The error code alone proves nothing, because
-    # servers also use it when a tool ran and returned an invalid result.
+    # servers also use it when a tool ran and returned an invalid result. Each group captures a tool name.
     r"(?:MCP error -\d+: )?(?:Input validation error: |Invalid arguments for tool ([^\s:]+)|Unknown tool: '?([^\s']+)"
     r"|Error executing tool (\S+): \d+ validation errors? for \w*Arguments\b)"
     r"|MCP error -32602: Tool (.+) (?:not found|disabled)$"
@@ -56,7 +56,7 @@ def had_no_effect(
     By default, every error does except transport errors and timeouts. The tool's `doubtful` and `harmless` patterns
     override this, and `refused` recognizes failures that are reported as successes.
     """
-    if response.result.get("resultType") == "input_required":
+    if response.result.get("resultType") == "input_required":  # the tool acts only when called again with the input
         return True
     error = get_error_text(response)
     if error is None:

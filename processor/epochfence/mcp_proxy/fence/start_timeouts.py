@@ -37,7 +37,7 @@ class StartTimeouts:
         """Reject the call unless it is sent within `timeout_s`."""
 
         def on_timeout() -> None:
-            if not call.is_sent and call.is_client_waiting:
+            if not call.is_sent and call.needs_reply:
                 self.tasks.spawn(self._reject_if_blocked(call, handler_task))
 
         timer = asyncio.get_running_loop().call_later(call.tool_config.timeout_s, on_timeout)
@@ -56,10 +56,10 @@ class StartTimeouts:
         """A call that is meant to complete however long it takes may also wait for other slow calls."""
         if not isinstance(call, RunToCompletionCall):
             return False
-        if call.is_repeat:  # it is waiting for the result of an identical call
+        if call.is_waiting_for_original:
             return True
         # A blocker whose own client is still waiting for it is presumed to be slow, not hung.
-        return any(blocker.is_client_waiting for blocker in self._find_running_conflicts(call))
+        return any(blocker.needs_reply for blocker in self._find_running_conflicts(call))
 
     def _find_running_conflicts(self, call: ProxiedCall) -> list[ProxiedCall]:
         return [other for other in self.in_flight if other.is_sent and other.conflicts_with(call)]
@@ -85,10 +85,11 @@ class StartTimeouts:
             other.execution.call_id for other in self._find_running_conflicts(call) if other.execution is not None
         ]
         if call.runtime_call is not None and call.runtime_call.call_id is not None:
-            call_ids.append(call.runtime_call.call_id)
+            call_ids.append(call.runtime_call.call_id)  # an earlier call with the same key has this id too
         call_ids += await resources.fetch_last_lock_holders(self.get_runtime(), call.resources)
         tool = self.tools.by_name[f"{self.get_server_name()}/{call.name}"]
-        # A target is a hash of the undo request or, failing that, of the call itself.
+        # Calls with the same undo must not overlap, since undoing one would undo both. The runtime indexes them by
+        # target: the undo request or, failing that, the call itself.
         for target in [*call.undo_digests, tool.target(call.logged_arguments)]:
             if target is not None:
                 call_ids += self.get_runtime().unfinished.targets.find_calls(hash_target(tool, target))

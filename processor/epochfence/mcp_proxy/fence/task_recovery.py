@@ -77,7 +77,7 @@ async def recover_task(
     |---|---|
     | is not recorded for this client | the server's response |
     | is running | a running task |
-    | succeeded, and has no undo | the stored result if it is certainly this client's, else the server's response |
+    | succeeded, not rolled back | the stored result if it is certainly this client's, else the server's response |
     | failed, was aborted or rolled back, or has expired | a completed task with an error for the model |
 
     Raises ClusterError or ServerGoneError.
@@ -89,7 +89,7 @@ async def recover_task(
     if not possibly_own:
         return None
     # `environment` is a digest of all settings that could select an account, including the access token.
-    certainly_own = [entry for entry in possibly_own if session.account.owns(entry.environment)]
+    certainly_own = [entry for entry in possibly_own if session.account.matches_digest(entry.environment)]
     server_task: RpcMessage = {}
     if not certainly_own:
         # This is the same user with a new token, or another user. Go on only if the server shows them the task.
@@ -124,7 +124,7 @@ async def recover_task(
 
 def _may_belong_to_client(entry: TaskEntry, session: Session, server: ServerConfig) -> bool:
     """Compare accounts by `identity_digest`, which survives token rotation but which different users may share."""
-    all_clients_share_account = server.account == []
+    all_clients_share_account = server.account == []  # the config says that no variable tells accounts apart
     return entry.stable_name == session.account.identity_digest or all_clients_share_account
 
 

@@ -45,7 +45,7 @@ class NeedsPersonError(Exception):
 def build_request_values(tool: ToolConfig, arguments: dict[str, Any], meta: dict[str, Any]) -> CallValues:
     """Select the request data to log. `_meta` may hold secrets, so only keys that the config uses are kept."""
     values: CallValues = {"arguments": arguments}
-    paths = iter_paths([template for role, (_, template) in tool.calls.items() if role != "before"])
+    paths = iter_paths([template for role, (_name, template) in tool.helper_calls.items() if role != "before"])
     meta_paths = [segments for segments in map(parse_path, paths) if segments[0] == "meta"]
     if ("meta",) in meta_paths:  # a bare `$.meta` selects every key
         values["meta"] = dict(meta)
@@ -155,7 +155,8 @@ def get_undo_error(tool: ToolConfig, response: ServerResponse) -> str | None:
     # `if_slow`: a pattern that hits the CPU limit counts as a match.
     if error is None and matches(tool.undo_failed or _FAILURE_PREFIX, get_result_text(response.result), if_slow=True):
         error = get_result_text(response.result)[:MAX_EXCERPT_CHARS]
-    is_effect_gone = error is None or matches(tool.absent, error)
+    nothing_to_undo_pattern = tool.absent
+    is_effect_gone = error is None or matches(nothing_to_undo_pattern, error)
     return None if is_effect_gone else error
 
 

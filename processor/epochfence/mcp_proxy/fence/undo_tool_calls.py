@@ -34,6 +34,7 @@ from epochfence.mcp_proxy.fence.undo_sessions import NoClientError
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, get_result_text, iter_paths
 from epochfence.mcp_proxy.legacy.stored_state import LegacyCallJournal
 from epochfence.mcp_proxy.patterns import matches
+from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
 from epochfence.mcp_proxy.transport.tasks import call_tool_and_wait
@@ -81,8 +82,18 @@ class LocalRequestState:
     """Masks the call's secrets in undo and lookup responses."""
 
 
+def build_sender_fields(daemon_name: str, tracking_id: str, account: Account) -> CallValues:
+    """Return the fields that are logged beside a call's arguments, so that its undo can tell who made it."""
+    return {
+        "by": daemon_name,
+        "request": tracking_id,  # the key in `McpUndoer.request_states`
+        "account": account.credentials_digest,
+        "environment": account.account_digest,  # credentials plus settings, by which an undo finds its session
+    }
+
+
 def _may_take_over(call: UnfinishedCall, now_ms: int) -> bool:
-    """The daemon that made a call goes first, for at least half an hour: the data may be local to its machine."""
+    """The daemon that made a call goes first, until the logged timeout: the data may be local to its machine."""
     return now_ms >= (call.opened_at_ms or call.aborted_at_ms or 0) + call.timeout_in_log_ms
 
 
@@ -99,7 +110,7 @@ class McpUndoer:
         self._legacy_journal = legacy_journal
         self._get_undo_session = get_undo_session
         self.request_states: BoundedDict[str, LocalRequestState] = BoundedDict(_MAX_TRACKED_REQUESTS)
-        self.waiting: dict[str, WaitingUndo] = {}
+        self.awaiting_credentials: dict[str, WaitingUndo] = {}
         """Keyed by the id of the call to undo."""
 
     async def undo(self, tool: ToolConfig, effect: Effect) -> None:
@@ -169,7 +180,7 @@ class McpUndoer:
             if tool.in_doubt == "undo":
                 raise
             # With "finish", report a failed attempt, so that the runtime retries the lookup with backoff.
-            raise NotCompensated(self.waiting[effect.call_id].reason) from None
+            raise NotCompensated(self.awaiting_credentials[effect.call_id].reason) from None
         if evidence is Evidence.ABSENT:
             return None
         if (error := get_error_text(response)) is not None:
@@ -219,9 +230,9 @@ class McpUndoer:
 
     async def _check_credentials(self, effect: Effect, values: CallValues) -> str | None:
         """Return why the undo must wait for credentials, or None if it need not."""
-        waiting = self.waiting.get(effect.call_id)
+        waiting = self.awaiting_credentials.get(effect.call_id)
         if waiting is not None and asyncio.get_running_loop().time() < waiting.retry_at_s:
-            # Backing off after a rejected token. This must count too: some servers pass the test below without a token.
+            # Backing off after a rejected token. Skip the test below, which some servers pass without a token.
             return waiting.reason
         try:
             if not self._needs_no_undo(effect, values):
@@ -237,11 +248,7 @@ class McpUndoer:
         return None
 
     def _load_values(self, effect: Effect) -> CallValues:
-        """Load the call's `arguments`, old state (`before`) and `result`, to which the config's JSON paths refer.
-
-        The values also name the daemon that made the call (`by`), its id for the `request`, and a digest of the
-        client's credentials (`environment`).
-        """
+        """Load the call's `arguments`, sender fields, old state (`before`) and `result`."""
         values = self._body_store.decode(effect.arguments) | self._body_store.decode(effect.before)
         return values if effect.answer is None else values | {"result": self._body_store.decode(effect.answer)}
 
@@ -263,19 +270,19 @@ class McpUndoer:
             raise NotCompensated("the call was made on another machine. If both reach the same data, set `account`")
 
     def _record_waiting(self, effect: Effect, error: EpochfenceError) -> None:
-        waiting = self.waiting.get(effect.call_id)
+        waiting = self.awaiting_credentials.get(effect.call_id)
         needs_sign_in = isinstance(error, SignInNeededError)
         auth_failures = 0 if waiting is None else waiting.auth_failures
         retry_at_s = asyncio.get_running_loop().time()
         if needs_sign_in:
             retry_at_s += backoff_delay(auth_failures, 1.0, _MAX_AUTH_BACKOFF_S)
             auth_failures += 1
-        self.waiting[effect.call_id] = WaitingUndo(str(error), needs_sign_in, auth_failures, retry_at_s)
+        self.awaiting_credentials[effect.call_id] = WaitingUndo(str(error), needs_sign_in, auth_failures, retry_at_s)
 
     async def _get_session(self, effect: Effect, values: CallValues) -> Session:
         """Prefer the call's original session. If it closed or its token was rejected, use the latest credentials."""
         state = self._find_request_state(values)
-        if state is not None and state.session.is_server_alive and effect.call_id not in self.waiting:
+        if state is not None and state.session.is_server_alive and effect.call_id not in self.awaiting_credentials:
             return state.session
         if state is not None and state.session.account.exact_digest:  # a more exact digest than the logged one
             return await self._get_undo_session(state.session.account.exact_digest)
@@ -308,7 +315,7 @@ class McpUndoer:
         except EpochfenceError as error:
             raise NotCompensated(f"{request.tool} could not be called: {error}") from None
         state = self._find_request_state(values) or LocalRequestState(session)
-        if self.waiting.pop(effect.call_id, None) is not None:
+        if self.awaiting_credentials.pop(effect.call_id, None) is not None:
             state.session = session  # the call's own session has ended, or its token was rejected
         return ServerResponse(state.mask(response.message), line=b"")
 

@@ -49,7 +49,7 @@ class UndoableCall(ProxiedCall):
     ) -> None:
         super().__init__(session, request, line, tool, server)
         self._get_runtime = get_runtime
-        self._task: ServerTask | None = None
+        self._server_task: ServerTask | None = None
         """The task that the client polls, once `_follow_task` has given it the handle."""
         self._is_outcome_reported = False
         """Not the same as `reply.done()`, which is also true after a task handle or a cancellation."""
@@ -61,21 +61,23 @@ class UndoableCall(ProxiedCall):
         execution.deadline.restart(max_timeout_s=self.tool_config.max_timeout_s or self.tool_config.timeout_s)
         self._extend_deadline_for_input(execution, asyncio.get_running_loop().time(), USER_INPUT_TIMEOUT_S)
         self._enforce_decision_timeout(execution)
-        token = self._listen_for_progress(execution)
+        progress_token = self._listen_for_progress(execution)
         try:
             response = await self.session.request(self.request, self.line)
             return await self._follow_task(response, execution) if is_task_handle(response) else response
         finally:
             if self._input_timer is not None:
                 self._input_timer.cancel()
-            self.session.on_progress.pop(token, None)
+            self.session.on_progress.pop(progress_token, None)
 
     def _extend_deadline_for_input(self, execution: ToolExecution, last_poll_s: float, budget_s: float) -> None:
         """Periodically extend the deadline by the time that the server spent waiting for client or user input."""
         if execution.is_aborted:
             return
         loop = asyncio.get_running_loop()
-        if self.session.is_waiting_for_client or (self._task is not None and self._task.is_waiting_for_input):
+        if self.session.is_waiting_for_client or (
+            self._server_task is not None and self._server_task.is_waiting_for_input
+        ):
             paused_s = min(loop.time() - last_poll_s, budget_s)
             execution.deadline.extend(paused_s)
             budget_s -= paused_s
@@ -101,13 +103,13 @@ class UndoableCall(ProxiedCall):
         """
         if self.tool_config.max_timeout_s is None:
             return None
-        token = self.meta.get("progressToken")
-        if not isinstance(token, str | int):
-            token = f"{PROXY_ID_PREFIX}{secrets.token_hex(8)}"
-            params = self.request["params"] | {"_meta": self.meta | {"progressToken": token}}
+        progress_token = self.meta.get("progressToken")
+        if not isinstance(progress_token, str | int):
+            progress_token = f"{PROXY_ID_PREFIX}{secrets.token_hex(8)}"
+            params = self.request["params"] | {"_meta": self.meta | {"progressToken": progress_token}}
             self.line = to_line(self.request | {"params": params})
-        self.session.on_progress[token] = lambda _: execution.heartbeat()
-        return token
+        self.session.on_progress[progress_token] = lambda _: execution.heartbeat()
+        return progress_token
 
     async def _follow_task(self, handle: ServerResponse, execution: ToolExecution) -> ServerResponse:
         """Poll for the result, after the server has responded with the handle of an MCP task (a background job).
@@ -124,7 +126,7 @@ class UndoableCall(ProxiedCall):
                 self._get_runtime().log, self.server_config, execution, task
             )
             if is_recorded and not self.reply.done():  # the call may have been cancelled or timed out during the write
-                self._task = task
+                self._server_task = task
                 self.reply.set_result(handle.line)
             else:
                 self.session.mcp_tasks.fenced_by_id.pop(task.task_id, None)
@@ -146,17 +148,17 @@ class UndoableCall(ProxiedCall):
             self._get_runtime().give_up(self.execution.call_id)
 
     def send_reply(self, reply: bytes | str) -> None:
-        """Report the outcome once: as the response, or as the task's result if the client has a task handle."""
+        """Send an encoded response (bytes) or error text (str) once. A client that polls gets it as the task result."""
         if self._is_outcome_reported:
             return
         self._is_outcome_reported = True
         if self._decision_timer is not None:
             self._decision_timer.cancel()
-        if self._task is None:
+        if self._server_task is None:
             super().send_reply(reply)
             return
         cancel_message = reply if self.is_cancelled and isinstance(reply, str) else None
-        self._task.set_outcome(json.loads(self._encode_reply(reply)), cancel_message)
+        self._server_task.set_outcome(json.loads(self._encode_reply(reply)), cancel_message)
         # Keep answering the client's polls for as long as the task is retained.
-        evict_task = partial(self.session.mcp_tasks.fenced_by_id.pop, self._task.task_id, self._task)
-        asyncio.get_running_loop().call_later(self._task.retention_ms / 1000, evict_task)
+        evict_task = partial(self.session.mcp_tasks.fenced_by_id.pop, self._server_task.task_id, self._server_task)
+        asyncio.get_running_loop().call_later(self._server_task.retention_ms / 1000, evict_task)

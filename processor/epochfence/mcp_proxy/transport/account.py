@@ -28,6 +28,6 @@ class Account(NamedTuple):
     legacy_digest: str | None = None
     """The `account_digest` that releases up to 0.4.0 stored for this client."""
 
-    def owns(self, account_digest: str) -> bool:
+    def matches_digest(self, account_digest: str) -> bool:
         """Return whether a call stored with this digest belongs to this account."""
         return account_digest in (self.account_digest, self.legacy_digest)

@@ -75,7 +75,7 @@ class SentRequest(OpenRequest):
 class SessionFence:
     """The hooks a session calls for fenced tools. This base class fences nothing, so every message passes through."""
 
-    def is_fenced(self, session: "Session", tool: str) -> bool:
+    def should_intercept(self, session: "Session", tool: str) -> bool:
         """Return whether calls to this tool go to `call` instead of directly to the server."""
         return False
 
@@ -262,7 +262,7 @@ class Session:
         if method is None or "id" not in message:
             return False
         name = params.get("name")
-        if method == "tools/call" and isinstance(name, str) and self._fence.is_fenced(self, name):
+        if method == "tools/call" and isinstance(name, str) and self._fence.should_intercept(self, name):
             return True
         if method in _TASK_METHODS and self._may_be_fenced_task(params):
             return True

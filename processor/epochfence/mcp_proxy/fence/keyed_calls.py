@@ -1,0 +1,117 @@
+"""Runs an MCP tool call that has a deduplication key, without revealing one user's result to another.
+
+With `key = "$.arguments.order_id"`, a second `charge_card` for one order does not run. It gets the first one's result,
+or KeyConflictError if its other arguments differ.
+
+Keys are scoped to the client's credentials. But two users look like one if they differ only in, say, their working
+directory. So a duplicate is told about the earlier call only if the rest of its environment matches too.
+"""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from weakref import WeakValueDictionary
+
+from epochfence.calls.call_states import CallState
+from epochfence.calls.key_conflicts import KeyConflictError
+from epochfence.calls.request import CallResult
+from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.typed_ledger import parse_json_object
+from epochfence.clients import Committed
+from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.fence.account_keys import AccountKey, PerhapsRepeatedError, fetch_body
+from epochfence.mcp_proxy.fence.bodies import BodyStore, try_encode_canonical
+from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
+from epochfence.mcp_proxy.fence.secret_masking import SecretMasker
+from epochfence.mcp_proxy.fence.undo_plan import CallValues
+from epochfence.mcp_proxy.json_paths import MISSING, fill_template
+from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
+from epochfence.mcp_proxy.transport.tool_hints import ListedTool
+from epochfence.wire.jsonl import canonical_json
+
+
+def find_key_problem(call: ProxiedCall) -> str | None:
+    """Return a message if the tool has a `key`, but the request has no valid value for it."""
+    key = extract_key(call)
+    if key is MISSING:
+        return f"it needs {call.tool_config.key}, which tells it from others"
+    if key is not None and try_encode_canonical(key) is None:
+        return f"its {call.tool_config.key} is not valid JSON"
+    return None
+
+
+def extract_key(call: ProxiedCall) -> object:
+    """Return the key's value, None if the tool has no key, or MISSING if the request omits it."""
+    values = {"arguments": call.arguments, "meta": call.meta}
+    return None if call.tool_config.key is None else fill_template(call.tool_config.key, values)
+
+
+class KeyedCalls:
+    def __init__(self, runtime: CallRuntime, body_store: BodyStore) -> None:
+        self._runtime = runtime
+        self._body_store = body_store
+        self._last_session_by_credentials: WeakValueDictionary[str, Session] = WeakValueDictionary()
+
+    async def submit_deduplicated(
+        self,
+        call: ProxiedCall,
+        key: object,
+        tool_name: str,
+        server: ServerConfig,
+        submit: Callable[[AccountKey], Awaitable[CallResult]],
+    ) -> CallResult:
+        """Run `submit` with the scoped key, from which the call runtime derives the call's id."""
+        self._last_session_by_credentials[call.session.account.credentials_digest] = call.session
+        scoped_key = AccountKey(
+            server=server,
+            tool=tool_name,
+            key=canonical_json(key),
+            session=call.session,
+            arguments=call.masker.masked_arguments,
+            read_body=partial(self._decode_and_mask, call),
+            is_token_in_use=partial(self._is_token_in_use, server),
+            schema=call.session.tools.get(call.name, ListedTool(call.name)).input_schema,
+        )
+        try:
+            call_result = await submit(scoped_key)
+        except KeyConflictError as error:
+            await self._accept_duplicate_or_raise(call, server, error.earlier)
+            raise
+        is_duplicate = call_result.run is None  # the tool did not run for this request
+        if is_duplicate and isinstance(call_result.outcome, Committed):  # the earlier call succeeded
+            await self._accept_duplicate_or_raise(call, server, call_result.outcome)
+        return call_result
+
+    async def _accept_duplicate_or_raise(self, call: ProxiedCall, server: ServerConfig, earlier: CallState) -> None:
+        """Raise PerhapsRepeatedError if the earlier call may be another user's."""
+        # Large arguments are spilled to files. The duplicate's should expire with the earlier call.
+        await self._body_store.add_references(earlier.call_id, *call.bodies)
+        account = call.session.account
+        earlier_body = parse_json_object(await fetch_body(self._runtime.log, earlier))
+        earlier_environment = earlier_body.get("environment", account.account_digest)
+        are_credentials_guessed = server.account is None  # the config does not list the variables that identify a user
+        if are_credentials_guessed and not account.matches_digest(earlier_environment):
+            raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
+
+    def _decode_and_mask(self, call: ProxiedCall, stored: bytes | None) -> CallValues:
+        """Decode an earlier call's body for comparison. An older release or config may have masked fewer secrets."""
+        body = self._body_store.decode(stored)
+        if "arguments" in body and body["arguments"] != call.masker.masked_arguments:
+            listed_tool = call.session.tools.get(call.name)
+            body["arguments"] = SecretMasker(
+                call.server_config, call.tool_config, listed_tool, body["arguments"]
+            ).masked_arguments
+        return body
+
+    async def _is_token_in_use(self, server: ServerConfig, credentials_digest: str) -> bool:
+        """If not, what looks like another user may be the same one with a new token."""
+        session = self._last_session_by_credentials.get(credentials_digest)
+        if session is None or not session.has_client:
+            return False
+        if server.url is None:  # only an HTTP server can reject a token
+            return True
+        try:
+            response = await session.send_proxy_request("tools/list", {})
+        except (SignInNeededError, ServerGoneError):
+            return False
+        was_rejected = response.never_ran
+        return not was_rejected
