@@ -93,8 +93,8 @@ def _select_valid_snapshots(scanned: Iterable[_ScannedDecision], *, from_log_sta
     sealed_transactions = 0
     is_contradicted = False
     for seq, checkpoint, snapshot_record in scanned:
-        if seal.add(item=seq, seq=seq, checkpoint=checkpoint):  # this decision seals a transaction
-            if seal.lost_seq is not None:
+        if seal.add(item=seq, seq=seq, checkpoint=checkpoint):  # a transaction's last decision carries a checkpoint
+            if seal.lost_seq is not None:  # the chain of checkpoints has a gap
                 return []
             sealed_transactions += 1
             is_contradicted = False
@@ -111,6 +111,7 @@ def fetch_snapshot_work(
 ) -> OpenWork | None:
     """Fetch the snapshot's decisions for matching tools, from `first_seq` on. Return None if the log disagrees."""
     snapshot = located.snapshot
+    # A call id can be reused, so a call is identified by its incarnation.
     incarnation_by_seq = {seq: entry.incarnation for entry in snapshot.entries for seq in entry.seqs}
     read_from = located.offset
     try:

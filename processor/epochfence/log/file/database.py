@@ -47,6 +47,7 @@ DEFAULT_PARTITIONS = 4
 """Matches topics/*.yaml, so that the log can be moved to Kafka."""
 TOPICS = (*INPUT_TOPICS, "decisions", "epoch-table")
 SCHEMAS = "schemas"
+_SCHEMAS_DIGEST_KEY = "schemas of"
 _APPLICATION_ID = 0x65706F63
 """ASCII `epoc`, stored in the SQLite header."""
 FORMAT = PACKS_FORMAT
@@ -173,7 +174,7 @@ class LogFile:
         texts = [read_schema_text(name) for name in (*schema_names(), *legacy_schema_names())]
         digest = sha256("".join(texts).encode()).hexdigest()
         # Skip if unchanged, since each fingerprint takes a millisecond to compute.
-        if self.set_metadata("schemas of", digest) == digest:
+        if self.set_metadata(_SCHEMAS_DIGEST_KEY, digest) == digest:
             return
         stored_keys = {key for _, _, key, _ in self.read_rows(SCHEMAS, partition=0, start=0, end=MAX_OFFSET)}
         by_key = {schema_key(text).encode(): text.encode() for text in texts}

@@ -8,6 +8,8 @@ Packing works in *batches*. A batch covers complete transactions and their event
 decisions store back-references to event bytes in the same batch.
 
 Archiving advances a partition's start offset. Earlier records that are still needed remain as loose rows.
+
+In the SQL, a pack's `round` is its batch id and `marks` holds its key hashes. The table `about` holds metadata.
 """
 
 import sqlite3
@@ -304,7 +306,7 @@ class RecordStore:
     # ---- packing ----------------------------------------------------------------------------------------------------
 
     def create_pack_tables(self, partition: int) -> None:
-        """Create the tables. `round` is the batch id (its decisions' end offset), and `marks` holds the key hashes."""
+        """Create the tables. A batch's id is the end offset of its decisions."""
         for topic in PACKED_TOPICS:
             self._db.execute(
                 f'CREATE TABLE "{topic}-{partition}-packs" ("end" INTEGER PRIMARY KEY, start INTEGER NOT NULL, '

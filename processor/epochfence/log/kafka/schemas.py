@@ -29,6 +29,7 @@ log = Logger()
 
 T = TypeVar("T")
 
+_ONLY_PARTITION = 0
 LOOKUP_TIMEOUT_S = 2.0
 """Well below the transaction timeout, because the processor looks up schemas inside a transaction."""
 _RETRY_DELAY_S = 0.1
@@ -47,7 +48,13 @@ class TopicSchemaLookup:
         self._deadline = 0.0
         # A bound method would form a reference cycle, keeping the admin client open until garbage collection.
         is_past_deadline = partial(TopicSchemaLookup._is_past_deadline, weakref.proxy(self))
-        self._history = KafkaHistory(0, admin, reader_config(settings, bootstrap), is_past_deadline, LOOKUP_TIMEOUT_S)
+        self._history = KafkaHistory(
+            _ONLY_PARTITION,
+            admin,
+            reader_config(settings, bootstrap),
+            stop=is_past_deadline,
+            response_timeout_s=LOOKUP_TIMEOUT_S,
+        )
         self._admin = admin
         self._last_topic_id = ""
         self._next_offset = 0
@@ -119,14 +126,14 @@ class TopicSchemaLookup:
         except (ClusterError, LogError, Stopped) as error:  # a LogError: the topic was truncated while it was read
             self._backoff_until_s = time.monotonic() + _FAILURE_BACKOFF_S
             message = f"the source of a writer's schema does not answer: {error}"
-            missing = None if isinstance(error, Stopped) else get_missing(error)
-            raise tag_not_found(missing, ClusterError(message)) from None
+            missing_prerequisite = None if isinstance(error, Stopped) else get_missing(error)
+            raise tag_not_found(missing_prerequisite, ClusterError(message)) from None
 
 
 def read_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: str) -> dict[str, str]:
     """Return the latest value of every key in `topic`. Raises ClusterError after RESPONSE_TIMEOUT_S."""
     deadline = time.monotonic() + RESPONSE_TIMEOUT_S
-    history = KafkaHistory(0, admin, reader_config, lambda: time.monotonic() > deadline)
+    history = KafkaHistory(_ONLY_PARTITION, admin, reader_config, stop=lambda: time.monotonic() > deadline)
     while True:
         try:
             return _latest_value_by_key(history.read(topic, *history.bounds(topic)))
