@@ -10,7 +10,7 @@ from epochfence.calls import undo_refusals
 from epochfence.calls.rollback import plan
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.calls.rollback.plan_loader import PlanLoader
-from epochfence.calls.rollback.pointers import PointerStore
+from epochfence.calls.rollback.pointers import RollbackIndex
 from epochfence.protocol.conventions import holds
 from tests.support.logs.shop import scene
 from tests.support.replicas.holds.explore import EXPLORATIONS
@@ -42,7 +42,7 @@ def each_release_is_the_last():
 
 
 def an_inner_call_goes_alone():
-    return mock.patch.object(plan, "_check_keyed_ancestor", return_value=plan._AncestorCheck.UNBLOCKED)
+    return mock.patch.object(plan, "check_shareable_ancestor", return_value=plan.AncestorCheck.UNBLOCKED)
 
 
 def a_plan_acts_before_it_has_decided():
@@ -60,7 +60,7 @@ def the_preview_writes():
 
 
 def a_rollback_makes_no_notes():
-    return mock.patch.object(PointerStore, "save", mock.AsyncMock())
+    return mock.patch.object(RollbackIndex, "save", mock.AsyncMock())
 
 
 @pytest.mark.parametrize(

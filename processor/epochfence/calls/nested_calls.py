@@ -1,7 +1,11 @@
-"""Handle the nested calls that a fenced tool makes: roll them back, attribute errors, and pause parent deadlines.
+"""Keep a parent tool call consistent with the nested calls that it makes, when one of the two fails.
 
-If `book_trip` books a flight and then raises NoEffect (a *refusal*), the flight must be undone before the log records
-that `book_trip` did nothing.
+Say `book_trip` calls `book_flight`:
+
+- The trip raises NoEffect after the flight is booked. `roll_back_nested_calls` must cancel the flight before the log
+  records that the trip did nothing.
+- The flight times out, and the trip carries on. If both write to the same resource, the flight's undo could erase the
+  trip's next write. So `wait_for_nested_undo` holds the trip back until that undo is over.
 """
 
 import asyncio
@@ -25,50 +29,37 @@ class InnerCallsStandError(EpochfenceError):
     """A tool reported that it had no effect, but its nested calls could not be undone."""
 
 
-def is_caused_by(error: BaseException, call_ids: Container[str]) -> bool:
-    """Return whether the error, its causes or its group members carry the `outcome` of one of these calls."""
-    errors = [error]
-    for current in errors:
-        if getattr(getattr(current, "outcome", None), "call_id", None) in call_ids:
-            return True
-        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
-        errors += [other for other in (current.__cause__, *members) if other is not None and other not in errors]
-    return False
-
-
-async def roll_back_nested_calls(services: Services, run: ToolExecution, refusal: NoEffect) -> None:
-    """Undo the nested calls of a tool that raised NoEffect. Raise InnerCallsStandError if that is refused.
-
-    A run that stopped to ask for input, or never started, leaves them for the next run to inherit.
-    """
-    if parse_no_effect_reason(refusal.payload).kind is not NoEffectKind.REFUSED:
+async def roll_back_nested_calls(services: Services, execution: ToolExecution, no_effect: NoEffect) -> None:
+    """Undo the nested calls of a tool that raised NoEffect. Raise InnerCallsStandError if one cannot be undone."""
+    # A tool that only paused for user input, or never started, resumes as a new call that inherits the nested calls.
+    may_resume = parse_no_effect_reason(no_effect.payload).kind is not NoEffectKind.REFUSED
+    if may_resume:
         return
-    # `lineage` names the list of nested calls, which a resumed run inherits from the run that asked for input.
-    parent = RollbackParent(run.ref, str(run.lineage), is_resumed=run.lineage.call_id != run.call_id)
-    # An earlier run may also have made nested calls, and so may another process if the tool has `in_doubt="finish"`.
-    may_have_untracked_calls = parent.is_resumed or run.tool.finishes
-    if not run.nested_call_ids and not may_have_untracked_calls:
+    original_call = execution.lineage
+    is_resumed = original_call.call_id != execution.call_id
+    parent = RollbackParent(execution.ref, nested_ledger_id=str(original_call), is_resumed=is_resumed)
+    may_have_run_in_other_process = execution.tool.finishes
+    may_have_unseen_calls = is_resumed or may_have_run_in_other_process
+    if not execution.nested_call_ids and not may_have_unseen_calls:
         return
-    rollback_result = await services.rollback.roll_back_nested_calls(parent, run.nested_call_ids)
+    rollback_result = await services.rollback.roll_back_nested_calls(parent, execution.nested_call_ids)
     if rollback_result.error is not None:
         raise InnerCallsStandError(rollback_result.error.reason)
 
 
 async def wait_for_nested_undo(services: Services, request: Request, outcome: RunOutcome) -> RunOutcome:
-    """If an aborted call shares a resource with a parent, wait for its final undo. Return the latest outcome.
+    """If an aborted call shares a resource with an ancestor, wait until it is undone or escalated to an operator.
 
-    Otherwise the parent's tool could resume and make a write that the undo then erases.
+    That can take several undos, since a request that lands late is undone again. Return the latest outcome.
     """
-    if request.outer is None or request.tool.undo is None or not isinstance(outcome, Compensating):
+    parent = request.outer
+    if parent is None or request.tool.undo is None or not isinstance(outcome, Compensating):
         return outcome
-    conflicting_parents = [
-        parent for parent in request.outer.chain if not parent.resources.isdisjoint(request.resources)
-    ]
-    if not conflicting_parents:
+    if all(ancestor.resources.isdisjoint(request.resources) for ancestor in parent.chain):
         return outcome
     deadline_s = asyncio.get_running_loop().time() + services.wait_timeout_ms / 1000
     states = services.call_log.watch_states(outcome.call_id, deadline_s, with_reason=True)
-    with pause_deadlines(request.outer):
+    with pause_deadlines(parent):
         async with aclosing(states):
             async for state in states:
                 if state is not None and not isinstance(state, Running) and is_settled_or_escalated(state):
@@ -82,24 +73,36 @@ def pause_deadlines(parent: ToolExecution) -> Iterator[None]:
 
     The processor's watchdog still applies each call's original timeout, so a long wait can abort them anyway.
     """
-    open_runs = [run for run in parent.chain if not run.is_aborted]
-    pause_task = asyncio.create_task(_keep_paused(open_runs))
+    waiting = [execution for execution in parent.chain if not execution.is_aborted]
+    pause_task = asyncio.create_task(_keep_deadlines_paused(waiting))
     try:
         yield
     finally:
         pause_task.cancel()
-    for run in open_runs:
-        if run.is_aborted and run.cancel_task is None:  # not cancelled by its caller
+    for execution in waiting:
+        was_cancelled_by_caller = execution.cancel_task is not None
+        if execution.is_aborted and not was_cancelled_by_caller:
             log.warning(
                 "a call was given up while it waited for the undo of an inner call",
-                call_id=run.call_id,
+                call_id=execution.call_id,
                 what_to_do="if it timed out, raise its max_timeout to cover the nested call's timeout + settle",
             )
 
 
-async def _keep_paused(runs: list[ToolExecution]) -> None:
+async def _keep_deadlines_paused(executions: list[ToolExecution]) -> None:
     while True:
-        for run in runs:
-            run.pause()
+        for execution in executions:
+            execution.pause()
         # Each pause lasts one heartbeat interval. Renew it halfway through.
         await asyncio.sleep(HEARTBEAT_INTERVAL_MS / 2_000)
+
+
+def is_caused_by(error: BaseException, call_ids: Container[str]) -> bool:
+    """Return whether the error, its causes or its group members carry the `outcome` of one of these calls."""
+    errors = [error]
+    for current in errors:
+        if getattr(getattr(current, "outcome", None), "call_id", None) in call_ids:
+            return True
+        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+        errors += [other for other in (current.__cause__, *members) if other is not None and other not in errors]
+    return False

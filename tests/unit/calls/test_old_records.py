@@ -8,7 +8,7 @@ import pytest
 from epochfence.calls import Key
 from epochfence.calls.rollback import NotUndoneReason
 from epochfence.calls.rollback.plan_loader import PlanLoader
-from epochfence.calls.rollback.plan_types import MissingCall, RollbackCandidate, RollbackScope, ScopeKind
+from epochfence.calls.rollback.plan_types import RollbackCandidate, RollbackScope, ScopeKind, SkipReason
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.relations import to_undo_id
 from tests.support.logs.raw_ledgers import raw_ledger
@@ -20,7 +20,7 @@ DAY_S = 24 * 3600
 def planner_of(replica, *noted):
     planning = PlanLoader(replica.calls.log, RollbackScope(ScopeKind.ONE_CALL), is_preview=True)
     for success in noted:
-        planning.pointers.add(success.call_id, success.seq)
+        planning.rollback_index.add(success.call_id, success.seq)
     return planning
 
 
@@ -47,9 +47,9 @@ async def test_a_noted_success_whose_decision_is_archived_is_forgotten_and_not_a
     replica = await fleet.replica()
     success = await replica.book("a")
     await pass_time(replica, 120)
-    assert await planner_of(replica, success).pointers.fetch_state("a") == success
+    assert await planner_of(replica, success).rollback_index.fetch_state("a") == success
     replica.connection.decision = AsyncMock(side_effect=LogError("deleted"))
-    assert await planner_of(replica, success).read_call(RollbackCandidate("a")) is MissingCall.EXPIRED
+    assert await planner_of(replica, success).read_call(RollbackCandidate("a")) is SkipReason.EXPIRED
 
 
 @scenario(retention_ms=60_000)
@@ -61,7 +61,7 @@ async def test_an_open_undo_names_its_forgotten_success_until_its_opening_is_del
     await pass_time(replica, 100)
     assert (await planner_of(replica).read_call(RollbackCandidate("a"))).state == success
     delete_opening(replica, to_undo_id("a"))
-    assert await planner_of(replica).read_call(RollbackCandidate("a")) is MissingCall.EXPIRED
+    assert await planner_of(replica).read_call(RollbackCandidate("a")) is SkipReason.EXPIRED
 
 
 @scenario(retention_ms=60_000)
@@ -70,7 +70,7 @@ async def test_an_undo_that_opens_between_two_questions_is_not_taken_for_a_forgo
     success = await replica.book("a")
     fleet.undo.replies = [Reply(8)]
     other.delay(lambda event: "undo-opened/" in event.call_id, 2)
-    reading = asyncio.create_task(planner_of(other, success).pointers.fetch_state("a"))
+    reading = asyncio.create_task(planner_of(other, success).rollback_index.fetch_state("a"))
     await asyncio.sleep(1)
     await replica.calls.undo("a", wait=False)
     assert (await reading, fleet.seats) == (success, ["a"])
@@ -82,4 +82,4 @@ async def test_a_noted_key_is_forgotten_once_its_holds_may_be(fleet, seconds, is
     replica = await fleet.replica()
     success = await replica.book("a", identity=Key("a"))
     await pass_time(replica, 7 * DAY_S + seconds)
-    assert (await planner_of(replica, success).read_call(RollbackCandidate("a")) is MissingCall.EXPIRED) == is_forgotten
+    assert (await planner_of(replica, success).read_call(RollbackCandidate("a")) is SkipReason.EXPIRED) == is_forgotten

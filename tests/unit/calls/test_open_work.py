@@ -279,7 +279,7 @@ async def test_a_call_that_the_earlier_version_has_undone_is_not_undone_again_da
     for row in "ab":
         await shop.ask(fence, add, row)
     with monkeypatch.context() as patch:
-        patch.setattr(step_executor, "mark_undo_opened", lambda *_: asyncio.sleep(0))
+        patch.setattr(step_executor, "mark_undo_started", lambda *_: asyncio.sleep(0))
         await fence.undo(shop.ids[0])
     kill()
     await ask_as_a_person(shop, states={"waits", "undone"})

@@ -7,8 +7,8 @@ import pytest
 from epochfence.calls import Key
 from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.rollback.plan_loader import PlanLoader
-from epochfence.calls.rollback.plan_types import MissingCall, RollbackCandidate, RollbackScope, ScopeKind
-from epochfence.calls.rollback.pointers import PointerStore
+from epochfence.calls.rollback.plan_types import RollbackCandidate, RollbackScope, ScopeKind, SkipReason
+from epochfence.calls.rollback.pointers import RollbackIndex
 from tests.support.logs.raw_ledgers import raw_ledger
 from tests.support.logs.scripted_calls import HANGS, REFUSES, Reply, scenario
 
@@ -52,7 +52,7 @@ async def test_a_later_run_knows_how_each_forgotten_call_has_ended(fleet):
     fleet.tool.replies = [REFUSES, Reply(9), Reply(11)]
     callers = [await replica.start(call_id) for call_id in call_ids]
     planning = await plan(replica, *call_ids)
-    assert planning.pointers.by_call_id.keys() == {"refused", "undone"}
+    assert planning.rollback_index.result_seqs.keys() == {"refused", "undone"}
     await replica.calls.undo("undone")
     await asyncio.sleep(30)
     await planning.retention.renew(planning.inputs)
@@ -60,23 +60,23 @@ async def test_a_later_run_knows_how_each_forgotten_call_has_ended(fleet):
         await pass_days(replica, 20)
         calls = (await plan(replica, *call_ids)).inputs.calls
         assert calls.pop("slow").state == await callers[1]
-        assert list(calls.values()) == [MissingCall.NO_EFFECT] * 3
+        assert list(calls.values()) == [SkipReason.NO_EFFECT] * 3
 
 
 @pytest.mark.parametrize(
     ("scope", "state"),
     [
-        (RollbackScope(ScopeKind.CONVERSATION, "rollback/1"), MissingCall.NO_EFFECT),
-        (RollbackScope(ScopeKind.NESTED_CALLS, "outer@1"), MissingCall.NO_EFFECT),
+        (RollbackScope(ScopeKind.CONVERSATION, "rollback/1"), SkipReason.NO_EFFECT),
+        (RollbackScope(ScopeKind.NESTED_CALLS, "outer@1"), SkipReason.NO_EFFECT),
         (RollbackScope(ScopeKind.CONVERSATION, "rollback/2", earlier_rollbacks=["rollback/1"]), None),
     ],
 )
 @scenario
 async def test_a_given_up_call_is_noted_for_its_open_plan_and_its_outer_call(fleet, scope, state):
     replica = await fleet.replica()
-    await (await plan(replica)).pointers.record_aborted("a", "outer@1")
+    await (await plan(replica)).rollback_index.record_aborted("a", "outer@1")
     await pass_days(replica, 29)
-    memory = PointerStore(replica.calls.log, scope)
+    memory = RollbackIndex(replica.calls.log, scope)
     await memory.load()
     assert await memory.fetch_state("a") is state
 
@@ -86,6 +86,6 @@ async def test_the_note_of_a_given_up_call_does_not_hide_its_open_undo(fleet):
     replica = await fleet.replica()
     fleet.tool.replies = [HANGS]
     given_up = await replica.book("a")
-    memory = (await plan(replica)).pointers
+    memory = (await plan(replica)).rollback_index
     await memory.record_aborted("a", None)
     assert await memory.fetch_state("a") == given_up

@@ -4,19 +4,20 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.calls.rollback.plan import build_plan, find_retained_shared_calls
+from epochfence.calls.rollback.expiry_reports import build_reused_id_steps
+from epochfence.calls.rollback.plan import build_plan
+from epochfence.calls.rollback.plan_holds import find_retained_shared_calls
 from epochfence.calls.rollback.plan_types import (
     LoadedCall,
-    MissingCall,
     PendingIO,
     PlanInputs,
     RollbackCandidate,
     RollbackScope,
     ScopeKind,
+    SkipReason,
     UndoStep,
 )
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
-from epochfence.calls.rollback.rollbacks import build_reused_id_steps
 from epochfence.calls.rollback.wait_limits import RollbackParent, compute_wait_limits_s, find_possibly_older_calls
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Kept
 from epochfence.protocol.conventions.holds import ORIGINAL_CALLER, Holder, HoldRelease, HoldState
@@ -119,7 +120,7 @@ def test_an_inner_call_knows_its_outer_call_and_its_entry(scope, order):
 
 @pytest.mark.parametrize(
     ("inner", "obstacle"),
-    [(MissingCall.EXPIRED, FORGOTTEN), (call("i", has_undo=False), Blocker(NotUndoneReason.NO_UNDO))],
+    [(SkipReason.EXPIRED, FORGOTTEN), (call("i", has_undo=False), Blocker(NotUndoneReason.NO_UNDO))],
 )
 def test_an_inner_call_that_stays_and_is_listed_twice_keeps_its_outer_call(inner, obstacle):
     facts = facts_of(call("o"), calls={"i": inner}, nested_calls={"o@1": entries(i=2)})
@@ -163,9 +164,9 @@ def test_the_state_of_an_outer_call_decides_about_its_inner_calls(outer, facts, 
             for nested_ledger_id in ("i@1", "o@1", "k@1")
         ),
         *((rollback(i=1)._replace(requester_ids=[asking]), {}, {"i": None}) for asking in "ok"),
-        (rollback(i=1), {"calls": {"k": MissingCall.EXPIRED}}, {"i": FORGOTTEN}),
-        (one_call("i"), {"calls": {"k": MissingCall.EXPIRED}}, {"i": None}),
-        (rollback(i=1), {"calls": {"k": MissingCall.NO_EFFECT}}, {"i": None}),
+        (rollback(i=1), {"calls": {"k": SkipReason.EXPIRED}}, {"i": FORGOTTEN}),
+        (one_call("i"), {"calls": {"k": SkipReason.EXPIRED}}, {"i": None}),
+        (rollback(i=1), {"calls": {"k": SkipReason.NO_EFFECT}}, {"i": None}),
         (rollback(i=1), {"calls": {"k": call("k", outer="o")}}, {"i": None}),
         (rollback(i=1), {"calls": {"k": call("transaction/k", key="k")}}, {"i": None}),
         (rollback(i=1), {"calls": {"k": call("k", ASKED, key="k")}}, {"i": None}),
@@ -198,8 +199,8 @@ def test_a_keyed_call_keeps_the_calls_within_it_while_it_stands(scope, facts, ex
             PendingIO(calls={"k": RollbackCandidate("k", "book", 2, entry_number=2)}),
         ),
         (rollback()._replace(requester_ids=["tool"]), {}, PendingIO(calls={"tool": RollbackCandidate("tool")})),
-        (rollback(), {"must_read_last_released": True}, PendingIO(needs_last_released=True)),
-        (one_call("k"), {"holds": {"k": HoldState()}}, PendingIO(override_call_id="k")),
+        (rollback(), {"is_fully_released_list_stale": True}, PendingIO(should_read_fully_released=True)),
+        (one_call("k"), {"holds": {"k": HoldState()}}, PendingIO(force_release_call_id="k")),
         (
             rollback(k=1),
             {"holds": {"k": HoldState({ORIGINAL_CALLER, HOLDER})}},
@@ -217,11 +218,11 @@ def test_no_call_goes_before_its_facts_are_read(scope, facts, pending):
         (HOLDER, call("h"), False, False),
         (HOLDER, call("h"), None, False),
         (HOLDER, call("h"), True, True),
-        (HOLDER, MissingCall.NO_EFFECT, False, True),
-        (HOLDER, MissingCall.EXPIRED, False, False),
-        (HOLDER, MissingCall.EXPIRED, True, True),
+        (HOLDER, SkipReason.NO_EFFECT, False, True),
+        (HOLDER, SkipReason.EXPIRED, False, False),
+        (HOLDER, SkipReason.EXPIRED, True, True),
         (Holder("h"), call("h"), True, True),
-        (Holder("h"), MissingCall.EXPIRED, True, False),
+        (Holder("h"), SkipReason.EXPIRED, True, False),
     ],
 )
 def test_any_plan_releases_a_hold_that_is_certainly_not_needed(holder, fact, has_undo_started, is_released):

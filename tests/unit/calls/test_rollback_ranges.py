@@ -1,8 +1,7 @@
 """Which entries of a conversation a rollback covers, and when it joins an open one."""
 
 import asyncio
-import json
-from dataclasses import asdict, replace
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -35,8 +34,12 @@ async def enter(replica, *entries):
 
 def test_another_replica_reads_the_whole_range():
     chosen = RollbackRange("trip", "a", 1, 5, 9, ("tool",), (2, 3))
-    assert RollbackRange.from_arguments(json.dumps(asdict(chosen)).encode()) == chosen
-    assert list(filter(chosen.covers, range(7))) == [2, 3, 6]
+    assert RollbackRange.from_json(chosen.to_json()) == chosen
+    assert chosen.to_json() == (
+        b'{"conversation": "trip", "after": "a", "incarnation": 1, "after_entry": 5, "until_entry": 9, '
+        b'"asking": ["tool"], "earlier_entries": [2, 3]}'
+    )
+    assert list(filter(chosen.selects, range(7))) == [2, 3, 6]
 
 
 @pytest.mark.parametrize(
@@ -110,12 +113,12 @@ async def test_an_open_rollback_is_joined_only_if_it_does_all_that_is_asked(
     replica = await fleet.replica()
     await replica.book("a")
     fleet.undo.replies = [HANGS]
-    rollbacks = replica.calls._rollbacks
+    rollbacks = replica.calls._rollbacks._store
     chosen = await select_after_call(replica.calls.log, "", "trip", None)
-    begun = await rollbacks.open(chosen, "rollback/1", supersedes=first_supersedes)
+    begun = await rollbacks.submit(chosen, "rollback/1", supersedes=first_supersedes)
     await enter(replica, *between)
     assert await rollbacks.find_matching_rollback(chosen, supersedes=supersedes) == (begun if joins else None)
-    assert await rollbacks.find_matching_rollback(replace(chosen, asking=("tool",))) is None
+    assert await rollbacks.find_matching_rollback(replace(chosen, requester_ids=("tool",))) is None
 
 
 @scenario

@@ -10,8 +10,9 @@ import pytest
 from epochfence.agents import NotDone, fenced
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.rollback.announcements import UndoAnnouncer
 from epochfence.calls.rollback.holding import HoldsLedger
-from epochfence.calls.rollback.step_executor import StepExecutor, UndoAnnouncer
+from epochfence.calls.rollback.step_executor import StepExecutor
 from epochfence.clients import Planner
 from tests.support.logs.raw_ledgers import read_raw_entries
 from tests.support.logs.shared_calls import book, by_row, give_up, previewed

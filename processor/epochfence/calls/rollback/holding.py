@@ -1,25 +1,18 @@
-"""Count the references to a shared call, so that it is undone only when nobody relies on it any more.
+"""Track who holds a shared call, so that it is undone only when nobody relies on it any more.
 
-Transactions A and B both book a room with the same key. A (the `ORIGINAL_CALLER`) makes the booking, and B reuses its
-result. If A rolls back, the booking must stay for B. So each has a *hold* on the call, and releasing the last one
-undoes it.
+Transactions A and B both book a room with the same deduplication key. A, the original caller, makes the booking, and
+B reuses its result. If A rolls back, the booking must stay for B. So each *holds* the call until it rolls back, and
+the last release undoes it. Holds and releases are entries in the call's *ledger*, an append-only list in the log.
 
-The call has a *ledger*, an append-only list in the log, from whose entries `holds.fold` computes who still holds it:
-
-    RepeatRequest  adds a hold, for a request that repeats the key
-    HoldRelease    releases one
-    ForcedUndo     ends all holds
-
-A and B may be in different processes, and B must never get a booking that A is about to undo:
+A and B may be in different processes, and a booking that A is about to undo must be withheld from B:
 
     B reuses the result (`record_reuse`)       A releases the last hold (`HoldsLedger.update`)
     1. Append a hold.                          1. Read the ledger.
-    2. Check the flag.                         2. Set a flag: "the result may be withheld".
+    2. Check `_UndoPendingFlag`.               2. Set `_UndoPendingFlag`.
     3. If it is set, read the ledger.          3. Append the release, unless the ledger has grown since step 1.
 
 If B's hold is appended first, A's step 3 fails. A reads again and finds that its hold is no longer the last. If A's
-release is appended first, the flag is already set, so B reads the release and the result is withheld from B. The flag
-only spares B from reading a long ledger in the usual case.
+release is appended first, the flag is already set, so B reads the release and does not use the result.
 
 A ledger request returns a `head`: the entry count, and whether the request was accepted. It returns None during an
 upgrade, while the log does not support ledgers yet.
@@ -31,7 +24,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.resources import BusyError
 from epochfence.calls.rollback.plan_types import LoadedCall
-from epochfence.calls.rollback.pointers import to_outcome_pointer
+from epochfence.calls.rollback.pointers import to_result_seq
 from epochfence.calls.run_state import ToolExecution
 from epochfence.clients.outcomes import Committed
 from epochfence.errors import EpochfenceError
@@ -44,27 +37,24 @@ from epochfence.protocol.conventions.holds import (
     HoldsEntry,
     HoldState,
 )
-from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, NestedCallEntry, fit_into_label
+from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, CallRef, NestedCallEntry, fit_into_label
 from epochfence.protocol.conventions.relations import PARENT_LABEL
 
 HoldsUpdate = Callable[[HoldState], HoldRelease | ForcedUndo | None]
 """Given the current holds, returns the entry to append, or None once they reflect the desired change."""
 
 
-class TakenBackInPartError(BusyError):
-    """An earlier call with this key is being rolled back, and its undo did not finish within the wait timeout."""
+class _UndoPendingFlag:
+    """Spares B from reading a long ledger in the usual case. It is stored as an empty ledger that is open or closed."""
 
-    def __init__(self, earlier: str, *, has_undo: bool) -> None:
-        problem = f"an earlier call has this key ({earlier}), and it is being taken back"
-        hint = "The key is free after the undo of the whole call"
-        if not has_undo:
-            hint = "Its tool has no undo, so the key stays taken"
-        EpochfenceError.__init__(self, f"{problem}. {hint}")
+    def __init__(self, call_log: CallLog, ref: CallRef) -> None:
+        self._ledger = call_log.ledger(holds.withheld_flag(ref))
 
+    async def set(self) -> None:
+        await self._ledger.close(keep_ms=UNDO_KEEP_MS)
 
-def override_holds(current: HoldState) -> ForcedUndo | None:
-    """Return the entry that ends all holds when a call is undone by id, or None if they have already ended."""
-    return None if current.should_undo else ForcedUndo()
+    async def is_set(self) -> bool:
+        return await self._ledger.is_closed()
 
 
 async def record_reuse(
@@ -79,14 +69,13 @@ async def record_reuse(
     holder = None if parent is None else await _register_with_parent(call_log, success, parent)
     head = None
     if conversation is not None or holder is not None:
-        conversation_label = conversation and fit_into_label(conversation)  # the id, in the form in which it is logged
-        head = await ledger.append(holds.RepeatRequest(conversation_label, holder))
-    # The flag is a second, empty ledger, which is set by closing it.
-    may_be_withheld = await call_log.ledger(holds.withheld_flag(to_call_ref(success))).is_closed()
-    if not may_be_withheld:
+        hold = holds.RepeatRequest(conversation and fit_into_label(conversation), holder)
+        head = await ledger.append(hold)
+    if not await _UndoPendingFlag(call_log, to_call_ref(success)).is_set():
         return HoldState()
-    entries = await ledger.read_records(head or await ledger.fetch_head())
-    return holds.fold((record.entry for record in entries), parent_id=None)
+    records = await ledger.read_records(head or await ledger.fetch_head())
+    # `parent_id` affects only the set of holders, which is not needed here.
+    return holds.fold((record.entry for record in records), parent_id=None)
 
 
 async def _register_with_parent(call_log: CallLog, success: Committed, parent: ToolExecution) -> Holder | None:
@@ -95,12 +84,12 @@ async def _register_with_parent(call_log: CallLog, success: Committed, parent: T
     The parent's undo closes that list and releases its hold on each call in it. A hold that is not listed would be
     missed, so the list is written first. Return None, meaning no hold, if the list is already closed.
     """
-    parent_ref = parent.lineage  # the parent's call, or its first one if it was resumed after user input
+    parent_ref = parent.lineage
     list_id = fit_into_label(str(parent_ref))
     call = await call_log.fetch_tool_call(success.call_id, success.incarnation)
     entry = NestedCallEntry(success.call_id, call.tool, parent_ref.call_id)
-    # Keep the entry at least as long as the parent's backend requests can still take effect.
-    head = await call_log.ledger(ledgers.nested_calls(list_id)).append(entry, keep_ms=parent.tool.quiet_ms)
+    max_effect_delay_ms = parent.tool.quiet_ms  # the parent's undo may wait this long
+    head = await call_log.ledger(ledgers.nested_calls(list_id)).append(entry, keep_ms=max_effect_delay_ms)
     if head is None or not head.accepted:
         return None
     parent.nested_call_ids.append(success.call_id)
@@ -114,8 +103,8 @@ class HoldsLedger:
         self._call_log = call_log
         self._loaded = loaded
         self._ledger = call_log.ledger(holds.ledger(to_call_ref(loaded.state)))
-        self._withheld_flag = call_log.ledger(holds.withheld_flag(to_call_ref(loaded.state)))
-        self._parent_id = loaded.call.labels.get(PARENT_LABEL)
+        self._undo_pending = _UndoPendingFlag(call_log, to_call_ref(loaded.state))
+        self._original_caller_id = loaded.call.labels.get(PARENT_LABEL)
         self._is_preview = is_preview
         self._entries: list[HoldsEntry] = []
         self._entry_count: int | None = None
@@ -130,12 +119,13 @@ class HoldsLedger:
         if self._entry_count is None:
             await self._read()
         for update in updates:
-            while (entry := update(self._fold_holds())) is not None:
+            while (entry := update(self._compute_holds())) is not None:
                 await self._append_or_reread(entry)
-        return self._fold_holds()
+        return self._compute_holds()
 
-    def _fold_holds(self) -> HoldState:
-        return holds.fold(self._entries, self._parent_id)
+    def _compute_holds(self) -> HoldState:
+        # The original caller gets no second hold by repeating its own request.
+        return holds.fold(self._entries, parent_id=self._original_caller_id)
 
     async def _read(self) -> None:
         head = await self._ledger.fetch_head()
@@ -150,10 +140,10 @@ class HoldsLedger:
         assert expected_count is not None, "the ledger has been read"
         self._entry_count = None  # if a write below raises, the next update must read what was stored
         if isinstance(entry, HoldRelease) and entry.is_last and entry.holder != ORIGINAL_CALLER:
-            await self._record_last_release(entry.plan_id)
+            await self._record_fully_released(entry.plan_id)
         if isinstance(entry, ForcedUndo) or entry.is_last:
             # Set the flag before the entry, because `record_reuse` reads the entries only if the flag is set.
-            await self._withheld_flag.close(keep_ms=UNDO_KEEP_MS)
+            await self._undo_pending.set()
         head = await self._ledger.append(entry, expect=expected_count)
         # Without ledgers nobody else can have recorded a hold, so there is no conflict.
         if head is None or head.accepted:
@@ -162,14 +152,33 @@ class HoldsLedger:
         else:
             await self._read()
 
-    async def _record_last_release(self, plan_id: str) -> None:
-        """Add the call to the rollback's to-do list, so that it is still undone after a crash.
+    async def _record_fully_released(self, rollback_id: str) -> None:
+        """Store that this rollback must undo the call. Otherwise the booking could be left behind:
 
-        B's rollback finds the booking only among B's nested calls. If it undoes B and then crashes, it does not look
-        there again. A's rollback needs no such entry, since it undoes A's own calls before A.
+        1. B's rollback finds the booking among B's nested calls, and releases the last hold.
+        2. It undoes B, which is newer than the booking, and crashes.
+        3. After the restart it skips B, which is undone, and so never finds the booking.
+
+        A's rollback is not at risk, since it undoes the booking before A.
         """
         state, call = self._loaded
         # The call may expire before its undo runs, so store where in the log its result is.
-        result_seq = to_outcome_pointer(state) if self._call_log.info.expires_by_time else None
+        result_seq = to_result_seq(state) if self._call_log.info.expires_by_time else None
         entry = holds.LastReleased(call.call_id, call.tool, result_seq)
-        await self._call_log.ledger(holds.last_released_ledger(plan_id)).append(entry, keep_ms=UNDO_KEEP_MS)
+        await self._call_log.ledger(holds.last_released_ledger(rollback_id)).append(entry, keep_ms=UNDO_KEEP_MS)
+
+
+def force_release_holds(current: HoldState) -> ForcedUndo | None:
+    """Return the entry that ends all holds when a call is undone by id, or None if they have already ended."""
+    return None if current.should_undo else ForcedUndo()
+
+
+class TakenBackInPartError(BusyError):
+    """The earlier call with this key may be partly undone, and waiting for the rest of its undo has timed out."""
+
+    def __init__(self, earlier: str, *, has_undo: bool) -> None:
+        problem = f"an earlier call has this key ({earlier}), and it is being taken back"
+        hint = "The key is free after the undo of the whole call"
+        if not has_undo:
+            hint = "Its tool has no undo, so the key stays taken"
+        EpochfenceError.__init__(self, f"{problem}. {hint}")  # BusyError would build a different message

@@ -11,7 +11,7 @@ The writes keep the plan valid. For example, the trip's list is closed, so that 
 read. Such append-only lists in the log are called *ledgers*. A preview only simulates the writes.
 
 The log expires a finished call after `retention_ms`, possibly before a slow rollback reaches it. The record with its
-result can still be read by position, so `PointerStore` keeps these positions, called *pointers*.
+result can still be read by its sequence number (`result_seq`), which `RollbackIndex` saves.
 """
 
 from collections.abc import Sequence
@@ -21,17 +21,19 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback import plan
 from epochfence.calls.rollback.batches import run_in_batches
 from epochfence.calls.rollback.call_reader import CallReader
-from epochfence.calls.rollback.holding import HoldsLedger, HoldsUpdate, override_holds
+from epochfence.calls.rollback.holding import HoldsLedger, HoldsUpdate, force_release_holds
 from epochfence.calls.rollback.plan_types import (
     LoadedCall,
-    MissingCall,
     PendingIO,
     PlanInputs,
     RollbackCandidate,
     RollbackScope,
+    ScopeKind,
+    SkipReason,
     UndoStep,
 )
-from epochfence.calls.rollback.pointers import PointerStore
+from epochfence.calls.rollback.pointers import RollbackIndex
+from epochfence.calls.rollback.reruns import find_resuming_run
 from epochfence.calls.rollback.retention import PlanRetention
 from epochfence.protocol.conventions import holds, ledgers
 from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS
@@ -51,18 +53,18 @@ class PlanLoader:
         self._holds_ledgers: dict[str, HoldsLedger] = {}
         self.scope = scope
         self.inputs = PlanInputs()
-        self.pointers = PointerStore(call_log, scope)
-        self.retention = PlanRetention(call_log, scope, self.pointers)
-        self._reader = CallReader(call_log, self.pointers, is_preview=is_preview)
+        self.rollback_index = RollbackIndex(call_log, scope)
+        self.retention = PlanRetention(call_log, scope, self.rollback_index)
+        self._reader = CallReader(call_log, self.rollback_index, is_preview=is_preview)
 
     @property
-    def _plan_id(self) -> str:
+    def _rollback_id(self) -> str:
         """Identifies the plan across restarts: the id of the rollback, or of the parent's ledger. May be empty."""
-        return self.scope.plan_id
+        return self.scope.rollback_id
 
     async def load_steps(self) -> list[UndoStep]:
         """Return the final steps of the plan, newest call first."""
-        await self.pointers.load()
+        await self.rollback_index.load()
         while True:
             steps, pending = plan.build_plan(self.scope, self.inputs)
             if not pending:
@@ -74,25 +76,25 @@ class PlanLoader:
         await run_in_batches(pending.ledgers_to_close, self._close_nested_ledger)
         await run_in_batches(pending.ledgers_to_read.keys() - pending.ledgers_to_close.keys(), self._read_is_closed)
         await run_in_batches(pending.releases.items(), self._release_holds)
-        if pending.needs_last_released:
-            await self._read_last_released()
-        if pending.override_call_id is not None:
+        if pending.should_read_fully_released:
+            await self._read_fully_released()
+        if pending.force_release_call_id is not None:
             # A call that is rolled back by its id is undone even if others still share it.
-            await self._update_holds(pending.override_call_id, override_holds)
+            await self._update_holds(pending.force_release_call_id, force_release_holds)
 
     # ---- calls -------------------------------------------------------------------------------------------------------
 
-    async def read_call(self, listed: RollbackCandidate) -> LoadedCall | MissingCall:
+    async def read_call(self, candidate: RollbackCandidate) -> LoadedCall | SkipReason:
         """Read a call without adding it to the plan, or return why it will not be undone."""
-        return await self._reader.read_call(listed)
+        return await self._reader.read_or_cancel(candidate)
 
-    async def _load_call(self, listed: RollbackCandidate) -> None:
-        loaded = await self.read_call(listed)
+    async def _load_call(self, candidate: RollbackCandidate) -> None:
+        loaded = await self.read_call(candidate)
         if isinstance(loaded, LoadedCall):
             await self._load_resuming_run(loaded)
         else:
-            self._request_last_released()
-        self.inputs.calls[listed.call_id] = loaded
+            self._request_fully_released()
+        self.inputs.calls[candidate.call_id] = loaded
 
     async def _load_resuming_run(self, loaded: LoadedCall) -> None:
         """Record which call, if any, has taken over the nested calls of a tool that paused for user input.
@@ -100,17 +102,25 @@ class PlanLoader:
         The tool continues as a new call, which inherits the ledger of nested calls. The plan
         would otherwise undo them along with the paused call, although the new one relies on them.
         """
-        run = await self._reader.find_resuming_run(loaded)
+        run = await find_resuming_run(self._call_log, self._reader, loaded)
         if run is not None:
             self.inputs.resumed_by[run.nested_ledger_id] = run
 
-    def _add_pointer(self, call_id: str, pointer: int) -> None:
-        """Save the pointer of a call that is unread or appeared to have expired, and make the plan read it again."""
-        if call_id not in self.pointers.by_call_id and self.inputs.calls.get(call_id) in (None, MissingCall.EXPIRED):
-            self.pointers.add(call_id, pointer)
+    def _add_to_index(self, call_id: str, result_seq: int) -> None:
+        """Index a call that is unread or appeared to have expired, and make the plan read it again."""
+        if call_id not in self.rollback_index.result_seqs and self.inputs.calls.get(call_id) in (
+            None,
+            SkipReason.EXPIRED,
+        ):
+            self.rollback_index.add(call_id, result_seq)
             self.inputs.calls.pop(call_id, None)
 
     # ---- nested calls ------------------------------------------------------------------------------------------------
+
+    def may_have_nested_calls(self, parent: LoadedCall) -> bool:
+        """False only if planning closed the parent's ledger and found it empty. Planning for one call closes none."""
+        is_closed = self._call_log.info.has_ledgers and self.scope.kind is not ScopeKind.ONE_CALL
+        return not is_closed or self.inputs.nested_calls.get(parent.nested_ledger_id) != []
 
     async def _read_is_closed(self, ledger_id: str) -> None:
         ledger = self._call_log.ledger(ledgers.nested_calls(ledger_id))
@@ -120,45 +130,52 @@ class PlanLoader:
         """Close a parent's ledger to new nested calls, and load the existing ones. A preview does not close it."""
         ledger = self._call_log.ledger(ledgers.nested_calls(ledger_id))
         head = await (ledger.fetch_head() if self._is_preview else ledger.close(keep_ms=UNDO_KEEP_MS))
-        listed_by_id = self._legacy_list_nested_calls(ledger_id) if head is None else {}
+        candidate_by_id = self._legacy_list_nested_calls(ledger_id) if head is None else {}
         for record in await ledger.read_records(head):
             nested = record.entry
             was_opened_by_parent = partial(_has_parent, nested.parent_id)
-            listed = RollbackCandidate(nested.call_id, nested.tool, record.at_ms, was_opened_by_parent, record.number)
-            listed_by_id.setdefault(nested.call_id, listed)
+            candidate = RollbackCandidate(
+                nested.call_id, nested.tool, record.at_ms, was_opened_by_parent, record.number
+            )
+            candidate_by_id.setdefault(nested.call_id, candidate)
             if nested.result_seq is not None:
-                self._add_pointer(nested.call_id, nested.result_seq)
-        self.inputs.nested_calls[ledger_id] = list(listed_by_id.values())
+                self._add_to_index(nested.call_id, nested.result_seq)
+        self.inputs.nested_calls[ledger_id] = list(candidate_by_id.values())
         self.inputs.has_undo_started[ledger_id] = True
 
     # ---- shared calls ------------------------------------------------------------------------------------------------
     # If two trips call `buy_visa` with the same deduplication key, they share one call. Each has a *hold* on it, as in
     # reference counting. Rolling back a trip releases its hold, and whoever releases the last one undoes the call.
 
+    async def write_forced_release_of_holds(self, loaded: LoadedCall) -> None:
+        """End all holds on a call in the log, replacing what a preview has simulated."""
+        ledger = HoldsLedger(self._call_log, loaded, is_preview=False)
+        self.inputs.holds[loaded.call.call_id] = await ledger.update(force_release_holds)
+
     async def _release_holds(self, released: tuple[str, list[holds.Holder]]) -> None:
         call_id, holders = released
-        updates = [partial(holds.build_release, holder=holder, plan_id=self._plan_id) for holder in holders]
+        updates = [partial(holds.build_release, holder=holder, plan_id=self._rollback_id) for holder in holders]
         await self._update_holds(call_id, *updates)
 
-    def _request_last_released(self) -> None:
-        """Make the next round run `_read_last_released`, because a listed call turned out to be missing.
+    def _request_fully_released(self) -> None:
+        """Make the next round run `_read_fully_released`, because a listed call turned out to be missing.
 
         This plan may have released the visa, undone the trip and crashed. The trip then no longer leads it to the visa.
         """
-        if self._plan_id:
-            self.inputs.must_read_last_released = True
+        if self._rollback_id:
+            self.inputs.is_fully_released_list_stale = True
 
-    async def _read_last_released(self) -> None:
+    async def _read_fully_released(self) -> None:
         """Load the calls whose last hold this plan has released, and which it must therefore undo."""
-        ledger = self._call_log.ledger(holds.last_released_ledger(self._plan_id))
-        listed = []
+        ledger = self._call_log.ledger(holds.last_released_ledger(self._rollback_id))
+        candidates = []
         for record in await ledger.read_records(await ledger.fetch_head()):
             released = record.entry
-            listed.append(RollbackCandidate(released.call_id, released.tool))
+            candidates.append(RollbackCandidate(released.call_id, released.tool))
             if released.result_seq is not None:
-                self._add_pointer(released.call_id, released.result_seq)
-        self.inputs.last_released = listed
-        self.inputs.must_read_last_released = False
+                self._add_to_index(released.call_id, released.result_seq)
+        self.inputs.fully_released_calls = candidates
+        self.inputs.is_fully_released_list_stale = False
 
     async def _update_holds(self, call_id: str, *updates: HoldsUpdate) -> None:
         if call_id not in self._holds_ledgers:
@@ -172,7 +189,7 @@ class PlanLoader:
 
     def _legacy_list_nested_calls(self, ledger_id: str) -> dict[str, RollbackCandidate]:
         """Return the nested calls that this process has seen. It knows only those of the parent being undone."""
-        if ledger_id != self._plan_id:
+        if ledger_id != self._rollback_id:
             return {}
         numbered_ids = enumerate(self._legacy_nested_ids, 1)
         return {call_id: RollbackCandidate(call_id, entry_number=number) for number, call_id in numbered_ids}

@@ -54,7 +54,10 @@ class LoadedCall(NamedTuple):
 
     @property
     def nested_ledger_id(self) -> str:
-        """The id of the ledger of this call's nested calls. A call that resumes a suspended one inherits it."""
+        """The id of the ledger of this call's nested calls: its call_id and log offset, such as "trip@41".
+
+        A call that resumes a suspended one inherits that call's ledger.
+        """
         return self.call.labels.get(RESUMED_FROM_LABEL) or fit_into_label(str(to_call_ref(self.state)))
 
     @property
@@ -75,8 +78,8 @@ class LoadedCall(NamedTuple):
         return KEY_LABEL in self.call.labels and parse_call_kind(self.call.call_id) != TRANSACTION
 
 
-class MissingCall(Enum):
-    """Why there is no `LoadedCall` for a call_id."""
+class SkipReason(Enum):
+    """Why a candidate is not loaded, and will not be undone."""
 
     NO_EFFECT = auto()
     EXPIRED = auto()  # the log no longer retains enough to undo it
@@ -86,7 +89,7 @@ class MissingCall(Enum):
 class PlanInputs:
     """What has been read from the log so far."""
 
-    calls: dict[str, LoadedCall | MissingCall] = field(default_factory=dict)
+    calls: dict[str, LoadedCall | SkipReason] = field(default_factory=dict)
     resumed_by: dict[str, LoadedCall] = field(default_factory=dict)
     """By nested_ledger_id: the call that resumed a suspended one."""
     nested_calls: dict[str, Sequence[RollbackCandidate]] = field(default_factory=dict)
@@ -95,9 +98,9 @@ class PlanInputs:
     """By nested_ledger_id: whether the undo of that ledger's parent call has started."""
     holds: dict[str, HoldState] = field(default_factory=dict)
     """The holds of each keyed call, by call_id."""
-    last_released: Sequence[RollbackCandidate] = ()
+    fully_released_calls: Sequence[RollbackCandidate] = ()
     """Keyed calls whose last hold this plan has released, perhaps before a crash, and which it must therefore undo."""
-    must_read_last_released: bool = False
+    is_fully_released_list_stale: bool = False
 
 
 class ScopeKind(Enum):
@@ -108,7 +111,7 @@ class ScopeKind(Enum):
 
 class RollbackScope(NamedTuple):
     kind: ScopeKind
-    plan_id: str = ""
+    rollback_id: str = ""
     """Identifies the plan across restarts. By kind: the rollback's id, the parent's nested_ledger_id, or empty."""
     selected: Sequence[RollbackCandidate] = ()  # oldest first
     requester_ids: Collection[str] = ()
@@ -118,32 +121,41 @@ class RollbackScope(NamedTuple):
     expired_with_reused_id: Sequence[RollbackCandidate] = ()
     """Selected calls that have expired, and whose ids now belong to newer calls. They can only be reported."""
 
+    @property
+    def parent_ledger_id(self) -> str:
+        """Valid only for NESTED_CALLS."""
+        return self.rollback_id
+
 
 class UndoStep(NamedTuple):
     """A call to undo, or one that cannot be undone because of `blocker`. `loaded` is None if it has expired."""
 
-    listed: RollbackCandidate
+    candidate: RollbackCandidate
     loaded: LoadedCall | None
     blocker: Blocker | None = None
     parent_ledger_id: str | None = None
-    """Set if the parent call is being undone too."""
+    """The `nested_ledger_id` of the parent that made the call, if that parent is being undone too."""
     order_group: str = UNORDERED
     """Steps with the same value, such as the nested calls of one parent, are guaranteed to be undone newest first."""
 
     @property
     def call_id(self) -> str:
-        return self.listed.call_id
+        return self.candidate.call_id
 
     @property
     def tool(self) -> str:
-        return self.listed.tool if self.loaded is None else self.loaded.call.tool
+        return self.candidate.tool if self.loaded is None else self.loaded.call.tool
+
+    @property
+    def is_part_of_parent_undo(self) -> bool:
+        return self.parent_ledger_id is not None
 
     @property
     def order(self) -> Order:
         """The position that is logged with the undo, so that an audit can verify the order."""
         assert self.loaded is not None, "a forgotten call is not undone"
         return Order(
-            self.loaded.state.incarnation, self.listed.entry_number if self.order_group else 0, self.order_group
+            self.loaded.state.incarnation, self.candidate.entry_number if self.order_group else 0, self.order_group
         )
 
 
@@ -157,11 +169,50 @@ class PendingIO:
     """Both are ordered sets of nested_ledger_ids. Closing a ledger keeps its parent from making more calls."""
     releases: dict[str, list[Holder]] = field(default_factory=dict)
     """By call_id: the holders to release. An empty list only reads the holds."""
-    override_call_id: str | None = None  # the call whose holds must all be ended
-    needs_last_released: bool = False
+    force_release_call_id: str | None = None  # the call whose holds must all be ended
+    should_read_fully_released: bool = False
 
     def __bool__(self) -> bool:
         return any(vars(self).values())
+
+
+class DeferredReader:
+    """Looks up what has been read so far. A miss returns None and queues the I/O in `pending`."""
+
+    def __init__(self, inputs: PlanInputs) -> None:
+        self.inputs = inputs
+        self.pending = PendingIO()
+
+    def get_call(self, candidate: RollbackCandidate) -> LoadedCall | SkipReason | None:
+        loaded = self.inputs.calls.get(candidate.call_id)
+        # Prefer a candidate with a timestamp, which lets the loader tell a call in flight from an expired one.
+        if loaded is None and (candidate.at_ms is not None or candidate.call_id not in self.pending.calls):
+            self.pending.calls[candidate.call_id] = candidate
+        return loaded
+
+    def get_final_nested_calls(self, nested_ledger_id: str) -> Sequence[RollbackCandidate] | None:
+        nested_calls = self.inputs.nested_calls.get(nested_ledger_id)
+        if nested_calls is None:
+            self.pending.ledgers_to_close[nested_ledger_id] = None
+        return nested_calls
+
+    def get_holds(self, call_id: str) -> HoldState | None:
+        holds = self.inputs.holds.get(call_id)
+        if holds is None:
+            self.pending.releases.setdefault(call_id, [])
+        return holds
+
+    def get_fully_released_calls(self) -> Sequence[RollbackCandidate] | None:
+        if self.inputs.is_fully_released_list_stale:
+            self.pending.should_read_fully_released = True
+            return None
+        return self.inputs.fully_released_calls
+
+    def has_undo_started(self, nested_ledger_id: str) -> bool | None:
+        has_undo_started = self.inputs.has_undo_started.get(nested_ledger_id)
+        if has_undo_started is None:
+            self.pending.ledgers_to_read[nested_ledger_id] = None
+        return has_undo_started
 
 
 class UndoPlan(NamedTuple):

@@ -18,7 +18,7 @@ from epochfence.protocol.conventions.ledgers import CallRequested, ConversationE
 RequestRecord = LedgerRecord[CallRequested]
 
 
-class OpeningRecords(NamedTuple):
+class OriginalRequests(NamedTuple):
     """The ledger records that opened the current calls, and those of the expired calls they replaced. Oldest first."""
 
     current: list[RequestRecord]
@@ -27,7 +27,7 @@ class OpeningRecords(NamedTuple):
 
 async def read_opening_records(
     call_log: CallLog, entries: Iterable[LedgerRecord[ConversationEntry]], agent: str, now_ms: int
-) -> OpeningRecords:
+) -> OriginalRequests:
     """Split an agent's requests into current and replaced. Only those old enough to have expired are queried."""
     requests_by_id: dict[str, list[RequestRecord]] = {}
     for record in entries:
@@ -42,14 +42,14 @@ async def read_opening_records(
 
     old_ids = [call_id for call_id, requests in requests_by_id.items() if now_ms - requests[0].at_ms > retention_ms]
     await run_in_batches(old_ids, load_opened_ms)
-    openings = OpeningRecords([], [])
+    originals = OriginalRequests([], [])
     for call_id, requests in requests_by_id.items():
         current, is_reused = find_opening_record(requests, opened_ms_by_id.get(call_id), retention_ms)
-        openings.current.append(current)
+        originals.current.append(current)
         if is_reused:
-            openings.replaced.append(requests[0])
-    openings.current.sort(key=lambda request: request.number)
-    return openings
+            originals.replaced.append(requests[0])
+    originals.current.sort(key=lambda request: request.number)
+    return originals
 
 
 def find_opening_record(

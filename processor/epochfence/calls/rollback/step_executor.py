@@ -1,16 +1,14 @@
-"""Undo the calls of a rollback plan one after the other, as in a saga. Each call is one `UndoStep`.
+"""Undo the calls of a rollback one after the other, as in a saga. Each call is one `UndoStep`.
 
-Undo functions are not called here, because a crash would lose them. Instead, aborting a call makes the log dispatch a
-durable *compensation*, which any process with the tool can run. What a step does depends on the call's state:
+Undo functions are not called here, because a crash would lose them. Instead, aborting a call makes the log dispatch its
+undo as a durable job, which any process with the tool can run. Say a hotel is still being booked, after a flight:
 
-    Running            abort it
-    Committed          a success is final, so open a dummy *undo call* and cancel (abort) that instead
-    Compensating       it is aborted: wait for the compensation
-    Escalated          the compensation was handed to an operator: retry it if that may help
-    Kept               an operator chose to keep the effect: report a `Blocker`, the reason why a call is not undone
-    Failed, Cancelled  it failed or never started: normally there is nothing to undo
+1. The hotel call is `Running`. Abort it, and wait while its undo runs (`Compensating`).
+2. The flight has succeeded (`Committed`), and a success cannot be aborted. So open an *undo call*, a dummy that stands
+   in for the flight, abort that, and wait in the same way. Announce this first, so that the model learns of it.
 
-The undo of a success is first *announced* to the conversations that used its result, so that their models learn of it.
+An undo that does not succeed is `Escalated` to an operator, who may keep the effect (`Kept`, a subclass). A call that
+is not undone is reported with the reason, its `Blocker`.
 """
 
 import asyncio
@@ -24,26 +22,24 @@ from epochfence.calls.call_states import CallState, has_no_effect, to_call_ref
 from epochfence.calls.cancellation import abort_call
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.resource_conflicts import ResourceConflicts
-from epochfence.calls.rollback.batches import run_in_batches
+from epochfence.calls.rollback.announcements import UndoAnnouncer
 from epochfence.calls.rollback.nested_failures import is_failure
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.plan_types import (
     UNORDERED,
     LoadedCall,
-    MissingCall,
     RollbackCandidate,
-    ScopeKind,
+    SkipReason,
     UndoStep,
-    select_calls_to_undo,
 )
-from epochfence.calls.rollback.pointers import mark_undo_opened
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
+from epochfence.calls.rollback.undo_markers import mark_undo_started
 from epochfence.calls.rollback.undo_requests import (
     PICKUP_TIMEOUT_S,
     ReusedIdError,
-    cancel_dummy_call,
+    abort_dummy_call,
     escalate_undo,
-    fetch_undo_lease,
+    fetch_last_undo_attempt,
     open_dummy_call,
     retry_escalated_undo,
     wait_for_pickup,
@@ -54,28 +50,21 @@ from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Running
-from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
-from epochfence.protocol.conventions.holds import HoldState
-from epochfence.protocol.conventions.ledgers import CallRolledBack
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, to_undo_id
-from epochfence.protocol.events import ToolCall
+from epochfence.protocol.conventions.relations import to_undo_id
 
 _ANNOUNCE_BATCH_SIZE = 32
-
-_ANNOUNCEMENT_TTL_S = 10.0
-"""An older announcement is repeated, because a conversation looks for the undo for only a minute after it."""
 
 
 class UndoContext(NamedTuple):
     """What all rollbacks of one agent in this process share."""
 
     call_log: CallLog
-    agent: str  # the prefix of its tool names
+    agent_prefix: str
     open_calls: OpenCalls
     has_tool: Callable[[str], bool]
     conflicts: ResourceConflicts
-    targets_by_undo_id: dict[str, SuccessfulCall]  # a cache for the compensations that this process is waiting for
+    targets_by_undo_id: dict[str, SuccessfulCall]  # a cache for the undos that this process is waiting for
 
 
 class StepExecutor:
@@ -102,10 +91,9 @@ class StepExecutor:
         self._wait_limits_s = wait_limits_s or {}
         self._wait = wait
         self._retry_escalated = retry_escalated
-        self._announcer = UndoAnnouncer(context.call_log, context.agent, loader.inputs.holds)
+        self._announcer = UndoAnnouncer(context.call_log, context.agent_prefix, loader.inputs.holds)
         self._unavailable_tools: set[str] = set()
-        self._blocked_parents: set[str | None] = set()
-        """Parents with a nested call that was not undone, by the id of their list (*ledger*) of nested calls."""
+        self._parents_with_blocked_calls: set[str | None] = set()
 
     async def execute_all(self, steps: Sequence[UndoStep]) -> list[tuple[UndoStep, UndoResult]]:
         step_results = []
@@ -117,7 +105,7 @@ class StepExecutor:
                 continue
             step_results.append((step, result))
             if is_failure(result):
-                self._blocked_parents.add(step.parent_ledger_id)
+                self._parents_with_blocked_calls.add(step.parent_ledger_id)
         return step_results
 
     async def execute(self, step: UndoStep) -> UndoResult | None:
@@ -144,9 +132,9 @@ class StepExecutor:
         call_id = step.call_id
         tool = planned.call.tool
         current = await self._refresh_call(planned)
-        if current is MissingCall.EXPIRED:
+        if current is SkipReason.EXPIRED:
             return UndoResult(call_id, tool, Blocker(NotUndoneReason.EXPIRED))
-        if current is MissingCall.NO_EFFECT:
+        if current is SkipReason.NO_EFFECT:
             was_undone_meanwhile = isinstance(planned.state, Committed | Compensating | Escalated)
             return UndoResult(call_id, tool) if was_undone_meanwhile else None
         if current.is_suspended:
@@ -155,14 +143,14 @@ class StepExecutor:
         # The abort races the tool's result, so the call can still turn out to have succeeded or failed.
         state = await abort_call(self._call_log, current.state, current.call)
         if isinstance(state, Compensating | Escalated):  # record the abort, in case the call expires before a restart
-            await self._loader.pointers.record_aborted(call_id, step.parent_ledger_id)
+            await self._loader.rollback_index.record_aborted(call_id, step.parent_ledger_id)
         if isinstance(state, Failed | Cancelled) and has_no_effect(state):
             return None
         assert not isinstance(state, Cancelled)
         blocker = await self._undo_and_wait(step._replace(loaded=LoadedCall(state, current.call)))
         return UndoResult(call_id, tool, blocker)
 
-    async def _refresh_call(self, loaded: LoadedCall) -> LoadedCall | MissingCall:
+    async def _refresh_call(self, loaded: LoadedCall) -> LoadedCall | SkipReason:
         if isinstance(loaded.state, Committed) and self._call_log.is_within_retention(loaded.call.occurred_at_ms):
             return loaded
         return await self._loader.read_call(RollbackCandidate(loaded.call.call_id))
@@ -182,11 +170,13 @@ class StepExecutor:
         limit_s = self._wait_limits_s.get(loaded.call.call_id, math.inf)
         could_deadlock = limit_s < math.inf
         if could_deadlock:
-            # The next undo may start before this one ends, which an audit must not report as a wrong order.
+            # The next undo may start before this one ends. Exempt the logged `step.order` from the audit's check.
             step = step._replace(order_group=UNORDERED)
-        with CallSubscription(self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False) as history:
+        with CallSubscription(
+            self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False
+        ) as subscription:
             try:
-                undo_state = await self._ensure_compensation(step, history)
+                undo_state = await self._ensure_undo_started(step, subscription)
             except ReusedIdError:
                 return Blocker(NotUndoneReason.UNDO_ID_IN_USE)
 
@@ -202,106 +192,65 @@ class StepExecutor:
                 await escalate_undo(self._call_log, undo_state.call_id)
                 return Blocker(NotUndoneReason.NO_PROCESS_HAS_TOOL)
             if isinstance(loaded.state, Committed) and isinstance(undo_state, Compensating):
-                # `history` already follows the undo call, which saves a query.
-                return await wait_for_undo(self._call_log, self._call_log.watch_changes(history), loaded.call)
+                # `subscription` already follows the undo call, which saves a query.
+                return await wait_for_undo(self._call_log, self._call_log.watch_changes(subscription), loaded.call)
         return await wait_for_undo(self._call_log, self._call_log.watch_states(undo_state.call_id), loaded.call)
 
     async def _wait_for_other_process(self, undo_state: CallState, tool: str) -> bool:
-        """Return whether another process starts this compensation in time. A plan times out only once per tool."""
+        """Return whether another process starts this undo in time. A plan times out only once per tool."""
         timeout_s = 0 if tool in self._unavailable_tools else PICKUP_TIMEOUT_S
         if await wait_for_pickup(self._call_log, undo_state, timeout_s):
             return True
         self._unavailable_tools.add(tool)
         return False
 
-    async def _ensure_compensation(self, step: UndoStep, history: CallSubscription) -> CallState:
-        """Return the state of the call that has the compensation: the aborted call itself, or a success's undo call."""
+    async def _ensure_undo_started(self, step: UndoStep, subscription: CallSubscription) -> CallState:
+        """Return the state of the call that tracks the undo: the aborted call itself, or a success's undo call."""
         assert step.loaded is not None
         state: CallState = step.loaded.state
         if isinstance(state, Committed):
-            state = await self._open_undo(step, state, history)
+            state = await self._start_undo_call(step, state, subscription)
         if isinstance(state, Escalated) and await self._should_retry_undo(step.loaded, state):
             await retry_escalated_undo(self._call_log, state)
         return state
 
-    async def _open_undo(self, step: UndoStep, success: Committed, history: CallSubscription) -> CallState:
-        """Open and cancel the undo call. Its id derives from the call's, so all retries and processes share it."""
+    async def _start_undo_call(self, step: UndoStep, success: Committed, subscription: CallSubscription) -> CallState:
+        """Open and abort the undo call. Its id derives from the call's, so all retries and processes share it."""
         assert step.loaded is not None
         call_log, call = self._call_log, step.loaded.call
         await self._announcer.ensure_announced(call)
-        undo = build_undo_call(call, success, step.order)
-        is_leaf = self._is_proven_leaf(step.loaded)
-        self._context.targets_by_undo_id[undo.call_id] = SuccessfulCall(
-            success, call, may_have_nested_calls=not is_leaf
-        )
-        state = await open_dummy_call(call_log, undo, history)
+        undo_call = build_undo_call(call, success, step.order)
+        # If this process runs the undo, it need not read the call again, nor look for nested calls if there are none.
+        target = SuccessfulCall(success, call, self._loader.may_have_nested_calls(step.loaded))
+        self._context.targets_by_undo_id[undo_call.call_id] = target
+        state = await open_dummy_call(call_log, undo_call, subscription)
         if not isinstance(state, Running | Cancelled) and not await call_log.is_undo_of(state, success):
-            raise ReusedIdError(undo.call_id)
+            raise ReusedIdError(undo_call.call_id)
         if not call_log.info.expires_by_time:
-            return await cancel_dummy_call(call_log, state, history)
+            return await abort_dummy_call(call_log, state, subscription)
         # The undo call will expire. Without a longer-lived marker, a later rollback could undo the success again.
         state, _ = await asyncio.gather(
-            cancel_dummy_call(call_log, state, history), mark_undo_opened(call_log, to_call_ref(success))
+            abort_dummy_call(call_log, state, subscription), mark_undo_started(call_log, to_call_ref(success))
         )
         return state
 
-    def _is_proven_leaf(self, loaded: LoadedCall) -> bool:
-        """Whether planning found no nested calls and barred new ones. The plan for a single call bars none."""
-        is_list_final = self._call_log.info.has_ledgers and self._loader.scope.kind is not ScopeKind.ONE_CALL
-        return is_list_final and self._loader.inputs.nested_calls.get(loaded.nested_ledger_id) == []
-
-    async def _should_retry_undo(self, loaded: LoadedCall, undo: Escalated) -> bool:
+    async def _should_retry_undo(self, loaded: LoadedCall, undo_state: Escalated) -> bool:
         """Whether to retry an escalated undo. Each failure can alert an operator, so only if the cause may be gone."""
-        if isinstance(undo, Kept) or not self._retry_escalated or not self._context.has_tool(loaded.call.tool):
+        if isinstance(undo_state, Kept) or not self._retry_escalated or not self._context.has_tool(loaded.call.tool):
             return False
-        lease = await fetch_undo_lease(self._call_log, undo)
-        if lease is None:  # no process has ever started the undo, but this one has the tool
+        last_attempt = await fetch_last_undo_attempt(self._call_log, undo_state)
+        if last_attempt is None:  # no process has ever started the undo, but this one has the tool
             return not has_no_undo(loaded.call)
-        if lease.refusal_reason is None:  # the undo function failed, and nothing here changes that
+        if last_attempt.refusal_reason is None:  # the undo function failed, and nothing here changes that
             return False
         # The undo was refused as unsafe. Retry unless a nested call still remains, or a later write is in the way.
-        if loaded.nested_ledger_id in self._blocked_parents:
+        if loaded.nested_ledger_id in self._parents_with_blocked_calls:
             return False
         if not loaded.locks_resources:
             return True
         undone_first_ids = []
         if self._parent is not None and loaded.call.call_id in self._wait_limits_s:
-            # Writes by the parent and by the other deadlock-prone calls are no conflict: this undo waits for theirs.
+            # Say the parent `checkout` reused an older `reserve`, and both wrote to one seat. The undo of `reserve`
+            # then runs after the parent's. So writes by the parent, or by others with a wait limit, are no conflict.
             undone_first_ids = [self._parent.ref.call_id, *self._wait_limits_s.keys()]
         return not await self._context.conflicts.has_undo_conflict(to_call_ref(loaded.state), undone_first_ids)
-
-
-class UndoAnnouncer:
-    """Announces an undo before it starts, or a crash could leave an undo that is never reported.
-
-    `agent` is the prefix of this agent's tool names. `holds_by_id` says who shares each deduplicated call.
-    """
-
-    def __init__(self, call_log: CallLog, agent: str, holds_by_id: Mapping[str, HoldState]) -> None:
-        self._call_log = call_log
-        self._agent = agent
-        self._holds_by_id = holds_by_id
-        self._expiry_s_by_id: dict[str, float] = {}
-
-    async def announce_batch(self, steps: Sequence[UndoStep]) -> None:
-        """Announce the undos of the successful calls concurrently, which is faster than doing so one by one."""
-        expiry_s = asyncio.get_running_loop().time() + _ANNOUNCEMENT_TTL_S
-        succeeded = [loaded.call for loaded in select_calls_to_undo(steps) if isinstance(loaded.state, Committed)]
-        await run_in_batches(succeeded, self._announce)
-        self._expiry_s_by_id = dict.fromkeys((call.call_id for call in succeeded), expiry_s)
-
-    async def ensure_announced(self, call: ToolCall) -> None:
-        if asyncio.get_running_loop().time() >= self._expiry_s_by_id.pop(call.call_id, 0):
-            await self._announce(call)
-
-    async def _announce(self, call: ToolCall) -> None:
-        # The call may belong to another agent, whose name is then both its runner and the prefix of its tool.
-        agent = f"{call.runner}/" if call.tool.startswith(f"{call.runner}/") else self._agent
-        conversations = set()
-        if CONVERSATION_LABEL in call.labels:
-            conversations.add(call.labels[CONVERSATION_LABEL])
-        if (holds := self._holds_by_id.get(call.call_id)) is not None:
-            conversations |= holds.conversations
-        entry = CallRolledBack(call.call_id, call.tool, agent)
-        for conversation in sorted(conversations):
-            await self._call_log.ledger(ledgers.conversation(conversation)).append(entry)

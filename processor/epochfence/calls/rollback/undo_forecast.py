@@ -35,7 +35,7 @@ class PreviewRow(NamedTuple):
     step: UndoStep
     forecast: Forecast
     blocker: Blocker | None = None
-    undo_at_forecast: CallState | None = None
+    undo_state_at_preview: CallState | None = None  # None if no undo had been requested
 
     @property
     def is_blocked(self) -> bool:
@@ -57,6 +57,11 @@ class PreviewRow(NamedTuple):
         return self.blocker is not None and self.blocker.reason is NotUndoneReason.HELD
 
 
+def is_undo_complete(undo_state: CallState | None) -> bool:
+    """An undo's state describes the effect of the original call."""
+    return has_no_effect(undo_state)
+
+
 class UndoForecaster:
     def __init__(self, call_log: CallLog) -> None:
         self._call_log = call_log
@@ -66,7 +71,7 @@ class UndoForecaster:
         """Forecast the steps in the order in which they run: newest first, and nested calls before their parent."""
         rows = []
         ids_to_undo = set[str]()
-        blocked_parents = set[str | None]()  # by `nested_ledger_id`, the id by which nested calls refer to their parent
+        blocked_parents = set[str | None]()  # a parent's `nested_ledger_id` is its nested calls' `parent_ledger_id`
         is_newer_undo_pending = False
         for step in steps:
             row = await self.build_row(step, ids_to_undo)
@@ -88,7 +93,7 @@ class UndoForecaster:
         if step.loaded is None or step.blocker is not None:
             return PreviewRow(step, Forecast.BLOCKED, step.blocker)
         undo = await self.fetch_undo_state(step.loaded)
-        if has_no_effect(undo):
+        if is_undo_complete(undo):
             forecast = Forecast.UNDONE
         elif isinstance(undo, Kept):
             return PreviewRow(step, Forecast.BLOCKED, Blocker(NotUndoneReason.KEPT_BY_OPERATOR), undo)
@@ -103,7 +108,7 @@ class UndoForecaster:
             forecast = Forecast.BEING_UNDONE
         else:
             forecast = Forecast.WILL_UNDO
-        return PreviewRow(step, forecast, undo_at_forecast=undo)
+        return PreviewRow(step, forecast, undo_state_at_preview=undo)
 
     async def fetch_undo_state(self, loaded: LoadedCall) -> CallState | None:
         """Fetch the state of the call's undo, or None if none was requested.
@@ -114,7 +119,7 @@ class UndoForecaster:
             Compensating          the undo is due or running
             Escalated             it needs an operator
             Kept                  an operator chose to keep the effect
-            has_no_effect(state)  nothing is left to undo
+            `is_undo_complete`    nothing is left to undo
         """
         state: CallState | None = loaded.state
         if not isinstance(state, Committed):  # it may have changed since it was loaded

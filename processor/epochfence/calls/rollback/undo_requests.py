@@ -1,10 +1,10 @@
 """Start, retry, escalate or await an undo through the log, since it may run in another process.
 
-When a running call is cancelled, the log dispatches its *compensation*: a durable job that runs the undo function in
+When a running call is aborted, the log dispatches its *compensation*: a durable job that runs the undo function in
 any process that has the tool. To get such a job for other work, such as undoing a call that has already succeeded, a
-rollback opens a *dummy call* and cancels it at once.
+rollback opens a *dummy call* and aborts it at once.
 
-`history.submit` writes an event for one call, and returns the call's resulting state.
+`subscription.submit` writes an event for one call, and returns the call's resulting state.
 """
 
 import asyncio
@@ -44,28 +44,28 @@ class ReusedIdError(UsageError):
         super().__init__(f"{call_id!r} is the undo of an earlier call that had the same id")
 
 
-async def open_dummy_call(call_log: CallLog, call: ToolCall, history: CallSubscription) -> CallState:
+async def open_dummy_call(call_log: CallLog, call: ToolCall, subscription: CallSubscription) -> CallState:
     """Open a call that no process runs. It exists only for its compensation."""
-    terms = Terms()  # the default call options
+    defaults = Terms()
     call = replace(
         call,
         event_id=new_id(),
         runner=NO_RUNNER,
         source=call_log.source,
         occurred_at_ms=call_log.connection.now_ms(),
-        policy=terms.policy,
-        orphans=terms.orphans,
-        max_epochs=terms.max_epochs,
+        policy=defaults.policy,
+        orphans=defaults.orphans,
+        max_epochs=defaults.max_epochs,
     )
     try:
-        return require_known(await history.submit(call, call_log.answer_timeout_ms))
+        return require_known(await subscription.submit(call, call_log.answer_timeout_ms))
     except CallConflictError:
         raise ReusedIdError(call.call_id) from None
 
 
-async def cancel_dummy_call(call_log: CallLog, state: CallState, history: CallSubscription) -> CallState:
-    """Cancel a call opened by `open_dummy_call`, unless another process already has."""
-    return await _send_timeout(call_log, state, Cause.CANCELLED, history) if isinstance(state, Running) else state
+async def abort_dummy_call(call_log: CallLog, state: CallState, subscription: CallSubscription) -> CallState:
+    """Abort a call opened by `open_dummy_call`, unless another process already has."""
+    return await _send_timeout(call_log, state, Cause.CANCELLED, subscription) if isinstance(state, Running) else state
 
 
 async def retry_escalated_undo(call_log: CallLog, undo: Escalated) -> None:
@@ -78,16 +78,18 @@ async def retry_escalated_undo(call_log: CallLog, undo: Escalated) -> None:
 async def escalate_undo(call_log: CallLog, call_id: str) -> None:
     """Hand an undo to an operator by timing out all its attempts. A process with the tool may still run it."""
     state = await call_log.fetch_state(call_id)
-    with CallSubscription(call_log.connection, call_id, with_reason=False) as history:
+    with CallSubscription(call_log.connection, call_id, with_reason=False) as subscription:
         while isinstance(state, Compensating):
-            state = await _send_timeout(call_log, state, Cause.WATCHDOG, history)
+            state = await _send_timeout(call_log, state, Cause.WATCHDOG, subscription)
 
 
-async def _send_timeout(call_log: CallLog, state: OpenedState, cause: Cause, history: CallSubscription) -> CallState:
+async def _send_timeout(
+    call_log: CallLog, state: OpenedState, cause: Cause, subscription: CallSubscription
+) -> CallState:
     """End the call's current attempt (epoch), and return the resulting state."""
     now_ms = call_log.connection.now_ms()
     event = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, cause, call_log.source, now_ms)
-    return require_known(await history.submit(event, call_log.answer_timeout_ms))
+    return require_known(await subscription.submit(event, call_log.answer_timeout_ms))
 
 
 async def wait_for_undo(
@@ -101,10 +103,11 @@ async def wait_for_undo(
         async for state in states:
             if state is None:
                 return Blocker(NotUndoneReason.EXPIRED)
-            if isinstance(state, Cancelled) or has_no_effect(state):
+            if isinstance(state, Cancelled) or has_no_effect(state):  # it never opened, or is undone
                 return None
             if isinstance(state, Kept):
                 return Blocker(NotUndoneReason.KEPT_BY_OPERATOR)
+            # A call that has succeeded, failed or been undone can still get a late effect from another attempt.
             has_late_effect = getattr(state, "unsettled", False)
             if isinstance(state, Escalated) or has_late_effect:
                 if (refusal := await undo_refusals.fetch_reason(call_log, state)) is not None:
@@ -123,9 +126,9 @@ async def wait_for_pickup(call_log: CallLog, undo_state: CallState, timeout_s: f
         async for state in states:
             if is_settled(state):
                 return True
-    return await fetch_undo_lease(call_log, undo_state) is not None
+    return await fetch_last_undo_attempt(call_log, undo_state) is not None
 
 
-async def fetch_undo_lease(call_log: CallLog, undo_state: OpenedState) -> ledgers.UndoLeaseEntry | None:
-    """Return the lease that a process takes when it starts the undo, or None if none has started it."""
+async def fetch_last_undo_attempt(call_log: CallLog, undo_state: OpenedState) -> ledgers.UndoLeaseEntry | None:
+    """Read the lease that a process logs with each attempt at the undo. Return None if none has started it."""
     return await call_log.ledger(ledgers.undo_leases(to_call_ref(undo_state))).fetch_newest_entry()

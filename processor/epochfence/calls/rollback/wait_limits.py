@@ -10,14 +10,14 @@ undoing `reserve`, whose undo waits for that of `checkout`. So how long a parent
 
 A call can be older if the parent reused it, or made it before pausing for user input and resuming as a new call.
 An undo that is not awaited still runs.
-
-`execution.py` calls `find_possibly_older_calls`, reads those calls' claims from the log, and passes them to
-`compute_wait_limits_s`. It sets no limits if the parent and its ancestors hold no resources.
 """
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import to_call_ref
+from epochfence.calls.resource_conflicts import fetch_claim_positions, fetch_own_and_ancestor_resources
 from epochfence.calls.rollback.plan_types import LoadedCall, UndoStep
 from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
 from epochfence.protocol.conventions.relations import RESUMED_FROM_LABEL
@@ -32,6 +32,19 @@ class RollbackParent(NamedTuple):
     ref: CallRef
     nested_ledger_id: str  # the id of the list of its nested calls, whose steps have it as `parent_ledger_id`
     is_resumed: bool  # it inherited that list from a run that paused for user input
+
+
+async def fetch_wait_limits_s(call_log: CallLog, parent: RollbackParent, steps: Sequence[UndoStep]) -> dict[str, float]:
+    """Return timeouts, by call_id, for the undos that could deadlock with `parent`. Most plans need no I/O."""
+    older = find_possibly_older_calls(parent, steps)
+    if not older:
+        return {}
+    held_resources = await fetch_own_and_ancestor_resources(call_log, parent.ref)
+    if not held_resources:
+        return {}
+    refs = [to_call_ref(loaded.state) for loaded in older]
+    claims_by_call_id = {ref.call_id: await fetch_claim_positions(call_log, ref) for ref in refs}
+    return compute_wait_limits_s(parent, steps, held_resources, claims_by_call_id)
 
 
 def find_possibly_older_calls(parent: RollbackParent, steps: Sequence[UndoStep]) -> list[LoadedCall]:

@@ -1,0 +1,104 @@
+"""Plan which holds on a shared call a rollback releases, and explain why a shared call stays. Does no I/O.
+
+Two `book_trip` calls that each call `buy_visa` with the same deduplication key share one visa. Each trip *holds* it
+until the trip is rolled back, and the last release undoes it. A `Blocker` is the reason why a call is not undone.
+
+Reads and writes are only queued, in `reader.pending`. The caller performs them and plans again.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import chain, takewhile
+
+from epochfence.calls.rollback.plan_types import (
+    DeferredReader,
+    LoadedCall,
+    PlanInputs,
+    RollbackCandidate,
+    SkipReason,
+    UndoStep,
+)
+from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
+from epochfence.clients.outcomes import Committed, Kept
+from epochfence.protocol.conventions.failed_undos import has_no_undo
+from epochfence.protocol.conventions.holds import ORIGINAL_CALLER, Holder, HoldState
+
+
+def plan_release(
+    reader: DeferredReader, loaded: LoadedCall, should_release: Callable[[Holder], bool]
+) -> HoldState | None:
+    """Queue the release of the holders that match. Return the remaining holds, or None while I/O is still queued.
+
+    This takes several passes: one reads the holds, the next releases the matching ones, and later ones release
+    stale holds, which would otherwise keep the call forever.
+    """
+    call_id = loaded.call.call_id
+    holds = reader.get_holds(call_id)
+    if holds is None or holds.should_undo:
+        return holds
+    holders = sorted(holds.holders, key=str)
+    to_release = [holder for holder in holders if should_release(holder)]
+    to_release = to_release or _find_stale_holders(reader, holders)
+    if not to_release:
+        return holds
+    reader.pending.releases.setdefault(call_id, []).extend(to_release)
+    return None
+
+
+def _find_stale_holders(reader: DeferredReader, holders: Sequence[Holder]) -> list[Holder]:
+    """One live hold is enough to keep the call, and there may be thousands. So stop at the first live one."""
+    if ORIGINAL_CALLER in holders:
+        return []
+    return list(takewhile(partial(_is_stale, reader), holders))
+
+
+def _is_stale(reader: DeferredReader, holder: Holder) -> bool:
+    """Whether the holder has no effect or its undo has started. An expired holder may still be live.
+
+    Any plan may release a stale hold. This cleans up holds that arrived after their holder's undo started, and
+    holds that version 0.3.0 never released.
+    """
+    loaded = reader.get_call(RollbackCandidate(holder.call_id))
+    if loaded is SkipReason.NO_EFFECT:
+        return True
+    nested_ledger_id = holder.nested_ledger_id
+    if nested_ledger_id is None and isinstance(loaded, LoadedCall):  # version 0.3.0 did not store it
+        nested_ledger_id = loaded.nested_ledger_id
+    return nested_ledger_id is not None and reader.has_undo_started(nested_ledger_id) is True
+
+
+def find_hold_blocker(holds: HoldState | None) -> Blocker | None:
+    if holds is None or holds.should_undo:
+        return None
+    if ORIGINAL_CALLER in holds.holders:
+        return Blocker(NotUndoneReason.HELD_BY_OPENER)
+    return Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in holds.holders))
+
+
+def find_permanent_blocker(loaded: LoadedCall) -> Blocker | None:
+    """Return the reason why no request can undo the call, if there is one. Such a call keeps its holds."""
+    if isinstance(loaded.state, Kept):
+        return Blocker(NotUndoneReason.KEPT_BY_OPERATOR)
+    if isinstance(loaded.state, Committed) and has_no_undo(loaded.call):
+        return Blocker(NotUndoneReason.NO_UNDO)
+    return None
+
+
+def find_retained_shared_calls(steps: Sequence[UndoStep], inputs: PlanInputs) -> list[UndoResult]:
+    """Return the shared calls that stay in effect and have no step, because the undone calls only reused them."""
+    seen = {step.call_id for step in steps}
+    retained = []
+    for candidate in chain.from_iterable(inputs.nested_calls.values()):
+        loaded = inputs.calls.get(candidate.call_id)
+        if (
+            candidate.call_id in seen
+            or not isinstance(loaded, LoadedCall)
+            or not loaded.has_deduplication_key
+            or loaded.is_suspended
+        ):
+            continue
+        seen.add(candidate.call_id)
+        blocker = find_permanent_blocker(loaded) or find_hold_blocker(inputs.holds.get(candidate.call_id))
+        if blocker is not None:
+            retained.append(UndoResult(candidate.call_id, loaded.call.tool, blocker))
+    return retained
