@@ -96,11 +96,12 @@ class ClusterArchiver:
     def plan(self, now_ms: int) -> ArchiveResult:
         """Estimate what `run` would archive, without writing anything."""
         needs = self._table.read_retention_needs(now_ms - self._older_than_ms)
-        cutoff_ms = needs[0].since_ms if needs else now_ms - self._older_than_ms
-        retained_ids = self._table.read_retained_call_ids(cutoff_ms, now_ms)
+        cutoff_ms = min((need.since_ms for need in needs), default=now_ms - self._older_than_ms)
+        unexpired_call_ids = self._table.read_retained_call_ids(cutoff_ms, now_ms)
         partitions = self._log.partitions
         cuts = [
-            self._cuts.find_cut(partition, cutoff_ms, now_ms, retained_ids, dry_run=True) for partition in partitions
+            self._cuts.find_cut(partition, cutoff_ms, now_ms, unexpired_call_ids, dry_run=True)
+            for partition in partitions
         ]
         return ArchiveResult(cutoff_ms, sum(cut.decision_count for cut in cuts), blocked_by=_list_blockers(needs, cuts))
 
@@ -120,7 +121,7 @@ class ClusterArchiver:
             # Use the earlier clock, so that one clock running ahead cannot archive recent records.
             result = ArchiveResult(min(now_ms, broker_ms) - self._older_than_ms)
             if needs := self._table.read_retention_needs(result.cutoff_ms):
-                result.cutoff_ms = needs[0].since_ms
+                result.cutoff_ms = min(need.since_ms for need in needs)
             if (last_segment := self._segments.last_segment) is not None:
                 # The previous run may have crashed between writing this segment and deleting its records.
                 self._delete_archived_records(last_segment, progress)
@@ -144,8 +145,8 @@ class ClusterArchiver:
         A long-lived row, such as a conversation's list of calls, can block a cut. The first pass proposes *carryovers*:
         writes after which the row no longer needs its old records. The second searches those partitions again.
         """
-        retained_ids = self._table.read_retained_call_ids(cutoff_ms, now_ms)
-        find_cut = partial(self._cuts.find_cut, cutoff_ms=cutoff_ms, now_ms=now_ms, retained_ids=retained_ids)
+        unexpired_call_ids = self._table.read_retained_call_ids(cutoff_ms, now_ms)
+        find_cut = partial(self._cuts.find_cut, cutoff_ms=cutoff_ms, now_ms=now_ms, retained_ids=unexpired_call_ids)
         cuts = {partition: find_cut(partition) for partition in self._log.partitions}
         requests = [carryover.build_request(now_ms) for cut in cuts.values() for carryover in cut.carryovers]
         if requests:
@@ -202,6 +203,7 @@ class ClusterArchiver:
     def _delete_archived_records(self, path: Path, progress: ProgressCallback) -> None:
         """Record the archive's location in the log, then delete the records that the segment at `path` holds."""
         if self._recorded_directory != self._segments.directory:
+            # This topic is never archived, so readers can always find the location there.
             self._send([(SCHEMAS, archive_location_key(self._topics).encode(), bytes(self._segments.directory))])
             self._recorded_directory = self._segments.directory
         segment = ExportSource(path)
@@ -216,5 +218,7 @@ class ClusterArchiver:
 
 
 def _list_blockers(needs: Iterable[retention_needs.RetentionNeed], cuts: Iterable[Cut]) -> list[str]:
-    table_keys = (key.removeprefix(ledgers.to_table_key("")) for cut in cuts for key in cut.blocked_by)
+    """Name what holds the archive back: calls by id, and ledgers (lists stored in the same table) by name."""
+    ledger_key_prefix = ledgers.to_table_key("")
+    table_keys = (key.removeprefix(ledger_key_prefix) for cut in cuts for key in cut.blocked_by)
     return list(dict.fromkeys([*(need.call_id for need in needs), *table_keys]))

@@ -108,6 +108,8 @@ class FileArchiver:
         - `surely_old_before_ms`: the same, but ignoring a recent forward jump of that clock, which may be a mistake.
         - `expire_before_ms`: how far calls can really expire. They expire in the order in which they closed, so one
           that must stay blocks all later ones.
+
+        The archive ends at `cutoff_ms`: the third time if there is such a call, and otherwise the second.
         """
         parameters = self.read_parameters()
         age_ms = self._older_than_ms
@@ -200,7 +202,7 @@ class FileArchiver:
 
     def _sweep(self, send_command: CommandSender) -> None:
         for partition in self._partitions:
-            for topic in PACKED_TOPICS:
+            for topic in PACKED_TOPICS:  # the file stores their records in compressed batches
                 response = ArchiveCommandResult(has_more=self._log.start_offset(topic, partition) > 0)
                 while response.has_more:
                     arguments = encode_command_arguments(number=partition, topic=topic, start=response.result)

@@ -74,7 +74,10 @@ def validate_age(older_than_ms: int) -> None:
 
 
 def read_checkpoints(log: LogSource, partition: int, start: int, end: int) -> Iterator[tuple[int, Checkpoint]]:
-    """Yield (next offset, checkpoint) for each valid checkpoint in a range of `decisions`."""
+    """Yield (next offset, checkpoint) for each valid checkpoint in a range of `decisions`.
+
+    A checkpoint ends each of the processor's transactions, and thereby *seals* its records as complete.
+    """
     decoder = OutputDecoder(log.lookup)
     for record in read_sealed(log, partition, Bounds(start, end)):
         try:
@@ -222,7 +225,7 @@ class SegmentWriter:
                 continue
             progress(f"segment {path.name}: erasing bodies")
             erased = ErasedLogView(ExportSource(path), cutoff_ms)
-            if not erased.erases_any:
+            if not erased.erases_any:  # nothing here is old enough, and the remaining segments are newer
                 return
             name = format_segment_name(parse_segment_number(path), cutoff_ms, is_all_erased=erased.erases_all)
             # Names sort by how much is erased, so this skips segments already erased at least as far.

@@ -65,7 +65,7 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
     Raises ClusterError if no broker responds, UsageError for invalid settings or a missing file, and LogError if the
     file cannot be opened. A missing ACL raises AccessError, because partial checks could overlook a problem.
     """
-    report = DoctorReport(bootstrap, {"hot_path": get_hot_path_mode()})
+    report = DoctorReport(bootstrap, {"hot_path": get_hot_path_mode()})  # whether the engine is compiled
     report.add(_check_retention(settings.retention_ms))
     if is_file_address(bootstrap):
         _check_file(settings, resolve_log_path(bootstrap), report, whole_file)
@@ -73,6 +73,7 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
     admin = open_admin(settings, bootstrap)
     # Called for validation only: an invalid setting should raise rather than become a finding.
     TopicRequirements.from_settings(settings)
+    # This adds its findings to `report`.
     can_check_group = check_requirements(admin, settings, bootstrap, report)
     meets_requirements = report.is_healthy
     resource_types = (TOPIC, GROUP) if can_check_group else (TOPIC,)
@@ -115,6 +116,7 @@ def _check_processing(
 
     prefix = settings.topic_prefix
     group = f"{prefix}processor"
+    # The processor reads the input topics. The call topics also include the two that it writes.
     inputs = cluster_health.list_input_partitions(topic_metadata.partition_count, prefix)
     topic_partitions = cluster_health.list_call_partitions(topic_metadata.partition_count, prefix)
     interval_s = SAMPLE_INTERVAL_S + settings.commit_interval_ms / 1000

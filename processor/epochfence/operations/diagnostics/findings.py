@@ -43,6 +43,7 @@ class DiagnosisKind(StrEnum):
     """A member of the processors' consumer group is not a processor."""
     ASSIGNMENT = "ASSIGNMENT"
     STANDSTILL = "STANDSTILL"
+    """A partition has a backlog, but makes no progress."""
     INPUT_DELETED = "INPUT_DELETED"
     OPEN_TRANSACTION = "OPEN_TRANSACTION"
     HANGING_TRANSACTION = "HANGING_TRANSACTION"

@@ -135,10 +135,10 @@ def _diagnose_outstanding_effects(
 
 
 def _diagnose_non_final_undos(report: Report) -> Iterator[Diagnosis]:
-    """Warn about tools that succeeded after an undo that was declared final."""
-    for tool_calls in report.not_final:
-        message = format_non_final_undo_warning(*tool_calls)
-        yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {tool_calls.tool}", message)
+    """Warn about tools that succeeded after their undo, although their settings promise that this cannot happen."""
+    for tool, call_count, sources in report.not_final:
+        message = format_non_final_undo_warning(tool, call_count, sources)
+        yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {tool}", message)
 
 
 def _read_tools_without_undo(settings: Settings, address: str, calls: Iterable[_ProblemCall]) -> set[str]:

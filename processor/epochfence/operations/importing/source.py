@@ -27,6 +27,7 @@ from epochfence.wire.bundled_codecs import checkpoint_encoders
 from epochfence.wire.codec import CHECKPOINT_KEY, FRAME_BYTES, OutputDecoder, encode_checkpoint, encode_event
 
 ProgressCallback = Callable[[str], None]
+_AVRO_MARKER_BYTES = 2
 _PROGRESS_EVERY = 2_000
 _MAX_OFFSET = 1 << 62
 
@@ -48,8 +49,8 @@ class ImportSource:
         self._require_complete(directory, describe_missing_data(self._export, self._export.partitions))
         proof = prove(
             self._export,
-            at_rest=False,
-            on_disk=True,
+            at_rest=False,  # the export may have inputs that were not decided yet
+            on_disk=True,  # use temporary files to save memory
             progress=lambda partition, done, total: progress(f"partition {partition}: verified {done:,} of {total:,}"),
         )
         if proof.contradiction is not None:
@@ -88,7 +89,8 @@ class ImportSource:
         latest_ms = last_checkpoint.stream_time_ms
         # Timestamp the timeouts after all undecided inputs, so that a pending result is processed first.
         for position in last_checkpoint.inputs:
-            for record in history.read(position.topic, max(0, position.next_offset - 1), _MAX_OFFSET):
+            last_decided_offset = max(0, position.next_offset - 1)
+            for record in history.read(position.topic, last_decided_offset, _MAX_OFFSET):
                 latest_ms = max(latest_ms, record.timestamp_ms)
         first_offset = history.bounds(self._export.prefix + "timeouts").high_watermark
         calls = enumerate(running.values(), first_offset)
@@ -135,7 +137,7 @@ class ImportSource:
         checkpoint = self.decoder.peek(value).checkpoint
         if checkpoint is None:
             return value
-        schema_fingerprint = value[2:FRAME_BYTES]
+        schema_fingerprint = value[_AVRO_MARKER_BYTES:FRAME_BYTES]
         encode = checkpoint_encoders().get(schema_fingerprint)
         if encode is None or not value.endswith(encode(checkpoint)):
             raise UsageError(

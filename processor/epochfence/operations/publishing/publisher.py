@@ -251,6 +251,7 @@ class _OutcomePublisher:
                 if batch.resume_offsets:
                     decisions = list(self._pair_with_events(batch.records, decoder))
                     self._store.apply_decisions(decisions, batch.resume_offsets)
+                # A restart must resume before unconfirmed records, but they count as read: they may never be confirmed.
                 read_to |= batch.delivered_offsets
                 lagging -= {partition for partition, offset in read_to.items() if offset >= ends[partition]}
                 if not lagging:

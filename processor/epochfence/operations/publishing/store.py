@@ -33,10 +33,11 @@ log = Logger()
 _APPLICATION_ID = 0x45465042  # "EFPB" in the SQLite header marks a publisher's file
 _SUMMARY_ADAPTER = TypeAdapter(CallSummary)
 _TABLES = {
-    "purpose": "text TEXT",
+    "purpose": "text TEXT",  # the `_StoreConfig`
     "topic_prefix": "text TEXT",
-    "positions": "number INTEGER PRIMARY KEY, next_offset INTEGER",
-    "stories": "call_id BLOB PRIMARY KEY, story BLOB, answer BLOB",
+    "positions": "number INTEGER PRIMARY KEY, next_offset INTEGER",  # by partition number
+    "stories": "call_id BLOB PRIMARY KEY, story BLOB, answer BLOB",  # each call's summary and result
+    # The same for expired calls whose ids were reused.
     "earlier_stories": "call_id BLOB, seq INTEGER, story BLOB, answer BLOB, PRIMARY KEY (call_id, seq)",
     "due": "call_id BLOB PRIMARY KEY",
 }
@@ -108,6 +109,7 @@ class OutcomeStore:
             db.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
             for name, columns in _TABLES.items():
                 db.execute(f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
+            # Not in `_TABLES`, because it must survive the reset below.
             db.execute("CREATE TABLE IF NOT EXISTS partition_counts (topic_id TEXT PRIMARY KEY, count INTEGER)")
             row = db.execute("SELECT text FROM purpose").fetchone()
             previous = None if row is None else _StoreConfig.parse(row[0])
