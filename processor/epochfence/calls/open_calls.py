@@ -29,7 +29,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.finishing import parse_result_source
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.protocol.decisions import Dispatch
-from epochfence.protocol.vocabulary import Action, Reason, Verdict
+from epochfence.protocol.vocabulary import Action, Reason, Status, Verdict
 from epochfence.stories.progress import ends_call, is_new_undo_request, is_out_of_epochs
 from epochfence.system.bounded_dict import BoundedDict
 
@@ -53,6 +53,11 @@ def compute_target(tool: Tool, arguments: bytes | None, precomputed: bytes | Non
 
 def hash_target(tool: Tool, value: bytes) -> Target:
     return tool.target_scope or tool.name, sha256(value).digest()
+
+
+def was_closed_before_undo(call: UnfinishedCall) -> bool:
+    """Whether the call already had a final outcome when its current undo was ordered, as for a late result."""
+    return call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
 
 
 class _TargetIndex:

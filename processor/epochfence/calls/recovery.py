@@ -1,13 +1,13 @@
 """Recover an agent's unfinished tool calls, including those of replicas that have died.
 
-A central processor logs a *decision* for each event of a call, such as "timed out, so undo it". In each replica, a
-`Compensator` reads these decisions and runs the undos. `CallRecovery` implements its hooks, in order to:
+A central processor logs a *decision* for each event of a call. In each replica, a `Compensator` reads the decisions,
+runs the undos that they order, and calls the hooks of `CallRecovery`. Say a replica dies during `book`:
 
-- keep the table of open calls current, in which `CallSweeper` finds the overdue ones;
-- pace and retry failed undos. After several failures, the processor *escalates* the call to an operator and stops
-  ordering undos. The backend may only be down, so the replicas then keep retrying on their own. The exception is a
-  *refused* undo, one that has reported that retries cannot help;
-- tell `UndoShutdown` when the replica stops.
+1. `apply` has put the call into every replica's table of open calls.
+2. A surviving replica's `CallSweeper` finds it overdue, adopts it and times it out. The processor orders its undo.
+3. If the undo fails, `backoff_ms` paces the retries.
+4. After several failures, the processor *escalates* the call to an operator, and stops ordering undos. The backend may
+   only be down, so the replicas keep retrying on their own, unless the undo has *refused*: said that no retry can help.
 """
 
 import asyncio
@@ -19,9 +19,9 @@ from epochfence.calls.alert_deduplication import AlertDeduplicator
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.legacy.replicas import LegacyReplicaMonitor
-from epochfence.calls.open_calls import OpenCalls, Target
-from epochfence.calls.skipped_calls import SkippedCalls
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.sweeper import CallSweeper
+from epochfence.calls.undoing.later_calls import LaterCallFinder
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.calls.undoing.shutdown import SHUTDOWN_GRACE_MS, UndoShutdown
 from epochfence.calls.unfinished_call import UnfinishedCall
@@ -35,7 +35,7 @@ from epochfence.errors import ClusterError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.vocabulary import EventType, Status, Verdict
+from epochfence.protocol.vocabulary import EventType, Verdict
 from epochfence.system.abandoned_tasks import inherit_abandonment
 from epochfence.system.asyncio_compat import timeout
 
@@ -49,8 +49,9 @@ class CallRecovery(RecoveryPolicy):
     """The recovery policy of one replica. It is active inside `async with self.compensator`."""
 
     positions_suffix = " 4"
-    """Versions the key of the stored offsets. Those of 0.2.0, without a suffix, would skip escalated undos."""
+    """A version tag in the key of the saved read positions. Those of 0.2.0, without it, would skip escalated undos."""
     has_dependent_undos = True
+    """A call's undo waits for those of its nested calls, so new undos must still start during shutdown."""
 
     def __init__(
         self,
@@ -73,47 +74,21 @@ class CallRecovery(RecoveryPolicy):
         )
         self.call_log = call_log
         self.open_calls = open_calls
-        self._legacy_monitor = LegacyReplicaMonitor(call_log, open_calls)
+        self._old_release_monitor = LegacyReplicaMonitor(call_log, open_calls)
         self._alerts = AlertDeduplicator(call_log, on_attention)
-        self._skipped_calls = SkippedCalls(call_log.connection, open_calls.tools)
+        # An undo asks this whether it would also remove a later call's effect. Here it is only kept current.
+        self.later_calls = LaterCallFinder(call_log, open_calls, self.compensator, self.wait_until_current)
         self._agent = agent
         self.observers: list[Callable[[Decision], None]] = []
         self._sweeper = CallSweeper(call_log, open_calls, self.compensator)
         self.shutdown = UndoShutdown(call_log, open_calls)
         self.caught_up = asyncio.Event()
-        self._first_caught_up_ms = 0
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         """Start a background task that shutdown waits for."""
         task = self.compensator.spawn(work)
         inherit_abandonment(task)  # if a forced shutdown is killing the current task, kill this one too
         return task
-
-    # ---- reading decisions -------------------------------------------------------------------------------------------
-
-    def tool_prefix(self) -> str:
-        """Return the prefix of this agent's tool names. The reader may skip decisions about other tools."""
-        return self._agent if all(name.startswith(self._agent) for name in self.open_calls.tools) else ""
-
-    def apply(self, committed: CommittedDecision) -> None:
-        for observe in self.observers:
-            observe(committed.decision)
-        self._skipped_calls.apply(committed)
-        follow_up = self._legacy_monitor.check_decision(committed)
-        if follow_up is not None:
-            self.spawn(follow_up)
-        call = self.open_calls.apply(committed)
-        decision = committed.decision
-        is_undo_escalated = decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION
-        if call is not None and is_undo_escalated:
-            self._retry_or_drop_escalated(call)
-        if self.open_calls.adopted_ids and decision.call_id not in self.open_calls.calls:
-            self.open_calls.adopted_ids.discard(decision.call_id)
-
-    def on_caught_up(self) -> None:
-        self._first_caught_up_ms = self._first_caught_up_ms or self.call_log.now_ms()
-        self.caught_up.set()
-        self._sweeper.ensure_running()
 
     async def wait_until_current(self) -> None:
         """Wait until the open calls reflect every decision committed so far. Raise ClusterError on timeout."""
@@ -125,32 +100,57 @@ class CallRecovery(RecoveryPolicy):
             message = f"the log could not be read to its end {within}: it is unavailable, or this replica lags"
             raise ClusterError(message) from None
 
+    def remaining_backoff_ms(self, call: UnfinishedCall) -> int:
+        delay_ms = retry_delay_ms(call, timeout_ms=call.timeout_in_log_ms)
+        return max(0, min(delay_ms, call.last_failed_at_ms + delay_ms - self.call_log.connection.now_ms()))
+
+    # ---- hooks: reading decisions ------------------------------------------------------------------------------------
+
+    def tool_prefix(self) -> str:
+        """Return the prefix of this agent's tool names. The reader may skip decisions about other tools."""
+        return self._agent if all(name.startswith(self._agent) for name in self.open_calls.tools) else ""
+
+    def apply(self, committed: CommittedDecision) -> None:
+        """Update the open calls, and everything else that follows the log."""
+        for observe in self.observers:
+            observe(committed.decision)
+        self.later_calls.apply(committed)
+        # During an upgrade, a replica of an old release may mishandle a call. That is repaired, or at least logged.
+        repair = self._old_release_monitor.check_decision(committed)
+        if repair is not None:
+            self.spawn(repair)
+        call = self.open_calls.apply(committed)
+        decision = committed.decision
+        is_undo_escalated = decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION
+        if call is not None and is_undo_escalated:
+            self._retry_or_drop_escalated(call)
+        if self.open_calls.adopted_ids and decision.call_id not in self.open_calls.calls:
+            self.open_calls.adopted_ids.discard(decision.call_id)  # adopted in step 2, and now finished
+
+    def on_caught_up(self) -> None:
+        self.later_calls.first_caught_up_ms = self.later_calls.first_caught_up_ms or self.call_log.now_ms()
+        self.caught_up.set()
+        self._sweeper.ensure_running()
+
     def hold_back_positions(self, positions: Mapping[int, int]) -> Mapping[int, int]:
-        """Hold back the stored offsets, so that a restart reads each unfinished call from its first decision."""
+        """Hold back the saved positions, so that a restart reads each unfinished call from its first decision."""
         safe_positions = dict(positions)
         for partition, offset in (call.first_position for call in self.open_calls):
             safe_positions[partition] = min(offset, safe_positions.get(partition, offset))
         return safe_positions
 
-    async def find_duplicates_since(self, call: UnfinishedCall, target: Target, since_ms: int) -> list[str]:
-        """Return the ids of other calls since `since_ms` on the same backend object, `target`."""
-        # A late result can reopen a call from before this replica's start offset. Its duplicates are then not in memory
-        # either, so search the skipped part of the log.
-        may_be_skipped = _was_reopened(call) and self.compensator.has_skipped and since_ms < self._first_caught_up_ms
-        skipped = await self._skipped_calls.find_duplicates(target, since_ms) if may_be_skipped else []
-        skipped_duplicates = [call_id for call_id in skipped if call_id != call.call_id]
-        return self.open_calls.targets.find_duplicates_since(call.call_id, target, since_ms) + skipped_duplicates
-
-    # ---- retrying undos ----------------------------------------------------------------------------------------------
+    # ---- hooks: retrying undos ---------------------------------------------------------------------------------------
 
     def _retry_or_drop_escalated(self, call: UnfinishedCall) -> None:
         if call.wants_extra_epoch:
-            return  # a late result has arrived, for which the sweeper will request a new undo
-        has_nothing_to_retry = call.tool.undo is None and call.tool.lookup is None
-        if call.is_undo_refused or has_nothing_to_retry or call.undo_decision is None:
+            return  # the sweeper will request a new undo for it
+        # Without an undo function, a `lookup` in the backend may still show that there is no effect to remove.
+        can_retry = call.tool.undo is not None or call.tool.lookup is not None
+        undo_order = call.undo_decision  # None if this replica began to track the call after that order
+        if call.is_undo_refused or not can_retry or undo_order is None:
             self.open_calls.drop(call)
         elif not self.shutdown.has_started:
-            self.compensator.reopen(call.undo_decision)
+            self.compensator.reopen(undo_order)
 
     def backoff_ms(self, open_dispatch: OpenDispatch, head_start_ms: int, default_backoff_ms: int) -> int:
         """Return the delay before an undo attempt. `head_start_ms` lets the process that made the call go first."""
@@ -159,11 +159,7 @@ class CallRecovery(RecoveryPolicy):
             return 0  # a refused undo should use up its attempts and escalate quickly
         return head_start_ms + self.remaining_backoff_ms(call)
 
-    def remaining_backoff_ms(self, call: UnfinishedCall) -> int:
-        delay_ms = retry_delay_ms(call, call.timeout_in_log_ms)
-        return max(0, min(delay_ms, call.last_failed_at_ms + delay_ms - self.call_log.connection.now_ms()))
-
-    # ---- warnings and alerts -----------------------------------------------------------------------------------------
+    # ---- hooks: warnings and alerts ----------------------------------------------------------------------------------
 
     def on_start(self, unhandled: list[OpenDispatch]) -> None:
         undos_without_tool = [dispatch for dispatch in unhandled if belongs_to_agent(dispatch.tool, self._agent)]
@@ -183,9 +179,10 @@ class CallRecovery(RecoveryPolicy):
         return tool in self.open_calls.missing_tools
 
     async def deliver_alert(self, cause: CommittedDecision, send: Callable[[], Awaitable[None]]) -> bool:
+        """Send the alert from only one replica. Return False if it must be tried again later."""
         return await self._alerts.deliver(cause, send)
 
-    # ---- shutdown ----------------------------------------------------------------------------------------------------
+    # ---- hooks: shutdown ---------------------------------------------------------------------------------------------
 
     async def before_stopping(self) -> None:
         """Sweep once more, so that even a short-lived program recovers the calls of its predecessors."""
@@ -195,15 +192,10 @@ class CallRecovery(RecoveryPolicy):
         self.shutdown.start()
 
     def can_leave_pending(self, call_id: str) -> bool:
+        """Whether to exit without this undo, because it cannot end in time. Another process will run it."""
         return call_id in self.shutdown.deferred_ids
 
     async def close(self) -> None:
         await self._sweeper.close()
-        await self._skipped_calls.close()
+        await self.later_calls.close()
         self.shutdown.warn_about_deferred_undos()
-
-
-def _was_reopened(call: UnfinishedCall) -> bool:
-    """Whether a late result arrived after the call had ended."""
-    is_undo_after_commit = call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
-    return is_undo_after_commit or call.reopened_by is not None

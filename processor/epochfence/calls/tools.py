@@ -1,15 +1,19 @@
 """`Tool`, the runtime's configuration of a tool, and `Effect`, the input to its undo and lookup.
 
-A `book` call that times out is *in doubt*: it has no result, but its request may still take effect (*land*). It is
-either undone, or completed by a lookup or retry (*forward recovery*). With a 30 s timeout, heartbeats for up to 60 s,
-and a backend that may act 10 s late (`settle_ms`):
+A `book` call that times out is *in doubt*: the tool has not answered, but its request may still take effect. The call
+is then either undone, or *finished*: completed by a retry, or by a lookup of its answer in the backend. With a 30 s
+timeout, heartbeats for up to 60 s, and a backend that takes up to 10 s to settle (`settle_ms`):
 
-     0 s                    the call starts
-    30 s  timeout_ms        it is aborted, unless heartbeats extend the deadline
-    60 s  longest_ms        it is aborted in any case, and the undo runs
-    70 s  quiet_ms          nothing can land any more, so the undo runs a final time
+     0 s                the call starts
+    30 s  timeout_ms    it is aborted, unless heartbeats extend the deadline
+    60 s  longest_ms    the longest that it can run. The undo follows, after lingering for `linger_ms` (default 0)
+    70 s  quiet_ms      the backend is quiet: no request can take effect any more. The undo runs a last time
 
-Arguments and results are bytes at this layer.
+This process enforces those times. In case it dies, the server behind the shared log has a timer too, set to
+`timeout_in_log_ms`. Each expiry starts a new *epoch*, in which the server orders the undo. After `max_epochs`, it
+escalates the call to an operator.
+
+Arguments and answers are bytes at this layer.
 """
 
 from collections.abc import Awaitable, Callable, Mapping
@@ -25,12 +29,12 @@ from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.events import MAX_TIMEOUT_MS
 
 InDoubt = Literal["undo", "finish"]
-"""How to resolve a call in doubt: "undo" it, or use forward recovery ("finish")."""
+"""How to resolve a call in doubt: undo it, or finish it (forward recovery)."""
 
 SETTLE_MS = 10_000
 _MAX_EPOCHS = 8
 _WAIT_WITHIN_GRACE_MS = 25_000
-"""The log grants 30 s beyond `Tool.timeout_in_log_ms` by default, so an undo can safely wait this long."""
+"""The server grants 30 s beyond `Tool.timeout_in_log_ms` by default, so an undo can safely wait this long."""
 
 
 class PersonNeeded(NotCompensated):
@@ -63,16 +67,16 @@ class Effect:
     arguments: bytes
     idempotency_key: str
     answer: bytes | None
-    """The tool's result, or None if it has not returned one."""
+    """The tool's answer, or None if it has not returned one."""
     before: bytes | None
-    """The backend's state before the call, if `Request.before` has read it."""
+    """The backend's state before the call, if the caller has saved it for the undo."""
     labels: Mapping[str, str]
     is_last: bool
-    """Whether this is the final undo. False while the tool's request may still land: the undo will then run again."""
+    """Whether the undo runs for the last time. False while the tool's request may still take effect."""
     run: CompensationRun = field(repr=False)
     """The undo's own deadline, attempt number and idempotency key."""
     check_last: PreStartCheck = field(default=_noop_check, repr=False, compare=False)
-    """A last-moment check, to await just before contacting the backend. Raises NoAnswer if that is no longer needed."""
+    """Await this just before contacting the backend. If the undo is obsolete, it raises, which ends it silently."""
 
 
 @dataclass(frozen=True)
@@ -84,13 +88,13 @@ class Tool:
     """Removes an effect, and returns once it is gone. If None, an aborted call goes to an operator."""
     timeout_ms: int = 30_000
     settle_ms: int = SETTLE_MS
-    """How long after the deadline an unanswered request can still land."""
+    """How long after the deadline an unanswered request can still take effect."""
     max_timeout_ms: int | None = None
     """Sets `longest_ms`: how far from the start heartbeats or retries can extend the deadline."""
     lookup: Callable[[Effect], Awaitable[bytes | None]] | None = None
-    """Returns a call's lost result from the backend, or None. Raises NoEffect if the backend refused the call."""
+    """Returns a call's lost answer from the backend, or None. Raises NoEffect if the backend refused the call."""
     idempotent: bool = False
-    """Whether a repeated request may restart the tool of an open call whose process seems to have died."""
+    """Whether running the tool twice has only one effect. If so, it may be restarted when its process seems dead."""
     linger_ms: int = 0
     """How long the first undo waits for a tool that is still running."""
     target: Callable[[bytes], bytes | None] = bytes  # by default, the arguments themselves
@@ -108,13 +112,13 @@ class Tool:
     """Targets are compared among the tools with the same scope. The default is the tool's name."""
     in_doubt: InDoubt = "undo"
     answer_if_too_large: bytes | None = None
-    """Stored in place of a result that exceeds the log's limit. Without it, such a call is undone."""
+    """Stored in place of an answer that exceeds the log's limit. Without it, such a call is undone."""
     max_attempts: int | None = None
     """Per call. If None, only time limits the attempts."""
     settles_after_answer: bool = False
-    """Whether the effect may land even after a late result, so that the final undo must still wait for `settle_ms`."""
+    """Whether the backend may act even after answering, so that the last undo must still wait for `settle_ms`."""
     trusts_own_status: bool = False
-    """Whether a status code on the tool's own exception class, such as `ShopError(status=400)`, can stop retries."""
+    """Whether the status on the tool's own exceptions is the backend's, so `ShopError(status=400)` stops retries."""
 
     def __post_init__(self) -> None:
         if not self.name:
@@ -135,7 +139,7 @@ class Tool:
 
     @cached_property
     def finishes(self) -> bool:
-        """Whether a call in doubt is completed instead of undone."""
+        """Whether a call in doubt is finished instead of undone."""
         return self.in_doubt == "finish"
 
     @cached_property
@@ -144,7 +148,7 @@ class Tool:
         if self.max_timeout_ms is not None:
             return self.max_timeout_ms
         if self.finishes:
-            # Room for two attempts, each followed by the wait for its request to land.
+            # Room for two attempts, each followed by the wait for its request to take effect.
             return min(2 * (self.timeout_ms + self.settle_ms), MAX_TIMEOUT_MS)
         return self.timeout_ms
 
@@ -157,10 +161,9 @@ class Tool:
 
     @cached_property
     def timeout_in_log_ms(self) -> int:
-        """The fallback timeout that the log applies in case this process dies. Clients enforce the real deadline.
+        """The server's timeout for each epoch.
 
-        It applies to the undo too, which stays open until no request can land. Each expiry uses up one of `max_epochs`,
-        so too short a value would send a healthy call to an operator.
+        It must cover the undo's wait for the backend to go quiet, or a healthy call would run out of epochs.
         """
         undo_wait_ms = self.settle_ms + self.linger_ms
         if undo_wait_ms <= _WAIT_WITHIN_GRACE_MS and not self.finishes:
@@ -178,8 +181,8 @@ class Tool:
 
     @cached_property
     def max_epochs(self) -> int:
-        """Each timeout starts a new *epoch* of a call. One that runs out of epochs goes to an operator."""
-        # Without an undo there is nothing to wait for, unless a late result can still complete the call.
+        """The number of epochs after which the call is escalated."""
+        # Without an undo there is nothing to wait for, unless a late answer can still complete the call.
         return EPOCHS_WITHOUT_UNDO if self.undo is None and not self.finishes else _MAX_EPOCHS
 
 

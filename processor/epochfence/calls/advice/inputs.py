@@ -1,11 +1,13 @@
 """Load the facts from which rules.py advises a model after its tool call was aborted.
 
-If `book` times out, a retry is safe only if the booking will be undone, or if the retry will be recognized as a
-duplicate. Duplicate *requests* share one *call* in the log, and only the request that ran the tool has its `execution`
-in memory. For the others, the facts come from the log.
+If `book` times out, the model can safely repeat it only in two cases:
 
-A tool that `finishes` is not undone after a failure. It is retried, or its *lookup* searches the backend for
-the lost result.
+- The booking will be undone, which `_can_undo_automatically` predicts.
+- The repeat will be recognized as a duplicate. That takes a *deduplication key* from the user, such as "order-42", or
+  *forward recovery*: instead of being undone, the call is retried, or its *lookup* searches the backend for its result.
+
+Duplicate requests share one call in the log. Only the request that ran the tool has its `execution` in memory. For the
+others, the facts come from the log.
 """
 
 from collections.abc import Mapping
@@ -36,10 +38,13 @@ async def load_request_inputs(
         inputs = replace(inputs, error=await _read_error(services.call_log, state))
     has_deduplication_key = request.identity.is_key
     if has_deduplication_key:
+        # A repeat finds this call by its key, and runs the tool again if a lookup has ruled out an effect.
         return replace(inputs, deduplicates_repeats=True, reruns_if_no_effect=request.tool.lookup is not None)
     # Without a key, a duplicate must have the same conversation and parent call, and a retry may get a new parent.
     has_parent = request.outer is not None
-    is_deduplicated = request.tool.finishes and request.conversation is not None and not has_parent
+    uses_forward_recovery = request.tool.finishes
+    is_deduplicated = uses_forward_recovery and request.conversation is not None and not has_parent
+    # Only without a key can a repeat be a new call. After a standalone one, the model may check the backend first.
     return replace(
         inputs, deduplicates_repeats=is_deduplicated, is_standalone=execution is not None and is_standalone(execution)
     )
@@ -54,7 +59,8 @@ async def load_call_inputs(
         return AdviceInputs()  # the rules advise from that reason alone
     call_log = services.call_log
     attempts = Attempts()
-    if tool.finishes:
+    uses_forward_recovery = tool.finishes
+    if uses_forward_recovery:
         attempts = await call_log.ledger(attempts_ledger(to_call_ref(state))).fetch_newest_entry() or attempts
     try:
         can_undo = await _can_undo_automatically(services, tool, state, execution)
@@ -64,7 +70,7 @@ async def load_call_inputs(
     return AdviceInputs(
         can_undo=can_undo,
         lookup_found_nothing=lookup_found_nothing,
-        has_used_all_attempts=tool.finishes and not tool.has_attempt_after(attempts.started_count),
+        has_used_all_attempts=uses_forward_recovery and not tool.has_attempt_after(attempts.started_count),
         is_rolled_back=attempts.outcome is AttemptOutcome.ROLLED_BACK,  # a rollback stopped the retries
         lands_within_ms=_compute_max_effect_delay_ms(tool, state),
         wait_timeout_ms=services.wait_timeout_ms,
@@ -77,10 +83,11 @@ async def _has_lookup_ruled_out_effect(call_log: CallLog, state: AbortedState, a
 
 
 def _compute_max_effect_delay_ms(tool: Tool, state: AbortedState) -> int:
-    """A backend may still act `settle_ms` after the tool's time is up."""
-    if state.reason.startswith("deadline"):
-        return tool.linger_ms + tool.settle_ms  # an overdue tool gets `linger_ms` more before the undo starts
-    return tool.timeout_ms + tool.settle_ms
+    """Return for how long after the abort the request may still take effect."""
+    has_timed_out = state.reason.startswith("deadline")
+    grace_period_ms, backend_delay_ms = tool.linger_ms, tool.settle_ms
+    max_time_left_ms = grace_period_ms if has_timed_out else tool.timeout_ms
+    return max_time_left_ms + backend_delay_ms
 
 
 async def _read_error(call_log: CallLog, state: AbortedState) -> ErrorSummary | None:
@@ -112,7 +119,7 @@ async def _can_undo_automatically(
         return tool.undo is not None and not execution.key_has_earlier_effect
     if tool.undo is None:
         return False
-    if not _is_undo_ahead(state):
+    if not _is_undo_pending(state):
         return True  # skip the reads below: in these states the advice does not depend on the prediction
     call_log = services.call_log
     labels = (await call_log.fetch_tool_call(*to_call_ref(state))).labels
@@ -122,9 +129,9 @@ async def _can_undo_automatically(
     return await _can_undo_nested_calls(call_log, services.open_calls.tools, state, visited={state.call_id})
 
 
-def _is_undo_ahead(state: AbortedState) -> bool:
-    """False if the call is undone already, is with an operator (Escalated), or is being retried instead (UnderWay)."""
-    return not (has_no_effect(state) or isinstance(state, Escalated | UnderWay))
+def _is_undo_pending(state: AbortedState) -> bool:
+    is_being_retried = isinstance(state, UnderWay)
+    return not (has_no_effect(state) or isinstance(state, Escalated) or is_being_retried)
 
 
 async def _read_nested_calls(call_log: CallLog, parent: OpenedState) -> list[ledgers.NestedCallEntry]:
@@ -139,7 +146,7 @@ async def _can_undo_nested_calls(
     call_log: CallLog, tools: Mapping[str, Tool], parent: OpenedState, visited: set[str]
 ) -> bool:
     for nested in await _read_nested_calls(call_log, parent):
-        # A keyed call can have several parents, and can even be nested in itself.
+        # A call with a deduplication key can have several parents, and can even be nested in itself.
         if nested.call_id in visited:
             continue
         visited.add(nested.call_id)

@@ -6,7 +6,7 @@ Models follow the advice literally, so it forbids only what is unsafe or unwante
 2. Even so, a call that was cancelled or rolled back is no longer wanted, and `max_attempts` limits the retries.
 3. If the effect may remain, a repeat is safe only if it is deduplicated against this call. It is recommended only if it
    can produce an outcome.
-4. Exception to 3: a request that raised an error takes effect within `timeout + settle` or never. After that, the model
+4. Exception to 3: a request that raised an error takes effect within a known time or never. After that, the model
    can check the backend itself. A backend that rejects duplicates needs no check.
 """
 
@@ -44,10 +44,10 @@ class AdviceInputs:
     is_standalone: bool = False
     """The call is a single attempt without nested calls, and a repeat would be a new request."""
     lookup_found_nothing: bool = False
-    """The final lookup of an `in_doubt="finish"` call found no effect. The log closes the call shortly after."""
+    """A search of the backend found nothing when no request could take effect any more. The call will close soon."""
     has_used_all_attempts: bool = False
     is_rolled_back: bool = False
-    """A rollback stopped an `in_doubt="finish"` call. Its `reason` may still refer to an earlier failure."""
+    """A rollback stopped the call's retries. Its `reason` may still refer to an earlier failure."""
     is_restored: bool = False
     """The agent run that made the call was interrupted, either by a crash or by the user pressing Stop."""
     is_cancelled_by_framework: bool = False

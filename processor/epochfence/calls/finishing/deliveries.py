@@ -1,108 +1,37 @@
 """Tracks which call outcomes have reached the MCP proxy's clients, so that a client's retry can be recognized.
 
 A client disconnects from replica A during `charge_card`, and repeats the call on replica B. It should get the first
-result, not a second charge. But had it received that result, the repeat would be a new purchase. To tell the two apart,
-the replicas share a *ledger* (an append-only list in the log). A call is *undelivered* if its client has left
-without the outcome. The proxy calls:
+result, not a second charge. But had that result been delivered, the repeat would be a new purchase. To tell the two
+apart, the replicas share a *ledger*, an append-only list in the log:
 
-    replica   method             when                         ledger entry
-    A         record_request     before the tool starts       CallRequested
-    A         mark_undelivered   the client leaves            InterimReported
-    B         refresh            to read A's entries
-    B         mark_received      the client has the outcome   OutcomeReported
+1. A calls `record_request` before the tool starts, and `mark_undelivered` when the client leaves.
+2. B reads these entries with `refresh`. Its `watcher` fetches the call's outcome from the log.
+3. B answers the repeat with that outcome, and calls `mark_received`.
 
-The entry types are borrowed from agent conversations. Here `InterimReported` means only "the outcome is still owed".
-If A never wrote that entry, perhaps because it died, B finds the call with `reconcile_duplicates`.
-The ledger holds no outcomes: `watcher` reads those from each call's own state in the log.
-
-A `TrackedOutcome` is one call and its outcome. An *account* is the user as whom a client acts. Calls are matched by
-hashes:
-
-    digest            of the request: equal for identical calls
-    account_digest    of the client's credentials: if equal, it is certainly the same account
-    identity_digest   survives a renewal of the access token: if equal, it may be the same account
+If A never marked the call, perhaps because it died, B finds it with `reconcile_duplicates`. The ledger has only digests
+(hashes) of each request and of its *account*, the user as whom the client acts.
 """
 
 import asyncio
-import secrets
-from collections.abc import AsyncIterator, Callable, Container
-from contextlib import aclosing, asynccontextmanager, suppress
-from dataclasses import dataclass, field
-from functools import partial
-from typing import Any, Protocol
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.success_window import fetch_time_to_succeed_ms
-from epochfence.calls.typed_ledger import LedgerRecord
-from epochfence.clients.cluster_retries import retry
+from epochfence.calls.finishing.delivery_ledger import DeliveryEvent, DeliveryLedger, PeerEntry
+from epochfence.calls.finishing.outcome_watcher import DELIVERY_RETENTION_S, OutcomeWatcher, TrackedOutcome
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Cancelled, Committed, Failed
 from epochfence.clients.round_trip import cancel_and_wait
-from epochfence.errors import LogError
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, InterimReported, OutcomeReported
-from epochfence.protocol.conventions.proxy_entries import DeliveryView, build_delivery_metadata, build_received_metadata
-from epochfence.system.tasks import RunningTasks
+from epochfence.protocol.conventions.proxy_entries import DeliveryView
 
-DELIVERY_RETENTION_S = 24 * 3600
+__all__ = ["DELIVERY_RETENTION_S", "DeliveryTracker", "TrackedOutcome"]
 
 _READ_WINDOW = 1_000
 """Replicas read only this many recent entries."""
 _MAX_UNDELIVERED = _READ_WINDOW // 4
-_FLUSH_TIMEOUT_S = 10.0
 
 
-class _RemoteClient(Protocol):
-    """A client's connection to this replica."""
-
-    @property
-    def is_disconnected(self) -> bool:
-        """Whether the client has disconnected, or appears to have."""
-
-
-@dataclass(eq=False)
-class TrackedOutcome:
-    call_id: str
-    tool: str
-    requested_at_s: float
-    """On the event loop's clock."""
-    digest: str
-    account_digest: str
-    identity_digest: str | None
-    timeout_ms: int = 0
-    has_write_after: bool = False  # the account has made a different call since
-    rejected_accounts: list[str] = field(default_factory=list)
-    """Account digests. A repeat that may or may not be a retry is rejected once per account, and runs the next time."""
-    status: EffectStatus = EffectStatus.RUNNING
-    arguments: bytes | None = None  # None until the call has been read from the log
-    payload: bytes | None = None
-    client: Callable[[], _RemoteClient | None] = lambda: None  # a weak reference
-    was_reported_here: bool = False
-    """This replica reported the call to a client, so it must also deliver any correction."""
-    entry_number: int = 0
-    """The ledger position of the call's latest entry, or a lower bound if that was appended in the background."""
-    outcome_ready: "asyncio.Future[None]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
-
-    @property
-    def age_s(self) -> float:
-        return asyncio.get_running_loop().time() - self.requested_at_s
-
-    @property
-    def has_client(self) -> bool:
-        """Whether its client is still connected to this replica."""
-        client = self.client()
-        return client is not None and not client.is_disconnected
-
-    def set_outcome(self, status: EffectStatus, payload: bytes | None = None) -> None:
-        self.status = status
-        self.payload = payload
-        if not self.outcome_ready.done():
-            self.outcome_ready.set_result(None)
-
-
-def _parse_delivery(call_id: str, tool: str, requested_at_s: float, stored: DeliveryView) -> TrackedOutcome:
+def _parse_call(call_id: str, tool: str, requested_at_s: float, stored: DeliveryView) -> TrackedOutcome:
     return TrackedOutcome(
         call_id,
         tool,
@@ -121,85 +50,64 @@ class DeliveryTracker:
 
     def __init__(self) -> None:
         self.undelivered: dict[str, TrackedOutcome] = {}
-        self._peer_calls: dict[str, TrackedOutcome] = {}
-        """Calls made through other replicas, whose clients are presumed to be connected."""
+        self._unmarked_peer_calls: dict[str, TrackedOutcome] = {}
+        """Calls that other replicas (peers) have requested, and marked neither as undelivered nor as delivered."""
         self._latest_peer_call_by_account: dict[str, TrackedOutcome] = {}
-        self._replica_id = secrets.token_hex(4)
-        self._ledger_incarnation: int | None = None
-        self._read_position = 0
+        self._ledger = DeliveryLedger()
         self._read_lock = asyncio.Lock()
-        self._append_lock = asyncio.Lock()
-        self._append_tasks = RunningTasks()
-        self.watcher = _OutcomeWatcher(self.undelivered, self.mark_undelivered)
+        self.watcher = OutcomeWatcher(self.undelivered, self.mark_undelivered)
 
     @asynccontextmanager
     async def connected(self, call_log: CallLog, agent: str) -> AsyncIterator[None]:
         """Attach to the log. All other methods require this, and the async ones can raise ClusterError."""
         self._call_log = self.watcher.call_log = call_log
-        self._agent = agent
-        self._ledger = call_log.ledger(ledgers.conversation(f"~clients/{agent}"))
-        for delivery in self.undelivered.values():
-            self.watcher.watch(delivery)
+        self._ledger.attach(call_log, agent)
+        for call in self.undelivered.values():
+            self.watcher.watch(call)
         try:
             yield
         finally:
-            if self._append_tasks:
-                await asyncio.wait(self._append_tasks, timeout=_FLUSH_TIMEOUT_S)
-            await cancel_and_wait([*self._append_tasks, *self.watcher.tasks.values()])
+            await self._ledger.flush()
+            await cancel_and_wait([*self._ledger.append_tasks, *self.watcher.tasks.values()])
 
     # ---- writing ----------------------------------------------------------------------------------------------------
 
-    async def record_request(self, delivery: TrackedOutcome) -> None:
-        entry = CallRequested(delivery.call_id, delivery.tool, self._agent, metadata=self._build_metadata(delivery))
-        head = await self._ledger.append(entry, keep_ms=DELIVERY_RETENTION_S * 1000)
+    async def record_request(self, call: TrackedOutcome) -> None:
+        head = await self._ledger.append_requested(call)
         await self._read_up_to(head)
-        self.record_account_call(delivery.account_digest, delivery.digest)
-        delivery.entry_number = 0 if head is None else head.count  # None: the log does not support ledgers
+        self.record_account_call(call.account_digest, call.digest)
+        call.entry_number = 0 if head is None else head.count  # None: the log does not support ledgers
         self._republish_old_undelivered()
 
     def _republish_old_undelivered(self) -> None:
         """Append old undelivered calls again, to keep them in the read window of replicas that start later."""
-        for delivery in list(self.undelivered.values()):
-            if delivery.entry_number < self._read_position - _READ_WINDOW // 2:
-                self.mark_undelivered(delivery)
+        for call in list(self.undelivered.values()):
+            if call.entry_number < self._ledger.read_position - _READ_WINDOW // 2:
+                self.mark_undelivered(call)
 
-    def mark_undelivered(self, delivery: TrackedOutcome) -> "asyncio.Task[None]":
+    def mark_undelivered(self, call: TrackedOutcome) -> "asyncio.Task[None]":
         """Record that no client has the call's outcome. Call this again whenever a stored field changes."""
-        delivery.entry_number = self._read_position  # the new entry will land after this
-        self._peer_calls.pop(delivery.call_id, None)
-        self.undelivered[delivery.call_id] = delivery
-        metadata = self._build_metadata(delivery)
-        entry = InterimReported(delivery.call_id, delivery.tool, self._agent, metadata=metadata)
-        return self._append_in_background(entry)
+        call.entry_number = self._ledger.read_position  # the new entry will land after this
+        self._unmarked_peer_calls.pop(call.call_id, None)
+        self.undelivered[call.call_id] = call
+        return self._ledger.queue_undelivered(call)
 
-    def save_if_undelivered(self, delivery: TrackedOutcome) -> None:
+    def save_if_undelivered(self, call: TrackedOutcome) -> None:
         """Share a changed field with the other replicas."""
-        if delivery.call_id in self.undelivered:
-            self.mark_undelivered(delivery)
+        if call.call_id in self.undelivered:
+            self.mark_undelivered(call)
 
-    def mark_received(self, delivery: TrackedOutcome) -> None:
+    def mark_received(self, call: TrackedOutcome) -> None:
         """Record that a client has the call's current outcome. A result that was delivered on time needs no entry."""
-        delivery.was_reported_here = True
-        if self.undelivered.pop(delivery.call_id, None) is not None or delivery.status is EffectStatus.UNKNOWN:
-            entry = OutcomeReported(delivery.call_id, self._agent, build_received_metadata(self._replica_id))
-            self._append_in_background(entry)
+        call.was_reported_here = True
+        if self.undelivered.pop(call.call_id, None) is not None or call.status is EffectStatus.UNKNOWN:
+            self._ledger.queue_delivered(call.call_id)
 
     def record_account_call(self, account_digest: str, digest: str) -> None:
-        """Flag the account's previous call if it differs: after `set(1)`, `set(2)`, another `set(1)` is no retry."""
+        """Flag the account's last call on a peer if it differs: after `set(1)`, `set(2)`, a `set(1)` is no retry."""
         newest = self._latest_peer_call_by_account.pop(account_digest, None)
-        if newest is not None and newest.digest != digest and newest.call_id in self._peer_calls:
+        if newest is not None and newest.digest != digest and newest.call_id in self._unmarked_peer_calls:
             newest.has_write_after = True
-
-    def _build_metadata(self, delivery: TrackedOutcome) -> dict[str, Any]:
-        requested_at_ms = self._call_log.now_ms() - round(delivery.age_s * 1000)
-        return build_delivery_metadata(delivery, self._replica_id, requested_at_ms)
-
-    def _append_in_background(self, entry: ConversationEntry) -> "asyncio.Task[None]":
-        async def append() -> None:
-            async with self._append_lock:
-                await retry(partial(self._ledger.append, entry, keep_ms=DELIVERY_RETENTION_S * 1000))
-
-        return self._append_tasks.spawn(append())
 
     # ---- reading the ledger -----------------------------------------------------------------------------------------
 
@@ -210,87 +118,62 @@ class DeliveryTracker:
         """Catch up with `head`, which has the ledger's length. It is None if the log does not support ledgers."""
         async with self._read_lock:
             if head is not None:
-                await self._apply_new_records(head)
+                await self._ledger.read_up_to(head, self._apply_peer_entry, max_count=_READ_WINDOW)
             await self._update_undelivered()
-
-    async def _apply_new_records(self, head: LedgerHead) -> None:
-        for record in await self._read_new_records(head):
-            with suppress(KeyError):  # an entry written by another program may lack the expected fields
-                self._apply_record(record)
-        self._read_position = max(self._read_position, head.count)
 
     async def _update_undelivered(self) -> None:
         """Evict old undelivered calls, and start watching new ones."""
-        for newer_count, delivery in enumerate(reversed(list(self.undelivered.values()))):
-            if newer_count >= _MAX_UNDELIVERED or delivery.age_s > DELIVERY_RETENTION_S:
-                self.undelivered.pop(delivery.call_id, None)
-            elif delivery.arguments is None:  # its call has not been read yet
-                await self.watcher.read_outcome(delivery)
-                self.watcher.watch(delivery)
+        for newer_count, call in enumerate(reversed(list(self.undelivered.values()))):
+            if newer_count >= _MAX_UNDELIVERED or call.age_s > DELIVERY_RETENTION_S:
+                self.undelivered.pop(call.call_id, None)
+            elif not call.is_loaded:
+                await self.watcher.read_outcome(call)
+                self.watcher.watch(call)
 
-    async def _read_new_records(self, head: LedgerHead) -> list[LedgerRecord[ConversationEntry]]:
-        """Read the unread records within the read window and the retention period, oldest first."""
-        if head.incarnation != self._ledger_incarnation:  # a new or recreated ledger
-            self._ledger_incarnation = head.incarnation
-            self._read_position = 0
-        first_number = max(self._read_position, head.count - _READ_WINDOW) + 1
-        records: list[LedgerRecord[ConversationEntry]] = []
-        # `accepted`: the head is the response to our own append, whose entry we need not read.
-        last_number = head.count - 1 if head.accepted else head.count
-        if first_number > last_number:
-            return records
-        with suppress(LogError):  # older entries may be deleted
-            async for record in self._ledger.iter_newest_first(head):
-                records.append(record)
-                if record.number <= first_number or record.at_ms < head.now_ms - DELIVERY_RETENTION_S * 1000:
-                    break
-        return records[::-1]
-
-    def _apply_record(self, record: LedgerRecord[ConversationEntry]) -> None:
+    def _apply_peer_entry(self, entry: PeerEntry) -> None:
         """Apply another replica's entry, unless the call's client is connected to this replica."""
-        entry = record.entry
-        if not isinstance(entry, CallRequested | InterimReported | OutcomeReported) or entry.metadata is None:
+        existing = self.undelivered.get(entry.call_id) or self._unmarked_peer_calls.get(entry.call_id)
+        stored = entry.stored
+        if existing is not None and existing.has_client:
             return
-        existing = self.undelivered.get(entry.call_id) or self._peer_calls.get(entry.call_id)
-        stored = DeliveryView(entry.metadata)
-        if stored.replica_id == self._replica_id or (existing is not None and existing.has_client):
-            return
-        self._peer_calls.pop(entry.call_id, None)
-        if isinstance(entry, OutcomeReported):
+        self._unmarked_peer_calls.pop(entry.call_id, None)
+        if entry.event is DeliveryEvent.DELIVERED:
             self.undelivered.pop(entry.call_id, None)
             return
         at_s = asyncio.get_running_loop().time() - (self._call_log.now_ms() - stored.requested_at_ms) / 1000
-        delivery = existing or _parse_delivery(entry.call_id, entry.tool, at_s, stored)
-        delivery.entry_number = record.number
-        if isinstance(entry, InterimReported):
-            delivery.has_write_after = stored.has_write_after
-            delivery.rejected_accounts = stored.rejected_accounts
-            self.undelivered[entry.call_id] = delivery
+        call = existing or _parse_call(entry.call_id, entry.tool, at_s, stored)
+        call.entry_number = entry.number
+        if entry.event is DeliveryEvent.UNDELIVERED:
+            # The proxy judges from these two whether a repeat is a retry. They can change after the request.
+            call.has_write_after = stored.has_write_after
+            call.rejected_accounts = stored.rejected_accounts
+            self.undelivered[entry.call_id] = call
         else:
-            self._add_peer_call(entry.call_id, delivery)
+            self._add_peer_call(entry.call_id, call)
 
-    def _add_peer_call(self, call_id: str, delivery: TrackedOutcome) -> None:
-        self.record_account_call(delivery.account_digest, delivery.digest)
-        self._peer_calls[call_id] = self._latest_peer_call_by_account[delivery.account_digest] = delivery
-        if len(self._peer_calls) > _READ_WINDOW:
-            evicted = self._peer_calls.pop(next(iter(self._peer_calls)))
+    def _add_peer_call(self, call_id: str, call: TrackedOutcome) -> None:
+        self.record_account_call(call.account_digest, call.digest)
+        self._unmarked_peer_calls[call_id] = self._latest_peer_call_by_account[call.account_digest] = call
+        if len(self._unmarked_peer_calls) > _READ_WINDOW:
+            evicted = self._unmarked_peer_calls.pop(next(iter(self._unmarked_peer_calls)))
             if self._latest_peer_call_by_account.get(evicted.account_digest) is evicted:
                 del self._latest_peer_call_by_account[evicted.account_digest]
 
-    async def reconcile_duplicates(self, delivery: TrackedOutcome) -> TrackedOutcome | None:
-        """Update other replicas' earlier identical calls that may share the account. Return one that is still running.
+    async def reconcile_duplicates(self, call: TrackedOutcome) -> TrackedOutcome | None:
+        """Update peers' earlier identical calls that may share the account. Return one that is still running.
 
         Only a later entry waits for an earlier one, so two calls never wait for each other. Newest first, by status:
 
-        - RUNNING: return it. Any other status removes the call from `_peer_calls`.
+        - RUNNING: return it. Any other status removes the call from `_unmarked_peer_calls`.
         - FAILED: it did nothing, so look at the next older one.
         - SUCCEEDED: stop. Unless it is undelivered, its client is presumed to have the result.
         - UNKNOWN: stop. If its replica has not recorded this, presume that replica dead and mark the call undelivered.
         """
-        duplicates = [other for other in self._peer_calls.values() if other.digest == delivery.digest]
+        duplicates = [other for other in self._unmarked_peer_calls.values() if other.digest == call.digest]
         for other in reversed(duplicates):
-            may_share_account = other.identity_digest == delivery.identity_digest
-            if other.entry_number > delivery.entry_number or not may_share_account:
+            # Unlike `account_digest`, this survives a token's renewal, but different users may share it.
+            may_share_account = other.identity_digest == call.identity_digest
+            if other.entry_number > call.entry_number or not may_share_account:
                 continue
             await self.watcher.read_outcome(other)
             if other.status is EffectStatus.RUNNING:
@@ -298,8 +181,7 @@ class DeliveryTracker:
                 return other
             # The other call's client may have disconnected since the last read.
             await self.refresh()
-            # `refresh` removes the call from `_peer_calls` if its replica has marked it as undelivered or received.
-            is_replica_silent = self._peer_calls.pop(other.call_id, None) is not None
+            is_replica_silent = self._unmarked_peer_calls.pop(other.call_id, None) is not None
             if is_replica_silent and other.status is EffectStatus.UNKNOWN:
                 self.mark_undelivered(other)
                 self.watcher.watch(other)
@@ -310,91 +192,5 @@ class DeliveryTracker:
     async def adopt(self, call_id: str) -> None:
         """Mark a call as undelivered because its replica is known to have died."""
         await self.refresh()
-        if call_id in self._peer_calls:
-            await self.mark_undelivered(self._peer_calls[call_id])
-
-
-class _OutcomeWatcher:
-    """Keeps each delivery's status in step with the log, since its call may run on another replica.
-
-        SUCCEEDED   the log accepted the tool's result
-        FAILED      the call had no effect, or was rolled back
-        UNKNOWN     the call is overdue, has expired from the log, or its rollback is incomplete
-        RUNNING     otherwise
-
-    If a client was told UNKNOWN and the call then succeeds, it is undelivered again until the client is corrected.
-    """
-
-    call_log: CallLog  # set by the owner each time it connects
-
-    def __init__(
-        self, undelivered_call_ids: Container[str], mark_undelivered: Callable[[TrackedOutcome], object]
-    ) -> None:
-        self._undelivered_call_ids = undelivered_call_ids
-        self._mark_undelivered = mark_undelivered
-        self.tasks: dict[TrackedOutcome, asyncio.Task[None]] = {}
-
-    async def read_outcome(self, delivery: TrackedOutcome) -> None:
-        await self._update_status(delivery, await self.call_log.fetch_state(delivery.call_id))
-
-    def watch(self, delivery: TrackedOutcome) -> None:
-        """Watch the call in the background until its outcome is known."""
-        if delivery not in self.tasks and delivery.status in (EffectStatus.RUNNING, EffectStatus.UNKNOWN):
-            self.tasks[delivery] = asyncio.create_task(retry(partial(self._watch, delivery)))
-            self.tasks[delivery].add_done_callback(lambda _: self.tasks.pop(delivery))
-
-    async def _watch(self, delivery: TrackedOutcome) -> None:
-        while delivery.age_s < DELIVERY_RETENTION_S - 1:
-            overdue_in_s = await self._update_status(delivery, await self.call_log.fetch_state(delivery.call_id))
-            expires_s = delivery.requested_at_s + DELIVERY_RETENTION_S
-            until_s = expires_s if overdue_in_s is None else asyncio.get_running_loop().time() + overdue_in_s
-            async with aclosing(self.call_log.watch_states(delivery.call_id, until_s)) as states:
-                async for state in states:
-                    await self._update_status(delivery, state)
-                    if is_settled(state):  # neither the tool nor an undo has work left
-                        return
-
-    async def _update_status(self, delivery: TrackedOutcome, state: CallState | None) -> float | None:
-        """Derive the status from the call's state. If it stays RUNNING, return the seconds until it is overdue."""
-        if state is None or isinstance(state, Cancelled):  # no record, or cancelled before it opened
-            self._handle_missing_call(delivery)
-            return None
-        tool_call = await self.call_log.fetch_tool_call(state.call_id, state.incarnation)
-        delivery.arguments = tool_call.arguments
-        _, undo = await self.call_log.fetch_with_undo(state)
-        if undo is not None:  # the call succeeded, and its rollback was requested later
-            is_undone = has_no_effect(undo)  # an undo's state describes the original call's effect
-            status = EffectStatus.FAILED if is_undone else EffectStatus.UNKNOWN
-            delivery.set_outcome(status, b"it was rolled back")
-        elif isinstance(state, Committed):  # the tool succeeded
-            self.resolve(delivery, EffectStatus.SUCCEEDED, state.payload)
-        elif has_no_effect(state):
-            self.resolve(delivery, EffectStatus.FAILED, state.payload if isinstance(state, Failed) else None)
-        elif delivery.status is EffectStatus.RUNNING:
-            return await self._time_out_if_overdue(delivery, state, tool_call.occurred_at_ms)
-        return None
-
-    def _handle_missing_call(self, delivery: TrackedOutcome) -> None:
-        """An undelivered call was in the log once, so it has expired from there. Any other counts as never started."""
-        delivery.arguments = delivery.arguments or b""
-        if delivery.status is EffectStatus.RUNNING:
-            has_expired = delivery.call_id in self._undelivered_call_ids
-            delivery.set_outcome(EffectStatus.UNKNOWN if has_expired else EffectStatus.FAILED)
-
-    async def _time_out_if_overdue(
-        self, delivery: TrackedOutcome, state: OpenedState, opened_at_ms: int
-    ) -> float | None:
-        """Return the seconds that the call has left. If it has none, its replica may have died: set UNKNOWN."""
-        remaining_ms = await fetch_time_to_succeed_ms(self.call_log, state, opened_at_ms, delivery.timeout_ms)
-        if remaining_ms > 0:
-            return remaining_ms / 1000
-        if delivery.status is EffectStatus.RUNNING:  # another task may have resolved it during the read
-            delivery.set_outcome(EffectStatus.UNKNOWN)
-        return None
-
-    def resolve(self, delivery: TrackedOutcome, status: EffectStatus, payload: bytes | None) -> None:
-        """Set the outcome. If this replica already reported a different one, the call becomes undelivered again."""
-        needs_correction = delivery.status not in (EffectStatus.RUNNING, status) and delivery.was_reported_here
-        delivery.set_outcome(status, payload or delivery.payload)
-        if needs_correction:
-            self._mark_undelivered(delivery)
+        if call_id in self._unmarked_peer_calls:
+            await self.mark_undelivered(self._unmarked_peer_calls[call_id])

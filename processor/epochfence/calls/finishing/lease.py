@@ -3,8 +3,8 @@
 If a replica dies during a payment, another may retry it, but two must not start the same attempt. So a shared event log
 stores the attempt count and the lease's expiry (`Attempts`). Once it also stores an `outcome`, no attempt may start.
 
-1. The first attempt's lease is implied by the opening of the call, so a fast call writes nothing. If it starts late, it
-   calls `acquire_first`. A retry calls `acquire_next`, a compare-and-set that only one replica wins.
+1. The first attempt's lease is implied by the opening of the call, so a fast call writes nothing. If it starts well
+   after the opening, it calls `acquire_first`. A retry calls `acquire_next`, a compare-and-set that one replica wins.
 2. The tool runs inside `async with lease`, which renews the lease.
 
 By default a call is undone at its deadline, so its lease is short, to let another replica take over before then. With
@@ -52,10 +52,14 @@ class _UnconfirmedLease(NamedTuple):
 
 
 class AttemptLease:
+    """`ledger` stores the call's `Attempts` in the log. `execution` has the tool and its deadline in this process."""
+
     def __init__(self, call_log: CallLog, ledger: AttemptLedger, execution: ToolExecution) -> None:
         self._call_log = call_log
         self._ledger = ledger
         self._execution = execution
+        self._max_timeout_s = execution.tool.longest_ms / 1000
+        self._max_effect_delay_ms = execution.tool.settle_ms
         self._duration_ms = lease_duration_ms(execution.tool.timeout_ms, finishes=ledger.finishes)
         self._first_renewal_timer: LazyTimer | None = None
         self._renewal_task: asyncio.Task[None] | None = None
@@ -64,19 +68,18 @@ class AttemptLease:
         """Record the lease of a first attempt that starts late. Return False if another process has taken over."""
         return _is_current(await self._renew(self._duration_ms), attempt_number=1)
 
-    async def extend_for_resend(self, attempt_number: int) -> bool:
+    async def extend_for_repeat(self, attempt_number: int) -> bool:
         """Restart the timeout, as after a rate limit. Return False if another process has taken over."""
         lease = self._new_unconfirmed_lease()
-        self._execution.deadline.restart(max_timeout_s=self._execution.tool.longest_ms / 1000)
+        self._execution.deadline.restart(max_timeout_s=self._max_timeout_s)
         attempts = await self._renew(self._duration_ms)
         return _is_current(attempts, attempt_number) and self._is_confirmed_in_time(lease)
 
     async def acquire_next(self, snapshot: AttemptSnapshot) -> AttemptSnapshot | None:
         """Claim the attempt that follows `snapshot` and restart the timeout. Return None if the tool must not run."""
-        tool = self._execution.tool
         lease = self._new_unconfirmed_lease()
-        self._execution.deadline.restart(max_timeout_s=tool.longest_ms / 1000)
-        started = attempt_state.start_attempt(snapshot.attempts, lease.expires_ms, tool.settle_ms)
+        self._execution.deadline.restart(max_timeout_s=self._max_timeout_s)
+        started = attempt_state.start_attempt(snapshot.attempts, lease.expires_ms, self._max_effect_delay_ms)
         updated = self._with_effect_deadline(started, self._duration_ms)
         if not await self._ledger.compare_and_set(snapshot, updated):
             return None
@@ -135,10 +138,11 @@ class AttemptLease:
         )
 
     def _with_effect_deadline(self, attempts: Attempts, duration_ms: int) -> Attempts:
-        """Add until when the backend may still act on the tool's request: `settle_ms` after the tool's deadline."""
+        """Store the latest time at which the request can take effect: the tool's deadline plus the backend's delay."""
         if self._ledger.finishes:
-            return attempts  # this lease spans the whole timeout, so readers add `settle_ms` to its expiry
+            return attempts  # this lease spans the whole timeout, so readers add the delay to its expiry
         # The tool's heartbeats can postpone its deadline, so assume that they do for as long as this lease lasts.
-        remaining_s = self._execution.deadline.latest_s(duration_ms / 1000) - asyncio.get_running_loop().time()
+        latest_deadline_s = self._execution.deadline.latest_s(duration_ms / 1000)
+        remaining_s = latest_deadline_s - asyncio.get_running_loop().time()
         deadline_ms = self._call_log.now_ms() + round(remaining_s * 1000)
-        return attempt_state.extend_landing_time(attempts, deadline_ms + self._execution.tool.settle_ms)
+        return attempt_state.extend_landing_time(attempts, deadline_ms + self._max_effect_delay_ms)

@@ -36,6 +36,9 @@ from epochfence.system.backoff import backoff_delay
 
 log = Logger()
 
+FIRST_EPOCH = 1
+"""The fencing epoch of all attempts. Aborting the call starts the next one."""
+
 _INITIAL_BACKOFF_MS = 100
 _MAX_BACKOFF_MS = 5_000
 _MIN_LOOKUPS = 10
@@ -68,7 +71,7 @@ class OpenedCall:
     async def send_success(self, result: bytes, finished_by: ResultSource | None, *, is_resent: bool = False) -> None:
         """Send the tool's result to the log. `finished_by` is None if it arrived on time.
 
-        If the result is too large and the tool has no placeholder for it, the call is dropped.
+        If the result is too large and the tool has no placeholder for it, the call is undone or escalated.
         """
         reason = "" if finished_by is None else format_finished_reason(finished_by, is_resent=is_resent)
         result = await replace_if_oversized(self.call_log, self.tool, result)
@@ -79,7 +82,7 @@ class OpenedCall:
         else:
             if decision.reason is not Reason.OVERSIZED:
                 return
-        await self.drop(ReasonCode.RESULT_TOO_LARGE)
+        await self._abort_as_unknown(ReasonCode.RESULT_TOO_LARGE)
 
     async def send_no_effect(self, payload: bytes | None) -> None:
         """Report that the call failed without an effect. An oversized payload is omitted."""
@@ -93,18 +96,28 @@ class OpenedCall:
         """Report that the outcome is unknown. The processor then aborts the call and requests its undo."""
         await self._send(Outcome.UNKNOWN, payload=None, reason=reason, execution_id=new_id())
 
-    async def drop(self, reason: str) -> None:
+    async def _abort_as_unknown(self, reason: str) -> None:
         """Leave the call to be undone or escalated to an operator, unless a late result was accepted first (KEPT)."""
         attempts = await retry(partial(self.ledger.set_outcome, AttemptOutcome.UNKNOWN))
         if attempts.outcome is not AttemptOutcome.KEPT:
             await self.send_unknown(reason)
 
     async def _send(self, outcome: Outcome, payload: bytes | None, reason: str, execution_id: str) -> Decision:
-        """Send a Result with epoch (fencing token) 1. An abort raises the epoch, so later results are rejected."""
+        """Send a Result. If the call has been aborted, its epoch is stale and the processor rejects it as late."""
         call_log = self.call_log
         call_id, incarnation = self.ref  # the incarnation distinguishes reuses of an id
         now_ms = call_log.connection.now_ms()
-        event = Result(new_id(reason), call_id, 1, incarnation, execution_id, outcome, payload, call_log.source, now_ms)
+        event = Result(
+            event_id=new_id(reason),  # the event has no field for a reason, so it travels in the id
+            call_id=call_id,
+            epoch=FIRST_EPOCH,
+            incarnation=incarnation,
+            execution_id=execution_id,
+            outcome=outcome,
+            payload=payload,
+            source=call_log.source,
+            occurred_at_ms=now_ms,
+        )
         with call_log.connection.watch(call_id) as watch:
             submit = partial(submit_event, call_log.connection, watch, event, call_log.answer_timeout_ms)
             return (await retry(submit)).decision

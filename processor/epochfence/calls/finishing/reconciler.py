@@ -1,16 +1,16 @@
 """Decides whether to keep or undo a call with forward recovery (`in_doubt="finish"`) that timed out or raised.
 
-When `book` times out, the event log's processor orders its undo (a *compensation*), but this tool would rather keep the
-booking. So before undoing, a replica calls `reconcile`. That waits, and searches the backend with the tool's `lookup`,
-until some replica has stored one of these outcomes by compare-and-set:
+When `book` times out, the log's processor orders its undo, but this tool would rather keep the booking. So before
+undoing, a replica calls `reconcile`. That waits, and searches the backend with the tool's `lookup`, until some replica
+has stored one of these outcomes by compare-and-set:
 
     KEPT          a late result arrived, so the booking stays
     NO_EFFECT     the tool never started, or a lookup found nothing when the request could no longer take effect
     UNKNOWN       there is no way left to learn what happened, so undo
     ROLLED_BACK   the booking is no longer wanted, so undo
 
-Keeping takes two compensations. During the first, the tool or `lookup` logs a late result. The processor reacts by
-ordering a second one, with that result as its `evidence`, and the `reconcile` of the second keeps the call.
+Keeping takes two undo orders. During the first, the tool or `lookup` logs a late result. The processor reacts with a
+second order, which carries that result, and the `reconcile` of the second keeps the call.
 """
 
 import math
@@ -21,10 +21,9 @@ from epochfence.calls.finishing import attempt_state, rules
 from epochfence.calls.finishing.attempt_ledger import AttemptSnapshot
 from epochfence.calls.finishing.opened_call import LookupRunner, OpenedCall
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs
-from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.open_calls import was_closed_before_undo
 from epochfence.calls.tools import Effect, PersonNeeded, UndoFailedError
 from epochfence.calls.undoing.guard import UndoGuard
-from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.compensator import NoAnswer
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.ledgers import LedgerHead
@@ -35,62 +34,61 @@ from epochfence.protocol.conventions.finishing import ResultSource, format_kept_
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.events import Compensation
-from epochfence.protocol.vocabulary import Outcome, Status
+from epochfence.protocol.vocabulary import Outcome
 
 
 class Reconciler:
-    """Serves one compensation. `nested_ledger_id` names the list of calls that the tool itself made."""
+    """Serves one undo order. `guard` raises NoAnswer once that order is obsolete, so that it goes unanswered."""
 
-    def __init__(
-        self,
-        guard: UndoGuard,
-        open_calls: OpenCalls,
-        call: OpenedCall,
-        nested_ledger_id: str,
-    ) -> None:
+    def __init__(self, guard: UndoGuard, call: OpenedCall, nested_list_id: str) -> None:
         self._guard = guard
-        self._open_calls = open_calls
         self._call = call
         self._call_log = call.call_log
-        self._compensation = guard.dispatch
-        self._nested_calls = call.call_log.ledger(ledgers.nested_calls(nested_ledger_id))
+        self._order = guard.dispatch
+        self._has_late_result = guard.dispatch.evidence is not None
+        self._attempt_store = call.ledger
+        self._nested_calls = call.call_log.ledger(ledgers.nested_calls(nested_list_id))
         self._lookups = LookupRunner(call.call_log, call.tool)
 
     async def reconcile(self, effect: Effect) -> Attempts:
         """Return the final `Attempts` if the call is not kept. `effect` is passed to `lookup`.
 
-        Raises NoAnswer, which ends the compensation silently, if the call is kept or the compensation is obsolete.
+        Raises NoAnswer if the order needs no further answer: it is obsolete, or the call was reported as kept.
         Raises PersonNeeded to escalate to an operator, and UndoFailedError if a conclusive lookup fails.
         """
         while True:
-            was_running = self._open_calls.is_tool_running(self._compensation.call_id)
-            snapshot = await self._call.ledger.read()
+            was_running = self._is_tool_running_locally()
+            snapshot = await self._attempt_store.read()
             if snapshot.attempts.outcome is None:
                 await self._advance(snapshot, effect, was_running=was_running)
             elif snapshot.attempts.outcome is AttemptOutcome.KEPT:
                 await self._report_kept(snapshot.attempts)
-                raise NoAnswer  # already reported, so skip the undo and its report
+                raise NoAnswer
             else:
                 return snapshot.attempts
 
+    def _is_tool_running_locally(self) -> bool:
+        return self._guard.open_calls.is_tool_running(self._order.call_id)
+
     async def _advance(self, snapshot: AttemptSnapshot, effect: Effect, *, was_running: bool) -> None:
         """Read the rest of the call's state, and take at most one step towards an outcome."""
-        # A call that locks resources logs its start, with the backend's state `before` it. None means not started.
+        # None if the call locks resources and has not started. A call without locks always counts as started.
         start = await self._call.read_start_record()
-        nested_head = await self._nested_calls.fetch_head()
-        live_call = self._guard.require_live_call()  # raises NoAnswer if it is obsolete
-        if was_running != self._open_calls.is_tool_running(self._compensation.call_id):
+        nested_list = await self._nested_calls.fetch_head()
+        live_call = self._guard.require_live_call()
+        if was_running != self._is_tool_running_locally():
             return  # the tool started or finished during the reads, so they may be stale
-        if _is_too_late_to_keep(live_call) or _is_legacy_replica_undoing(nested_head):
-            await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
+        # Once a call is cancelled, or closed as failed or undone, a caller may rely on it having no effect.
+        if live_call.is_cancelled or was_closed_before_undo(live_call) or _is_legacy_replica_undoing(nested_list):
+            await self._attempt_store.set_outcome(AttemptOutcome.ROLLED_BACK)
             return
         inputs = RecoveryInputs(
             snapshot.attempts,
             self._call_log.now_ms(),
-            has_result=self._compensation.evidence is not None,
+            has_result=self._has_late_result,
             is_running_locally=was_running,
             has_started=start is not None,
-            has_nested_calls=nested_head is not None and nested_head.count > 0,
+            has_nested_calls=nested_list is not None and nested_list.count > 0,
         )
         lookup_effect = effect if start is None else replace(effect, before=start.before)
         await self._run_next_step(self._lookups.with_lookup_times(inputs), snapshot, lookup_effect)
@@ -101,7 +99,7 @@ class Reconciler:
         settled_at_ms = attempt_state.settled_at_ms(inputs.attempts, self._call.tool.settle_ms)
         if action is RecoveryAction.WAIT:
             wake_ms = math.inf if until_ms is None else until_ms
-            await self._guard.wait_for_change(wake_ms, needed_until_ms=settled_at_ms)
+            await self._guard.wait_for_change(wake_ms, earliest_finish_ms=settled_at_ms)
         elif action is RecoveryAction.LOOKUP:
             await self._run_lookup(effect, snapshot, is_conclusive=inputs.now_ms >= settled_at_ms)
         elif action is RecoveryAction.ESCALATE:
@@ -116,17 +114,17 @@ class Reconciler:
         # The undo order carries the late result, so its sequence number tells readers where to find that.
         result_seq = undo_order.decision.seq if action is RecoveryAction.KEEP else None
         updated = attempt_state.set_outcome(snapshot.attempts, rules.OUTCOME_BY_ACTION[action], result_seq)
-        await self._call.ledger.compare_and_set(snapshot, updated)
+        await self._attempt_store.compare_and_set(snapshot, updated)
 
     async def _run_lookup(self, effect: Effect, snapshot: AttemptSnapshot, *, is_conclusive: bool) -> None:
         """Run `lookup`, and log what it finds as a late result. Unless `is_conclusive`, errors are ignored."""
         try:
             result = await self._lookups.run(effect, snapshot.attempts.started_count)
-        except NoEffect:  # the lookup reports a definite failure
-            await self._call.ledger.update(
+        except NoEffect:
+            await self._attempt_store.update(
                 partial(attempt_state.mark_no_effect, attempt_number=snapshot.attempts.started_count)
             )
-        except NoAnswer:  # the compensation is obsolete
+        except NoAnswer:
             raise
         except Exception as error:
             if is_conclusive and isinstance(error, PersonNeeded):
@@ -138,26 +136,20 @@ class Reconciler:
                 await self._call.send_success(result, ResultSource.LOOKUP)
 
     async def _report_kept(self, attempts: Attempts) -> None:
-        """Report the compensation as OK, marked as "kept". The processor has no other way to end an aborted call.
+        """Report the undo as OK, marked as "kept". The processor has no other way to end an aborted call.
 
         All replicas use the same execution_id, so that a second OK does not count as a second undo.
         """
         assert attempts.result_seq is not None, "a kept call has an answer"
         connection = self._call_log.connection
-        incarnation, epoch = self._compensation.token
+        incarnation, epoch = self._order.token
         event_id = new_id(format_kept_reason(attempts.result_seq))
-        call_id, source = self._compensation.call_id, self._call_log.source
+        call_id, source = self._order.call_id, self._call_log.source
         now_ms = connection.now_ms()
         event = Compensation(event_id, call_id, epoch, incarnation, KEPT_EXECUTION_ID, Outcome.OK, None, source, now_ms)
         await connection.append(event)
 
 
-def _is_too_late_to_keep(call: UnfinishedCall) -> bool:
-    """Once a call is cancelled, or closed as failed or undone, a caller may rely on it having no effect."""
-    is_closed = call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
-    return call.is_cancelled or is_closed
-
-
-def _is_legacy_replica_undoing(nested_head: LedgerHead | None) -> bool:
+def _is_legacy_replica_undoing(nested_list: LedgerHead | None) -> bool:
     """An older release skips this module. It closes the list of nested calls, and then undoes them."""
-    return nested_head is not None and nested_head.count > 0 and nested_head.closed
+    return nested_list is not None and nested_list.count > 0 and nested_list.closed

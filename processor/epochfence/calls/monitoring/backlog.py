@@ -1,8 +1,14 @@
 """Tracks an agent's unhealthy calls, for its metrics and log messages.
 
-The monitor passes each of the processor's decisions to `Backlog.apply` in log order, so all replicas agree. If `book`
-times out, it enters the backlog ("a call is given up"), and leaves once its undo succeeds ("a call is undone").
-Meanwhile a `CallView` folds its decisions into a `State`. A call that succeeds in time never enters.
+The monitor passes each of the processor's decisions to `Backlog.apply` in log order, so all replicas agree. A call that
+succeeds in time never enters the backlog. If `book` times out, it takes one of two paths, with these messages:
+
+                                            enters with             leaves with
+    it is undone (the default)              "a call is given up"    "a call is undone"
+    its result is recovered, as by a retry  "a call is in doubt"    "a call is finished"
+
+If neither works, it stays, escalated to an operator. The `Status` in a single decision is the same on both paths. So a
+`CallView` combines a call's decisions into the `State` that users see.
 """
 
 from collections.abc import Iterable
@@ -41,19 +47,20 @@ class Backlog:
 
     def apply(self, decision: Decision) -> BacklogChange | None:
         """Apply the next decision and return the change to log, if any."""
-        if decision.status is None or decision.status is Status.INFLIGHT or decision.is_question:
-            return None  # an unknown call, one that runs normally, or a mere state query
+        is_unknown_or_healthy = decision.status is None or decision.status is Status.INFLIGHT
+        if is_unknown_or_healthy or decision.is_question:  # asking for a call's state does not change it
+            return None
         view = self._views.get(decision.call_id)
         if view is None or not view.is_continued_by(decision):  # a new call may reuse the id
             view = self._create_view(decision)
         if view is None:
             return None
-        has_changed = view.take(decision)
+        has_state_changed = view.take(decision)
         if view.state.is_open:
             self._views[view.call_id] = view
         else:
             self._views.pop(view.call_id, None)
-        if has_changed:
+        if has_state_changed:
             return _describe_transition(view, decision)
         has_result_triggered_undo = decision.event is EventType.RESULT and decision.dispatch is not None
         if view.state is State.BEING_UNDONE and has_result_triggered_undo:
@@ -66,10 +73,12 @@ class Backlog:
         if state is None or (not state.is_open and parse_result_source(decision) is None):
             return None
         tool = decision.tool or ""
+        # A rollback escalates a call whose tool this process lacks, and that must show up too.
         is_agent_tool = tool in self._open_calls.tools or tool in self._open_calls.missing_tools
         # A transaction or rollback is logged as a call too. Its member calls represent it until it is escalated.
-        is_block = get_group_kind(decision.call_id, tool) is not None
-        if not is_agent_tool or (is_block and state is not State.NEEDS_A_PERSON):
+        is_call_group = get_group_kind(decision.call_id, tool) is not None
+        is_escalated = state is State.NEEDS_A_PERSON
+        if not is_agent_tool or (is_call_group and not is_escalated):
             return None
         open_call = self._open_calls.calls.get(decision.call_id)
         return CallView(decision.call_id, is_finishing=open_call is not None and open_call.recovers_forward)
@@ -84,7 +93,8 @@ def _describe_transition(view: CallView, decision: Decision) -> BacklogChange | 
             return BacklogChange("the undo of an escalated call is retried")
         if is_undo(view.call_id):
             return BacklogChange("a call is being rolled back")
-        if decision.status is Status.COMMITTED:  # it had already ended, so this undo is for a late effect
+        had_already_ended = decision.status is Status.COMMITTED
+        if had_already_ended:
             return BacklogChange("a possible late effect is being undone")
         return BacklogChange("a call is given up", reason=view.given_up_why)
     if view.closed_by is Closer.PERSON:

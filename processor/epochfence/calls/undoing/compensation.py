@@ -1,16 +1,16 @@
 """Undo one tool call, the *target*, together with the calls that its tool made.
 
-The target either was aborted, or has succeeded and is now being rolled back. Say `book_trip` calls `book_hotel`, sends
-a request of its own, and times out. Every replica then runs a `CompensationAttempt`:
+Say `book_trip` calls `book_hotel`, sends a request of its own, and times out. The log orders its undo with a
+*dispatch*, and every replica runs a `CompensationAttempt`:
 
-1. `_stop_tool_retries`, or for a tool with `in_doubt="finish"`, `_try_to_keep_effect`: recover the result instead.
-2. `_prevent_tool_start`: a stalled process must not start the tool after its undo.
-3. `_roll_back_nested_calls`: undo the hotel.
-4. `StageRunner.run`: run `book_trip`'s own undo in *stages*: at once, and again when its request can no longer arrive.
-5. `_prepare_to_close`: once this returns, the compensator sends the OK that closes the call.
+1. Stop `book_trip` from being started or retried, so that a stalled process cannot run it after its undo.
+2. Undo the nested call, `book_hotel`.
+3. Run `book_trip`'s own undo in *stages*: at once, and again when its request can no longer arrive. The
+   `StageCoordinator` takes and releases a lease for each stage, so that only one replica runs it.
+4. Wait until it is safe to report success. Our caller then sends that report, which closes the call.
 
-Replicas coordinate through *ledgers*, append-only lists in the log. `PersonNeeded` hands the call to an operator.
-The `guard` raises `NoAnswer` to abandon an obsolete attempt, e.g. because another replica has closed the call.
+Any step may raise `PersonNeeded`, to escalate the call. The `guard` raises `NoAnswer` to end an attempt without a
+report, for example because another replica has closed the call.
 """
 
 from collections import defaultdict
@@ -19,41 +19,34 @@ from functools import partial
 
 from epochfence.calls import undo_refusals
 from epochfence.calls.call_states import parse_call_kind
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
-from epochfence.calls.finishing.opened_call import OpenedCall
-from epochfence.calls.finishing.reconciler import Reconciler
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.request import Services
 from epochfence.calls.resource_conflicts import ResourceConflicts
 from epochfence.calls.rollback import Rollbacks
-from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.calls.run_numbers import advance_newest_run
 from epochfence.calls.run_state import ExecutionEvent, ExecutionPhase, ToolExecution
 from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing.guard import UndoGuard
-from epochfence.calls.undoing.rules import UndoStage
+from epochfence.calls.undoing.nested_undo import NestedUndoResult, undo_nested_calls
+from epochfence.calls.undoing.stage_coordinator import StageCoordinator
 from epochfence.calls.undoing.stage_runner import StageRunner
 from epochfence.calls.undoing.tool_progress import ToolProgress
-from epochfence.calls.undoing.undo_lease import StageCoordinator
+from epochfence.calls.undoing.tool_stop import forbid_start, stop_retries
 from epochfence.calls.undoing.undo_target import UndoTarget, load_aborted_target, load_successful_target
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.outcomes import Escalated
 from epochfence.clients.undo_slots import UndoSlots
-from epochfence.protocol.conventions import ledgers, relations
-from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
-from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, StartEntry
+from epochfence.protocol.conventions import relations
+from epochfence.protocol.conventions.ledgers import StartEntry
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL, is_undo
 
 _MAX_CONCURRENT_UNDOS_PER_TOOL = 64
 
-_PEER_OK_GRACE_MS = 3_000
-"""How long to wait for the OK of the process that ran the final undo. A second OK would be flagged as a violation."""
-
 
 class CompensationRunner:
-    """Handles each *dispatch*, the processor's order to undo a call, and starts over if the log is unavailable.
+    """Runs an attempt for each dispatch, and starts over if the log is unavailable.
 
     A refusal (`PersonNeeded`) is logged, so that no replica tries again once the call is escalated.
     """
@@ -82,12 +75,13 @@ class CompensationRunner:
                 await retry(
                     partial(undo_refusals.record_reason, self._call_log, ref, dispatch.token.epoch, error.reason)
                 )
-            call.is_undo_refused = True
+            call.is_undo_refused = True  # in memory, so that this replica skips the backoff
             raise
 
     async def _compensate(self, guard: UndoGuard) -> None:
         dispatch = guard.dispatch
-        if guard.require_backoff_elapsed().is_escalated:
+        call = guard.require_call_due_for_undo()
+        if call.is_escalated:
             refusal = await undo_refusals.fetch_reason(self._call_log, Escalated(dispatch.call_id, *dispatch.token))
             if refusal is not None:  # an earlier attempt raised PersonNeeded
                 guard.leave_to_operator()  # raises NoAnswer
@@ -101,6 +95,12 @@ class CompensationRunner:
 
 
 class CompensationAttempt:
+    """One replica's pass through the four steps.
+
+    The guard and its dispatch normally refer to the target. To undo a call that has succeeded, they refer to a
+    placeholder call that the rollback has opened.
+    """
+
     def __init__(
         self,
         services: Services,
@@ -116,139 +116,69 @@ class CompensationAttempt:
         self._slots = slots
         self._guard = guard
         self._dispatch = guard.dispatch
-        """The processor's order to undo. It names an aborted target, or the dummy call that rolls back a success."""
         self._tool = tool
         self._target = target
-        self._effect = replace(target.effect, check_last=guard.catch_up_and_require_live_call)
-        """The argument for the tool's undo function."""
-        self._start_entry: StartEntry | None = None
-        """What a tool that locks resources logs as it starts: its locks (`claims`) and the old value (`before`)."""
 
     async def run(self) -> None:
-        attempts = await (self._try_to_keep_effect() if self._target.finishes else self._stop_tool_retries())
-        progress = ToolProgress(self._guard, self._tool, self._target, attempts)
+        guard, tool, target = self._guard, self._tool, self._target
+        # The undo function checks once more, just before it sends its request, that the undo is still wanted.
+        undo_argument = replace(target.effect, check_last=guard.catch_up_and_require_live_call)
+
+        # 1. Stop the tool.
+        progress = ToolProgress(guard, tool, target, await stop_retries(guard, tool, target, undo_argument))
         local_execution = self._services.open_calls.executions.get(self._dispatch.call_id)
-        await self._prevent_tool_start(local_execution)
-        may_have_started = self._may_have_started(progress)
-        coordinator = self._create_coordinator()
-        kind = parse_call_kind(self._effect.call_id)
-        # A call that resumes another after user input inherits its nested calls, even if its own tool never starts.
-        may_have_nested_calls = self._target.may_have_nested_calls and (may_have_started or self._target.is_resumed)
-
-        nested_error = None
-        # Rollbacks and transactions are logged as calls too. They only group others, and have no effect of their own.
-        if kind == relations.ROLLBACK:
-            await self._rollbacks.compensate(self._dispatch.call_id, self._dispatch.arguments)
-        elif may_have_nested_calls:
-            local_call_ids = [] if local_execution is None else local_execution.nested_call_ids
-            nested_error = await self._roll_back_nested_calls(local_call_ids, progress)
-        if may_have_started and kind not in (relations.ROLLBACK, relations.TRANSACTION):
-            await StageRunner(self._guard, coordinator, self._tool, self._target, self._effect, progress).run()
-        if nested_error is not None:
-            # The error will be recorded in the same ledger as the undo's lease, so the release must come first.
-            await coordinator.wait_for_release()
-            raise nested_error
-        await self._prepare_to_close(coordinator)
-
-    async def _stop_tool_retries(self) -> Attempts | None:
-        """Return the record of the tool's starts, or None for a tool that is never retried."""
-        if not self._tool.idempotent:
-            return None
-        ledger = AttemptLedger(self._call_log, self._target.ref, Attempts(), finishes=False)
-        return await ledger.set_outcome(AttemptOutcome.UNKNOWN)  # no retry can start after this
-
-    async def _try_to_keep_effect(self) -> Attempts:
-        """Run forward recovery. If it keeps the effect, there is nothing to undo, and it raises NoAnswer."""
-        call = self._guard.require_live_call()
-        timeout_ms, _ = call.timeouts_ms
-        ledger = AttemptLedger(
-            self._call_log, self._target.ref, initial_attempts(self._target.get_opened_ms(call), timeout_ms)
-        )
-        if self._target.has_succeeded:
-            return (await ledger.read()).attempts  # a rollback wants the effect removed
-        opened = OpenedCall(self._call_log, self._tool, self._target.ref, ledger, self._target.locks_resources)
-        open_calls = self._services.open_calls
-        reconciler = Reconciler(self._guard, open_calls, opened, self._target.nested_ledger_id)
-        return await reconciler.reconcile(self._effect)
-
-    async def _prevent_tool_start(self, local_execution: ToolExecution | None) -> None:
         if local_execution is not None:
             local_execution.apply(ExecutionEvent.ABORTED)
-        if self._target.locks_resources:
-            self._start_entry = await self._close_start_ledger()
-        if self._start_entry is not None:
-            self._effect = replace(self._effect, before=self._start_entry.before)
-
-    async def _close_start_ledger(self) -> StartEntry | None:
-        """Keep the tool from starting, and return its entry if it already has.
-
-        A tool that locks resources must append to this ledger before it starts, which fails once it is closed.
-        """
-        start_ledger = self._call_log.ledger(ledgers.tool_start(self._target.ref))
-        start = await start_ledger.read_newest_record(await start_ledger.close(keep_ms=UNDO_KEEP_MS))
+        # Only a tool that locks resources records its start, with its locks and the state to restore.
+        start = await forbid_start(self._call_log, tool, target) if target.locks_resources else None
         if start is not None:
-            return start.entry
-        if self._effect.answer is not None or self._may_ledgers_have_expired():  # an expired ledger is empty too
-            raise PersonNeeded("the log has forgotten the state before the call")
-        return None
+            undo_argument = replace(undo_argument, before=start.before)
+        was_start_prevented = target.locks_resources and start is None
+        may_have_started = not was_start_prevented and progress.local_phase is not ExecutionPhase.NOT_STARTED
 
-    def _may_have_started(self, progress: ToolProgress) -> bool:
-        if self._target.locks_resources and self._start_entry is None:
-            return False
-        return progress.local_phase is not ExecutionPhase.NOT_STARTED
+        # 2. Undo its nested calls.
+        nested = await self._undo_nested_calls(local_execution, may_have_started=may_have_started)
+        progress.deadline_extension_ms = nested.deadline_extension_ms
 
-    def _may_ledgers_have_expired(self) -> bool:
-        """Ledgers last for the log's retention plus `quiet_ms`."""
-        age_ms = self._call_log.now_ms() - self._target.occurred_ms
-        return age_ms > self._call_log.info.guaranteed_retention_ms + self._tool.quiet_ms
+        # 3. Undo its own effect.
+        lock_resources = partial(self._lock_resources, start) if start is not None and start.claims else None
+        coordinator = StageCoordinator(guard, self._slots, tool, lock_resources)
+        only_groups_calls = parse_call_kind(target.ref.call_id) in (relations.ROLLBACK, relations.TRANSACTION)
+        if may_have_started and not only_groups_calls:
+            await StageRunner(guard, coordinator, tool, target, undo_argument, progress).run()
+        if nested.error is not None:
+            # The error is stored with the lease, so writing it first would make the release fail.
+            await coordinator.wait_for_lease_release()
+            raise nested.error
 
-    async def _roll_back_nested_calls(self, local_call_ids: list[str], progress: ToolProgress) -> PersonNeeded | None:
-        """Undo the nested calls. Return the error to escalate with if one of them cannot be undone."""
-        call = self._services.open_calls.calls.get(self._dispatch.call_id)
-        # A nested undo that raised PersonNeeded is retried after this call's first failure, because
-        # step 4 may since have removed what blocked it. Further retries would only repeat the alerts.
-        retry_escalated = call is None or not call.is_undo_refused or call.undo_failures <= 1
-        parent = RollbackParent(self._target.ref, self._target.nested_ledger_id, is_resumed=self._target.is_resumed)
-        executor = self._services.rollback
-        nested = await executor.roll_back_nested_calls(parent, local_call_ids, retry_escalated=retry_escalated)
-        is_transaction = parse_call_kind(self._effect.call_id) == relations.TRANSACTION
-        if nested.is_empty and is_transaction and self._may_ledgers_have_expired():
-            return PersonNeeded("the log has forgotten its calls")
-        if not nested.is_empty and not self._target.has_succeeded:
-            # The tool's timeout was paused while it awaited nested undos, so step 4 must allow for later requests.
-            heartbeat = await self._call_log.ledger(ledgers.heartbeats(self._target.ref)).fetch_newest_entry()
-            progress.deadline_extension_ms = 0 if heartbeat is None else heartbeat.paused_ms
-        return nested.error
+        # 4. Get ready to report.
+        await coordinator.elect_reporter()
+        if start is not None:  # closing the call lets the next call write to its resources
+            await coordinator.wait_until_no_undo_in_flight()
+        await self._free_deduplication_key()
+        await coordinator.wait_for_turn_to_report()
+        guard.require_live_call()
 
-    def _create_coordinator(self) -> StageCoordinator:
-        """Create the coordinator, whose lease lets one replica at a time run a stage."""
-        claim_resources = None
-        if self._start_entry is not None and self._start_entry.claims:
-            claim_resources = partial(self._claim_resources, self._start_entry)
-        return StageCoordinator(self._guard, self._slots, self._tool, claim_resources)
+    async def _undo_nested_calls(self, execution: ToolExecution | None, *, may_have_started: bool) -> NestedUndoResult:
+        if parse_call_kind(self._target.ref.call_id) == relations.ROLLBACK:
+            # A request for a rollback is logged as a call too. Its arguments say what to undo.
+            await self._rollbacks.compensate(self._dispatch.call_id, self._dispatch.arguments)
+            return NestedUndoResult()
+        undo_state = self._services.open_calls.calls.get(self._dispatch.call_id)
+        return await undo_nested_calls(
+            self._services, self._tool, self._target, undo_state, execution, may_have_started=may_have_started
+        )
 
-    async def _claim_resources(self, start: StartEntry) -> None:
+    async def _lock_resources(self, start: StartEntry) -> None:
         """Lock the target's resources again, so that no other call writes to them during a stage."""
+        max_in_flight_ms = self._tool.quiet_ms
         await ResourceConflicts(self._call_log).claim_for_undo(
-            self._services.resources, self._guard.call_ref, self._target.ref, start.claims, self._tool.quiet_ms
+            self._services.resources, self._guard.call_ref, self._target.ref, start.claims, max_in_flight_ms
         )
         await self._guard.catch_up_and_require_live_call()
 
-    async def _prepare_to_close(self, coordinator: StageCoordinator) -> None:
-        """Free the target's locks and key for later calls. The process that ran the final stage returns first."""
-        await coordinator.complete_stage(UndoStage.FINAL, undo=None)  # if no undo had to run, this elects that process
-        if self._start_entry is not None:
-            await coordinator.wait_for_release()  # the next call on the resource would wait for an unreleased lease
-            # A request from a failed undo attempt may still take effect.
-            await self._sleep_until(coordinator.failed_undo_lands_until_ms)
+    async def _free_deduplication_key(self) -> None:
+        """Calls with the same key are numbered. Advance the number, so that the next one runs the tool afresh."""
         labels = self._target.labels
-        # Calls with the same deduplication key are numbered. Advance the number, so that the next one runs the tool.
         if KEY_LABEL in labels:
             await advance_newest_run(self._call_log, labels[KEY_LABEL], int(labels[KEY_RUN_LABEL]) + 1)
-        if not coordinator.ran_final_stage:
-            await self._sleep_until(self._call_log.now_ms() + _PEER_OK_GRACE_MS)
-        self._guard.require_live_call()
-
-    async def _sleep_until(self, until_ms: int) -> None:
-        while self._call_log.now_ms() < until_ms:
-            await self._guard.wait_for_change(until_ms)

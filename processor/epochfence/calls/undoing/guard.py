@@ -22,11 +22,17 @@ _TIMER_SLACK_MS = 100
 
 
 class UndoGuard:
+    """One per attempt. It also gives the attempt access to the log and to this replica's indexes of calls."""
+
     def __init__(self, recovery: CallRecovery, dispatch: CompensationRun) -> None:
-        self.recovery = recovery
+        self._recovery = recovery
         self.dispatch = dispatch
         self.call_ref = CallRef(dispatch.call_id, dispatch.token.incarnation)
-        self._open_calls = recovery.open_calls
+        self.call_log = recovery.call_log
+        self.open_calls = recovery.open_calls
+        self.later_calls = recovery.later_calls
+        self.spawn = recovery.spawn
+        self.catch_up_with_log = recovery.wait_until_current
 
     @property
     def is_caused_by_late_result(self) -> bool:
@@ -35,31 +41,31 @@ class UndoGuard:
 
     def require_live_call(self) -> UnfinishedCall:
         """Return the undo attempt's call. Raise NoAnswer if it has finished or moved to a newer epoch."""
-        call = self._open_calls.calls.get(self.dispatch.call_id)
+        call = self.open_calls.calls.get(self.dispatch.call_id)
         if call is None or call.token != self.dispatch.token:
             raise NoAnswer
         return call
 
     async def catch_up_and_require_live_call(self) -> None:
-        await self.recovery.wait_until_current()
+        await self.catch_up_with_log()
         self.require_live_call()
 
-    def require_backoff_elapsed(self) -> UnfinishedCall:
+    def require_call_due_for_undo(self) -> UnfinishedCall:
         """Like `require_live_call`, but also reschedule and abandon the attempt if it comes too early.
 
         Once a call is escalated to an operator, a failed undo no longer starts a new epoch. This attempt thus stays
         valid when another replica's fails, but must respect the backoff that follows.
         """
         call = self.require_live_call()
-        is_retrying = call.is_escalated and not call.is_undo_refused and not self.recovery.shutdown.has_started
-        if is_retrying and self.recovery.remaining_backoff_ms(call) > _TIMER_SLACK_MS:
-            self.recovery.compensator.postpone(self.dispatch)
+        is_retrying = call.is_escalated and not call.is_undo_refused and not self._recovery.shutdown.has_started
+        if is_retrying and self._recovery.remaining_backoff_ms(call) > _TIMER_SLACK_MS:
+            self._recovery.compensator.postpone(self.dispatch)
             raise NoAnswer
         return call
 
     def require_undo_needed(self) -> None:
         """Like `require_live_call`, but accept a newer epoch in which the watchdog only repeats an overdue undo."""
-        call = self._open_calls.calls.get(self.dispatch.call_id)
+        call = self.open_calls.calls.get(self.dispatch.call_id)
         undo_decision = None if call is None else call.undo_decision
         if undo_decision is None or undo_decision.decision.incarnation != self.dispatch.token.incarnation:
             raise NoAnswer  # the call has ended, or a new call reuses its id
@@ -67,24 +73,29 @@ class UndoGuard:
             self.require_live_call()
 
     def leave_to_operator(self) -> NoReturn:
-        """Stop retrying an undo that has failed permanently, since callers may now rely on the effect."""
+        """Stop retrying an undo that has failed permanently. Callers may have been told that the effect remains."""
         call = self.require_live_call()
-        if not call.wants_extra_epoch:  # otherwise a late result still has to be handled
-            self._open_calls.drop(call)
-        self.recovery.compensator.abandon(self.dispatch)
+        if not call.wants_extra_epoch:
+            self.open_calls.drop(call)
+        self._recovery.compensator.abandon(self.dispatch)
         raise NoAnswer
 
-    async def wait_for_change(self, until_ms: float, needed_until_ms: float = 0) -> None:
+    async def wait_for_change(self, until_ms: float, earliest_finish_ms: float = 0) -> None:
         """Wait until `until_ms` (log time) or the next decision about the call.
 
-        `needed_until_ms` is the earliest time at which the whole undo can end. Raise NoAnswer if the attempt is
+        `earliest_finish_ms` is the earliest time at which the whole undo can end. Raise NoAnswer if the attempt is
         obsolete, or if this process shuts down before either time.
         """
         call = self.require_live_call()
-        self.recovery.shutdown.defer_if_too_late(self.dispatch.call_id, max(until_ms, needed_until_ms))
+        self._recovery.shutdown.defer_and_raise_if_too_late(self.dispatch.call_id, max(until_ms, earliest_finish_ms))
         call.changed.clear()
-        timeout_s = None if until_ms == math.inf else (until_ms - self.recovery.call_log.now_ms() + 1) / 1000
+        timeout_s = None if until_ms == math.inf else (until_ms - self.call_log.now_ms() + 1) / 1000
         with suppress(TimeoutError):
             async with timeout(timeout_s):
                 await call.changed.wait()
         self.require_live_call()
+
+    async def sleep_until(self, until_ms: int) -> None:
+        """Like `wait_for_change`, but do not return early."""
+        while self.call_log.now_ms() < until_ms:
+            await self.wait_for_change(until_ms)

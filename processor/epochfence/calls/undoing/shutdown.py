@@ -46,7 +46,7 @@ class UndoShutdown:
         for call in self._open_calls:
             call.changed.set()
 
-    def defer_if_too_late(self, call_id: str, due_ms: float) -> None:
+    def defer_and_raise_if_too_late(self, call_id: str, due_ms: float) -> None:
         """If shutdown cannot wait until `due_ms`, raise NoAnswer, which ends the undo without reporting an outcome."""
         if self._started_ms is None:
             return

@@ -13,18 +13,16 @@ from dataclasses import replace
 from functools import partial
 
 from epochfence.calls import used_keys
-from epochfence.calls.open_calls import compute_target
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.effect_lookup import EffectLookup
 from epochfence.calls.undoing.guard import UndoGuard
 from epochfence.calls.undoing.rules import UndoAction, UndoStage
+from epochfence.calls.undoing.stage_coordinator import AsyncCallback, StageCoordinator
 from epochfence.calls.undoing.tool_progress import ToolProgress
-from epochfence.calls.undoing.undo_lease import AsyncCallback, StageCoordinator
 from epochfence.calls.undoing.undo_target import UndoTarget
 from epochfence.clients import tracing
 from epochfence.clients.function_runner import NoEffect
-from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import KEY_LABEL
 
@@ -32,7 +30,11 @@ _CAN_UNDO_POLL_MS = 1_000
 
 
 class StageRunner:
-    """`effect` describes the target to the tool's `undo` and `lookup`. `coordinator` picks the replica for a stage."""
+    """Runs the stages of one undo.
+
+    `guard` raises once the undo is no longer needed. `coordinator` lets one replica at a time run a stage, under a
+    lease. `effect` is the argument for `undo` and `lookup`. `progress` knows until when the request can take effect.
+    """
 
     def __init__(
         self,
@@ -44,7 +46,7 @@ class StageRunner:
         progress: ToolProgress,
     ) -> None:
         self._guard = guard
-        self._call_log = guard.recovery.call_log
+        self._call_log = guard.call_log
         self._coordinator = coordinator
         self._tool = tool
         self._target = target
@@ -53,87 +55,69 @@ class StageRunner:
         self._lookup = EffectLookup(self._call_log, tool)
 
     async def run(self) -> None:
-        completed_stage = 0  # none yet
+        completed_stage: UndoStage | None = None
         while True:
             step = rules.next_step(self._progress.build_undo_inputs(self._lookup, completed_stage))
             if step.action is UndoAction.DONE:
                 return
             if step.action is UndoAction.ESCALATE:
                 raise PersonNeeded(ReasonCode.NO_UNDO.value)
-            if self._needs_duplicate_check():
-                await _require_no_later_duplicate(self._guard, self._tool, self._target.occurred_ms)
+            await self._escalate_if_later_call_at_risk()
             if step.action is UndoAction.WAIT:
-                await self._guard.wait_for_change(step.until_ms, needed_until_ms=step.final_stage_ms)
+                await self._guard.wait_for_change(step.until_ms, earliest_finish_ms=step.final_stage_ms)
             elif step.action is UndoAction.LOOKUP:
                 await self._lookup.poll(self._effect)
             elif await self._try_stage(step.stage):
                 completed_stage = step.stage
 
-    def _needs_duplicate_check(self) -> bool:
-        """Whether a late result repeats the undo of an aborted call, which a caller may have made again since."""
-        if self._target.locks_resources:
-            return False  # its resource locks already detect later calls
-        return not self._target.has_succeeded and self._guard.is_caused_by_late_result
+    async def _escalate_if_later_call_at_risk(self) -> None:
+        """A late result repeats the undo of an aborted booking. By then, a new call may have booked the same seat."""
+        guard, target = self._guard, self._target
+        if target.locks_resources:
+            return  # its locks already detect later calls
+        if not target.has_succeeded and guard.is_caused_by_late_result:
+            await guard.later_calls.escalate_if_any_has_effect(
+                self._tool, guard.dispatch.arguments, target.requested_at_ms, guard.require_live_call
+            )
 
     async def _try_stage(self, stage: UndoStage) -> bool:
         """Run a stage. If this process cannot do so now, e.g. without credentials, wait briefly and return False."""
-        await self._require_no_expired_duplicate()
+        await self._escalate_if_key_was_used_before()
         can_undo = self._tool.can_undo
         with suppress(CannotUndoNow):
             if can_undo is None or await can_undo(self._effect, self._guard.dispatch.call_id):
-                await self._coordinator.complete_stage(stage, partial(self._run_undo, is_last=stage is UndoStage.FINAL))
+                await self._coordinator.complete_stage(
+                    stage, partial(self._run_undo, is_final_stage=stage is UndoStage.FINAL)
+                )
                 return True
         # This may never change, so infinity tells a shutdown not to wait for it.
-        await self._guard.wait_for_change(self._call_log.now_ms() + _CAN_UNDO_POLL_MS, needed_until_ms=math.inf)
+        await self._guard.wait_for_change(self._call_log.now_ms() + _CAN_UNDO_POLL_MS, earliest_finish_ms=math.inf)
         return False
 
-    async def _require_no_expired_duplicate(self) -> None:
+    async def _escalate_if_key_was_used_before(self) -> None:
         """Raise PersonNeeded if an expired call sent the same idempotency key: the undo could remove its effect."""
         has_keyed_undo = KEY_LABEL in self._target.labels and self._tool.undo is not None
         if has_keyed_undo and await used_keys.has_earlier_effect(self._call_log, self._target.ref):
             raise PersonNeeded(used_keys.UNDO_REFUSAL_REASON)
 
-    async def _run_undo(self, confirm_lease: AsyncCallback, *, is_last: bool) -> None:
+    async def _run_undo(self, confirm_lease: AsyncCallback, *, is_final_stage: bool) -> None:
         tool = self._tool
-        effect = replace(self._effect, is_last=is_last)
+        effect = replace(self._effect, is_last=is_final_stage)
         with tracing.span("undo", tool.name, call_labels=self._target.labels, call_id=effect.call_id):
             try:
                 effect = await self._lookup.fill_in_result(effect, self._progress.attempts)
             except NoEffect:  # the lookup proved that the call failed
                 return
             if tool.undo is None:
-                if effect.answer is not None:
+                # The stage ran only for its lookup. If that found nothing, there is nothing to remove.
+                is_effect_found = effect.answer is not None
+                if is_effect_found:
                     raise PersonNeeded(ReasonCode.NO_UNDO.value)
                 return
-            await confirm_lease()  # the lookup may have outlasted this replica's exclusive right to run the stage
+            await confirm_lease()  # the lookup may have outlasted the lease
             try:
-                # The undo may have to wait before it starts, so it gets the check to repeat then.
+                # The undo may have to wait before it starts, so it confirms the lease again at the last moment.
                 await tool.undo(replace(effect, check_last=confirm_lease))
             except PersonNeeded:
-                if is_last:  # otherwise the final stage may still succeed
+                if is_final_stage:  # otherwise the final stage may still succeed
                     raise
-
-
-async def _require_no_later_duplicate(guard: UndoGuard, tool: Tool, since_ms: int) -> None:
-    """Raise PersonNeeded if a call since `since_ms` may have an effect on the same backend object as the undo.
-
-    "Book seat 12" times out and is undone. A new call books seat 12 again. Then the first call's result arrives late,
-    and triggers another undo, which would cancel the new booking. An operator has to decide instead.
-    """
-    dispatch, recovery = guard.dispatch, guard.recovery
-    call_log = recovery.call_log
-    object_key = compute_target(tool, dispatch.arguments)  # identifies "seat 12"
-    if object_key is None:
-        return
-    await recovery.wait_until_current()
-    later_ids = await recovery.find_duplicates_since(guard.require_live_call(), object_key, since_ms)
-    # Add the calls that registered themselves in the object's ledger, an append-only list in the log.
-    duplicate_ledger = call_log.ledger(ledgers.equal_calls(*object_key))
-    async for record in duplicate_ledger.iter_newest_first(await duplicate_ledger.fetch_head()):
-        if record.at_ms < since_ms or record.entry.call_id == dispatch.call_id:
-            break
-        later_ids.append(record.entry.call_id)
-    guard.require_live_call()  # stop if the undo became obsolete during the reads
-    for later_id in later_ids:
-        if await call_log.may_have_effect(later_id) is not False:  # None: the call has expired
-            raise PersonNeeded(f"an equal call was made since ({later_id}), and the undo could remove its effect")

@@ -1,10 +1,10 @@
-"""Work out how far a tool got, and until when its requests can still take effect (*land*) at the backend.
+"""Work out how far a tool got, and until when its requests are *in flight*: able to take effect at the backend.
 
 The result, `UndoInputs`, determines when the tool's undo runs. For a tool that has not returned, typically:
 
     opened ..... aborted ........ deadline ............. deadline + settle_ms
                  first undo       latest time to send    final undo: that request has
-                                  a request              landed, or never will
+                                  a request              taken effect, or never will
 
 An idempotent tool may have been started several times. So may a tool with *forward recovery*, which is retried after a
 timeout. An *attempt* here is one such start. Times use the log's clock.
@@ -17,20 +17,26 @@ from epochfence.calls.run_state import ExecutionPhase
 from epochfence.calls.tools import Tool
 from epochfence.calls.undoing.effect_lookup import EffectLookup
 from epochfence.calls.undoing.guard import UndoGuard
-from epochfence.calls.undoing.rules import UndoInputs
+from epochfence.calls.undoing.rules import UndoInputs, UndoStage
 from epochfence.calls.undoing.undo_target import UndoTarget
 from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.compensator import OWNER_HEAD_START_MS
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 
+_ALREADY_PASSED_MS = 0
+
 
 class ToolProgress:
-    """What is known about the tool of `target`, the call to undo. `attempts` is None if the tool is never retried."""
+    """What is known about the tool of `target`, the call to undo.
+
+    `guard` supplies the call's current state, and raises if its undo has become obsolete. `attempts` is None if the
+    tool is never retried.
+    """
 
     def __init__(self, guard: UndoGuard, tool: Tool, target: UndoTarget, attempts: Attempts | None) -> None:
         self._guard = guard
-        self._call_log = guard.recovery.call_log
-        self._open_calls = guard.recovery.open_calls
+        self._call_log = guard.call_log
+        self._open_calls = guard.open_calls
         self._tool = tool
         self._target = target
         self.attempts = attempts
@@ -44,17 +50,17 @@ class ToolProgress:
         has_several_attempts = self.attempts is not None and self.attempts.started_count > 1
         return None if execution is None or has_several_attempts else execution.phase
 
-    def build_undo_inputs(self, lookup: EffectLookup, completed_stage: int) -> UndoInputs:
+    def build_undo_inputs(self, lookup: EffectLookup, completed_stage: UndoStage | None) -> UndoInputs:
         """Take a snapshot. `lookup` is the search of the backend for the effect.
 
-        `completed_stage` is the latest undo that has run: 0 none, 1 the first, 2 one in between, 3 the final one.
+        `completed_stage` is the latest undo that has run, if any.
         """
         call = self._guard.require_live_call()
         tool = self._tool
         aborted_ms = call.aborted_at_ms or 0
         timeout_ms, max_timeout_ms = call.timeouts_ms
         # Until the abort, each heartbeat restarted the timeout, up to `max_timeout_ms` in total.
-        hard_deadline_ms = self._target.get_opened_ms(call) + max_timeout_ms + self.deadline_extension_ms
+        hard_deadline_ms = self._target.estimate_opened_ms(call) + max_timeout_ms + self.deadline_extension_ms
         deadline_ms = min(hard_deadline_ms, aborted_ms + timeout_ms)
         inputs = UndoInputs(
             now_ms=self._call_log.now_ms(),
@@ -63,7 +69,7 @@ class ToolProgress:
             settle_ms=tool.settle_ms,
             deadline_ms=deadline_ms,
             # A tool that is still running gets `linger_ms` to return before the first undo.
-            linger_until_ms=min(deadline_ms, aborted_ms) + tool.linger_ms if tool.linger_ms else 0,
+            linger_until_ms=min(deadline_ms, aborted_ms) + tool.linger_ms if tool.linger_ms else _ALREADY_PASSED_MS,
             tool_ended_ms=call.last_result_at_ms,
             has_result=self._target.effect.answer is not None,
             # Some backends apply a request after responding (HTTP 202). Only an aborted call waits for that.
@@ -71,32 +77,34 @@ class ToolProgress:
             had_no_effect=call.had_no_effect or self.local_phase is ExecutionPhase.NO_EFFECT,
             is_effect_found=lookup.is_effect_found,
             next_lookup_ms=lookup.next_poll_ms,
-            completed_stage=completed_stage,
+            completed_stage=completed_stage or 0,
             head_start_ms=self._get_head_start_ms(call),
         )
         return inputs if self.attempts is None else self._adjust_for_attempts(inputs, self.attempts)
 
     def _get_head_start_ms(self, call: UnfinishedCall) -> int:
         """Return how long to delay the undo, so that the call's own process gets to run it first."""
-        max_delay_ms = call.timeout_in_log_ms // 2  # leave time to run the undo before it counts as overdue
+        undo_timeout_ms = call.timeout_in_log_ms
+        max_delay_ms = undo_timeout_ms // 2  # leave time to run the undo before it counts as overdue
         return 0 if self._open_calls.is_local(call.call_id) else min(OWNER_HEAD_START_MS, max_delay_ms)
 
     def _adjust_for_attempts(self, inputs: UndoInputs, attempts: Attempts) -> UndoInputs:
         """Allow for retries: one attempt's result or failure does not stop another's request from taking effect."""
         if self._have_all_attempts_failed(attempts):
             inputs = replace(inputs, had_no_effect=True)
-        lands_until_ms = attempts.lands_until_ms
-        if self._target.finishes:
-            # Each attempt had its own deadline, so ignore the call's: 0 is always in the past.
-            inputs = replace(inputs, deadline_ms=0)
-            lands_until_ms = settled_at_ms(attempts, inputs.settle_ms)
-        # Only an idempotent tool is retried while an earlier request can still land.
+        if self._target.uses_forward_recovery:
+            # Each attempt had its own deadline, so ignore the call's, and include an attempt that is still running.
+            inputs = replace(inputs, deadline_ms=_ALREADY_PASSED_MS)
+            in_flight_until_ms = settled_at_ms(attempts, inputs.settle_ms)
+        else:
+            in_flight_until_ms = attempts.lands_until_ms  # each attempt has stored this in advance
+        # Only an idempotent tool is retried while an earlier request is in flight.
         may_have_overlapped = attempts.started_count > 1 and self._tool.idempotent
         may_be_in_flight = not inputs.has_result or may_have_overlapped
-        return replace(inputs, other_attempts_land_ms=lands_until_ms if may_be_in_flight else 0)
+        return replace(inputs, other_attempts_land_ms=in_flight_until_ms if may_be_in_flight else _ALREADY_PASSED_MS)
 
     def _have_all_attempts_failed(self, attempts: Attempts) -> bool:
-        is_one_failure_enough = not self._target.finishes and attempts.started_count == 1
+        is_one_failure_enough = not self._target.uses_forward_recovery and attempts.started_count == 1
         if is_one_failure_enough and self._guard.require_live_call().has_failed_late:
             return True  # after the abort, the only attempt reported that it had no effect
         # A late result that triggered this undo overrides a recorded NO_EFFECT.

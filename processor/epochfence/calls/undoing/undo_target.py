@@ -1,7 +1,10 @@
-"""Load the *target* of an undo: the call whose effect is to be removed.
+"""Load the *target* of an undo: the tool call whose effect is to be removed.
 
-The processor's order to undo, the *dispatch*, names an aborted call, which is usually the target itself. But a success
-is final in the log, so a rollback opens and aborts a separate *undo call*, whose target is that success.
+An undo begins with an order from the log, which always names an aborted call. There are two cases:
+
+1. `book` times out. The order names `book`, which is the target: `load_aborted_target`.
+2. `book` succeeds, and is rolled back later. A success cannot be aborted, so the rollback opens a placeholder call and
+   aborts that. The order names the placeholder, but the target is still `book`: `load_successful_target`.
 """
 
 from dataclasses import dataclass, replace
@@ -17,7 +20,7 @@ from epochfence.clients.token import FenceToken
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL, RESUMED_FROM_LABEL
+from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL
 from epochfence.protocol.conventions.start_election import MAX_START_WINDOW_MS
 
 
@@ -25,61 +28,81 @@ from epochfence.protocol.conventions.start_election import MAX_START_WINDOW_MS
 class UndoTarget:
     ref: CallRef
     effect: Effect
+    """The argument for the tool's undo function."""
     labels: dict[str, str]
-    occurred_ms: int
+    """The options with which the call was made."""
+    requested_at_ms: int
+    """When the client asked to open the call. The log opened it slightly later."""
     may_have_nested_calls: bool = True
     has_succeeded: bool = False
 
     @property
     def locks_resources(self) -> bool:
+        """Whether the call locks what it changes, such as a seat, and saves the old state for its undo."""
         return LOCK_COUNT_LABEL in self.labels
 
     @property
-    def finishes(self) -> bool:
+    def uses_forward_recovery(self) -> bool:
+        """Whether a timeout leads to retries first, and to an undo only if they fail."""
         return uses_forward_recovery(self.labels)
 
-    @property
-    def nested_ledger_id(self) -> str:
-        return self.labels.get(RESUMED_FROM_LABEL, str(self.ref))
+    def estimate_opened_ms(self, aborted_call: UnfinishedCall) -> int:
+        """Return when the log opened the target. `aborted_call` is the call that the order names.
 
-    @property
-    def is_resumed(self) -> bool:
-        """Whether it continues after user input. It then inherits nested calls, even if its tool never starts."""
-        return RESUMED_FROM_LABEL in self.labels
-
-    def get_opened_ms(self, aborted_call: UnfinishedCall) -> int:
-        """Return when the target was opened on the log's clock, or an upper bound if that is unknown."""
-        if aborted_call.opened_at_ms is None or self.has_succeeded:  # for a success, `aborted_call` is the undo call
-            return self.occurred_ms + MAX_START_WINDOW_MS
+        The final undo is scheduled from this time and must not come early. So if the time is unknown, assume that
+        opening took as long as a client would allow before starting its tool.
+        """
+        is_placeholder = self.has_succeeded
+        if aborted_call.opened_at_ms is None or is_placeholder:
+            return self.requested_at_ms + MAX_START_WINDOW_MS
         return aborted_call.opened_at_ms
 
-
-async def load_successful_target(services: Services, dispatch: CompensationRun) -> UndoTarget:
-    success = await services.rollback.find_undo_target(CallRef(dispatch.call_id, dispatch.token.incarnation))
-    if success is None:
-        raise PersonNeeded(NotUndoneReason.EXPIRED.value)
-    state, call, may_have_nested_calls = success
-    # A backend may reject stale fencing tokens per call_id, so the undo's must be higher than the original call's.
-    token = FenceToken(state.incarnation, state.epoch + dispatch.token.epoch)
-    retargeted = replace(dispatch, call_id=state.call_id, token=token, evidence=state.payload)
-    effect = _build_effect(retargeted, call.labels)
-    ref = CallRef(state.call_id, state.incarnation)
-    return UndoTarget(ref, effect, call.labels, call.occurred_at_ms, may_have_nested_calls, has_succeeded=True)
+    def may_have_expired(self, call_log: CallLog, *, extra_retention_ms: int) -> bool:
+        """Whether the log may have deleted records about the call, so that their absence proves nothing."""
+        age_ms = call_log.now_ms() - self.requested_at_ms
+        return age_ms > call_log.info.guaranteed_retention_ms + extra_retention_ms
 
 
-async def load_aborted_target(call_log: CallLog, dispatch: CompensationRun) -> UndoTarget:
-    """Raises PersonNeeded if the ToolCall is unreadable: only it shows whether there is a saved state to restore."""
-    ref = CallRef(dispatch.call_id, dispatch.token.incarnation)
+async def load_aborted_target(call_log: CallLog, order: CompensationRun) -> UndoTarget:
+    ref = CallRef(order.call_id, order.token.incarnation)
     try:
-        call = await call_log.fetch_tool_call(*ref)
+        opening_event = await call_log.fetch_tool_call(*ref)
     except LogError:
+        # Without its labels, we cannot tell whether there is a saved state to restore.
         raise PersonNeeded("the event that opened the call cannot be read any more") from None
-    return UndoTarget(ref, _build_effect(dispatch, call.labels), call.labels, call.occurred_at_ms)
+    labels = opening_event.labels
+    return UndoTarget(ref, _build_effect(order, labels), labels, requested_at_ms=opening_event.occurred_at_ms)
 
 
-def _build_effect(dispatch: CompensationRun, labels: dict[str, str]) -> Effect:
-    key = dispatch.call_idempotency_key
-    arguments = dispatch.arguments or b""
-    labels = get_user_labels(labels)
-    result = dispatch.evidence
-    return Effect(dispatch.call_id, arguments, key, result, before=None, labels=labels, is_last=True, run=dispatch)
+async def load_successful_target(services: Services, order: CompensationRun) -> UndoTarget:
+    placeholder = CallRef(order.call_id, order.token.incarnation)
+    found = await services.rollback.find_undo_target(placeholder)
+    if found is None:
+        raise PersonNeeded(NotUndoneReason.EXPIRED.value)
+    success, opening_event, may_have_nested_calls = found
+    # A backend may reject stale fencing tokens per call_id, so the undo's must be higher than the target's.
+    token = FenceToken(success.incarnation, success.epoch + order.token.epoch)
+    # The undo function must see the target's id and result, not the placeholder's.
+    order_for_target = replace(order, call_id=success.call_id, token=token, evidence=success.payload)
+    return UndoTarget(
+        ref=CallRef(success.call_id, success.incarnation),
+        effect=_build_effect(order_for_target, opening_event.labels),
+        labels=opening_event.labels,
+        requested_at_ms=opening_event.occurred_at_ms,
+        may_have_nested_calls=may_have_nested_calls,
+        has_succeeded=True,
+    )
+
+
+def _build_effect(order: CompensationRun, labels: dict[str, str]) -> Effect:
+    tool_result = order.evidence
+    return Effect(
+        call_id=order.call_id,
+        arguments=order.arguments or b"",
+        idempotency_key=order.call_idempotency_key,
+        answer=tool_result,
+        before=None,  # the saved old state is added later, once the tool can no longer start and save one
+        labels=get_user_labels(labels),
+        is_last=True,  # an undo may run several times, and each run before the last overrides this
+        run=order,
+    )

@@ -1,0 +1,171 @@
+"""Starts the attempts of a call that is retried when in doubt. `RetryLoop` decides when one is due.
+
+Attempt 1 of `charge_card` has raised ConnectionError. To start attempt 2, `try_start_retry`:
+
+1. gets a *slot*, one of the limited threads for tools (None if the tool needs none);
+2. checks that no rollback or conflicting call forbids the retry;
+3. takes the call's *lease* in the shared log, so that two processes cannot start the same attempt;
+4. runs the attempt in its own task, so that it can outlive the caller.
+
+The first attempt is simpler: its slot was reserved before the call opened, and the opening implies its lease.
+"""
+
+from collections.abc import Coroutine
+from typing import Any
+
+from epochfence.calls.finishing import attempt_state
+from epochfence.calls.finishing.attempt import RecoveryAttempt
+from epochfence.calls.finishing.attempt_report import fail_without_effect
+from epochfence.calls.finishing.call_observer import CallObserver
+from epochfence.calls.finishing.lease import AttemptLease
+from epochfence.calls.finishing.opened_call import FIRST_EPOCH, LookupRunner, OpenedCall
+from epochfence.calls.finishing.retry_rules import FailureAction
+from epochfence.calls.finishing.waiting_caller import WaitingCaller
+from epochfence.calls.request import Services
+from epochfence.calls.resources import FreeResource
+from epochfence.calls.run_state import ExecutionContext, ExecutionEvent
+from epochfence.clients.function_runner import NoEffect
+from epochfence.clients.round_trip import new_id
+from epochfence.clients.token import FenceToken
+from epochfence.protocol.events import ToolCall
+from epochfence.system.bulkhead import ThreadSlot
+
+
+class AttemptLauncher:
+    """Serves one `caller`, the code that awaits the result.
+
+    `call` writes to the log, and `observer` caches what the log says, so each write here updates it too. `lookups`
+    searches the backend for a lost result, which is due whenever an attempt ends.
+    """
+
+    def __init__(
+        self,
+        services: Services,
+        caller: WaitingCaller,
+        call: OpenedCall,
+        opening_event: ToolCall,
+        observer: CallObserver,
+        lookups: LookupRunner,
+    ) -> None:
+        self._services = services
+        self._caller = caller
+        self._execution = caller.execution
+        self._call = call
+        self._opening_event = opening_event
+        self._observer = observer
+        self._lookups = lookups
+        self._overlaps_other_attempt = False
+        self._retry_slot: ThreadSlot | None = None  # requested for a retry that has not started yet
+        self.latest_attempt: RecoveryAttempt | None = None
+        self.backoff_until_ms = 0
+
+    @property
+    def is_attempt_running(self) -> bool:
+        return self._execution.task is not None and not self._execution.task.done()
+
+    @property
+    def is_waiting_for_thread(self) -> bool:
+        return self._retry_slot is not None and not self._retry_slot.is_held
+
+    def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
+        self._observer.may_have_started = True
+        slot = self._caller.prerequisites.admission.hand_over_slot()
+        self._spawn(self._run_first_attempt(resources_to_lock, is_delayed=is_delayed), slot)
+
+    async def _run_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
+        # Other processes assume a lease that began when the call opened. A delayed start must write its own.
+        if is_delayed and not await self._new_lease().acquire_first():
+            self._execution.apply(ExecutionEvent.ABORTED)
+            return
+        try:
+            # This takes the locks, and returns the backend's old value, which a lookup or an undo may need.
+            self._observer.before_state = await self._caller.prerequisites.complete(self._execution, resources_to_lock)
+        except NoEffect as not_started:
+            await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), not_started)
+        else:
+            await self._run_attempt(1, is_earlier_attempt_in_doubt=False)
+
+    async def skip_first_attempt(self) -> None:
+        """Get ready to retry a call that another caller has opened."""
+        caller = self._caller
+        caller.prerequisites.admission.release_slot()
+        # A caller with the same key but other arguments must not retry: the undo would not cover its effect.
+        to_object_key = self._execution.tool.target
+        logged_arguments = self._opening_event.arguments or b""
+        caller.wants_retries &= to_object_key(caller.request.arguments) == to_object_key(logged_arguments)
+        # If a model repeats `book(12)` under a new call id, that call must fail unstarted, and point to the original.
+        # The caller that opened it may have died before reporting that.
+        repeat_error = await caller.prerequisites.registration.infer_opener_redirect(self._execution.call_id)
+        if repeat_error is not None:
+            await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), repeat_error)
+
+    async def try_start_retry(self, *, is_earlier_attempt_in_doubt: bool) -> None:
+        """Start the next attempt, or return at the first step that cannot be taken now."""
+        slot = self._retry_slot = self._retry_slot or self._services.request_slot(self._caller.request, is_retry=True)
+        if slot is not None and not slot.is_held:
+            slot.granted.add_done_callback(self._caller.waiter.wake)  # `RetryLoop` calls again if a retry is still safe
+            return
+        if not await self._caller.prerequisites.prepare_retry(self._execution):
+            self._caller.wants_retries = False
+            return
+        acquired = await self._new_lease().acquire_next(self._observer.snapshot)
+        if acquired is None:
+            return
+        previous_lease_end_ms = attempt_state.lease_end_ms(self._observer.snapshot.attempts)
+        self._overlaps_other_attempt |= self._call.call_log.now_ms() < previous_lease_end_ms
+        self._observer.snapshot = acquired
+        self._execution.apply(ExecutionEvent.PREPARED)
+        self._retry_slot = None  # the attempt owns it from here on
+        attempt_number = acquired.attempts.started_count
+        self._spawn(self._run_attempt(attempt_number, is_earlier_attempt_in_doubt=is_earlier_attempt_in_doubt), slot)
+
+    def _new_lease(self) -> AttemptLease:
+        return AttemptLease(self._call.call_log, self._call.ledger, self._execution)
+
+    def release_retry_slot(self) -> None:
+        if self._retry_slot is not None:
+            self._retry_slot.release()
+            self._retry_slot = None
+
+    def _spawn(self, attempt: Coroutine[Any, Any, None], slot: ThreadSlot | None) -> None:
+        async def run_in_slot() -> None:
+            try:
+                await attempt
+            finally:
+                self._execution.release_slot()
+
+        self._execution.assign_slot(slot)
+        self._execution.task = self._services.spawn(attempt if slot is None else run_in_slot())
+        self._services.open_calls.track_attempt(self._execution)
+
+    async def _run_attempt(self, attempt_number: int, *, is_earlier_attempt_in_doubt: bool) -> None:
+        context = self.build_context(attempt_number)
+        attempt = RecoveryAttempt(
+            self._services,
+            self._caller,
+            self._call,
+            context,
+            is_earlier_attempt_in_doubt=is_earlier_attempt_in_doubt,
+            before_state=self._observer.before_state,
+            previous=self.latest_attempt,
+        )
+        self.latest_attempt = attempt
+        action = await attempt.run()
+        self._lookups.schedule_at(self._call.call_log.now_ms())
+        self.backoff_until_ms = attempt.schedule.backoff_until_ms or 0
+        if action is not FailureAction.CONTINUE:
+            self._caller.wants_retries = False
+        # After our last attempt, one that another process started earlier may still succeed.
+        awaits_other_attempt = self._overlaps_other_attempt and not self._call.tool.has_attempt_after(attempt_number)
+        if action is FailureAction.STOP_WAITING and not awaits_other_attempt:
+            self._caller.stop_waiting()
+
+    def build_context(self, attempt_number: int) -> ExecutionContext:
+        """Build the argument for the tool. All attempts share one idempotency key."""
+        event, ref = self._opening_event, self._call.ref
+        key = event.idempotency_key or str(ref)
+        token = FenceToken(ref.incarnation, FIRST_EPOCH)
+        deadline_s = self._execution.deadline_s
+        return ExecutionContext(
+            ref.call_id, event.tool, event.arguments, token, key, new_id(), deadline_s, attempt_number, self._execution
+        )

@@ -1,0 +1,160 @@
+"""Follows a call of the MCP proxy in the log, so that its outcome can be given to a client that comes back.
+
+A client disconnects during `charge_card`, which may be running on another replica. The call is *undelivered* until a
+client has its outcome. Meanwhile `OutcomeWatcher` keeps its `TrackedOutcome` current.
+"""
+
+import asyncio
+from collections.abc import Callable, Container
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Protocol
+
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled
+from epochfence.calls.finishing.client_retries import EffectStatus
+from epochfence.calls.finishing.success_window import fetch_time_to_succeed_ms
+from epochfence.clients.cluster_retries import retry
+from epochfence.clients.outcomes import Cancelled, Committed, Failed
+
+DELIVERY_RETENTION_S = 24 * 3600
+
+
+class _RemoteClient(Protocol):
+    """A client's connection to this replica."""
+
+    @property
+    def is_disconnected(self) -> bool:
+        """Whether the client has disconnected, or appears to have."""
+
+
+@dataclass(eq=False)
+class TrackedOutcome:
+    call_id: str
+    tool: str
+    requested_at_s: float
+    """On the event loop's clock."""
+    digest: str
+    """A hash of the request, equal for identical calls."""
+    account_digest: str
+    """A hash of the client's credentials. If equal, it is certainly the same account."""
+    identity_digest: str | None
+    """The same without secrets, so that it survives a token's renewal. If equal, it may be the same account."""
+    timeout_ms: int = 0
+    has_write_after: bool = False  # the account has made a different call since, so a repeat is no retry
+    rejected_accounts: list[str] = field(default_factory=list)
+    """Account digests. A repeat that may or may not be a retry is rejected once per account, and runs the next time."""
+    status: EffectStatus = EffectStatus.RUNNING
+    arguments: bytes | None = None  # None until the call has been read from the log
+    payload: bytes | None = None
+    client: Callable[[], _RemoteClient | None] = lambda: None  # a weak reference
+    was_reported_here: bool = False
+    """This replica reported the call to a client, so it must also deliver any correction."""
+    entry_number: int = 0
+    """The position of its latest entry in the replicas' shared list, or a lower bound after a background write."""
+    outcome_ready: "asyncio.Future[None]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
+
+    @property
+    def is_loaded(self) -> bool:
+        return self.arguments is not None
+
+    @property
+    def age_s(self) -> float:
+        return asyncio.get_running_loop().time() - self.requested_at_s
+
+    @property
+    def has_client(self) -> bool:
+        """Whether its client is still connected to this replica."""
+        client = self.client()
+        return client is not None and not client.is_disconnected
+
+    def set_outcome(self, status: EffectStatus, payload: bytes | None = None) -> None:
+        self.status = status
+        self.payload = payload
+        if not self.outcome_ready.done():
+            self.outcome_ready.set_result(None)
+
+
+class OutcomeWatcher:
+    """Keeps each call's status in step with the log.
+
+        SUCCEEDED   the log accepted the tool's result
+        FAILED      the call had no effect, or was rolled back
+        UNKNOWN     the call is overdue, has expired from the log, or its rollback is incomplete
+        RUNNING     otherwise
+
+    If a client was told UNKNOWN and the call then succeeds, it is undelivered again until the client is corrected.
+    """
+
+    call_log: CallLog  # set by the owner each time it connects
+
+    def __init__(
+        self, undelivered_call_ids: Container[str], mark_undelivered: Callable[[TrackedOutcome], object]
+    ) -> None:
+        self._undelivered_call_ids = undelivered_call_ids
+        self._mark_undelivered = mark_undelivered
+        self.tasks: dict[TrackedOutcome, asyncio.Task[None]] = {}
+
+    async def read_outcome(self, call: TrackedOutcome) -> None:
+        await self._update_status(call, await self.call_log.fetch_state(call.call_id))
+
+    def watch(self, call: TrackedOutcome) -> None:
+        """Watch the call in the background until its outcome is known."""
+        if call not in self.tasks and call.status in (EffectStatus.RUNNING, EffectStatus.UNKNOWN):
+            self.tasks[call] = asyncio.create_task(retry(partial(self._watch, call)))
+            self.tasks[call].add_done_callback(lambda _: self.tasks.pop(call))
+
+    async def _watch(self, call: TrackedOutcome) -> None:
+        while call.age_s < DELIVERY_RETENTION_S - 1:
+            overdue_in_s = await self._update_status(call, await self.call_log.fetch_state(call.call_id))
+            expires_s = call.requested_at_s + DELIVERY_RETENTION_S
+            until_s = expires_s if overdue_in_s is None else asyncio.get_running_loop().time() + overdue_in_s
+            async with aclosing(self.call_log.watch_states(call.call_id, until_s)) as states:
+                async for state in states:
+                    await self._update_status(call, state)
+                    if is_settled(state):  # neither the tool nor an undo has work left
+                        return
+
+    async def _update_status(self, call: TrackedOutcome, state: CallState | None) -> float | None:
+        """Derive the status from the call's state. If it stays RUNNING, return the seconds until it is overdue."""
+        if state is None or isinstance(state, Cancelled):  # no record, or cancelled before it opened
+            self._handle_missing_call(call)
+            return None
+        tool_call = await self.call_log.fetch_tool_call(state.call_id, state.incarnation)
+        call.arguments = tool_call.arguments
+        _, undo = await self.call_log.fetch_with_undo(state)
+        if undo is not None:  # the call succeeded, and its rollback was requested later
+            is_undone = has_no_effect(undo)  # an undo's state describes the original call's effect
+            status = EffectStatus.FAILED if is_undone else EffectStatus.UNKNOWN
+            call.set_outcome(status, b"it was rolled back")
+        elif isinstance(state, Committed):  # the tool succeeded
+            self.resolve(call, EffectStatus.SUCCEEDED, state.payload)
+        elif has_no_effect(state):
+            self.resolve(call, EffectStatus.FAILED, state.payload if isinstance(state, Failed) else None)
+        elif call.status is EffectStatus.RUNNING:
+            return await self._time_out_if_overdue(call, state, tool_call.occurred_at_ms)
+        return None
+
+    def _handle_missing_call(self, call: TrackedOutcome) -> None:
+        """An undelivered call was in the log once, so it has expired from there. Any other counts as never started."""
+        call.arguments = call.arguments or b""  # counts as loaded, so that it is not read again
+        if call.status is EffectStatus.RUNNING:
+            has_expired = call.call_id in self._undelivered_call_ids
+            call.set_outcome(EffectStatus.UNKNOWN if has_expired else EffectStatus.FAILED)
+
+    async def _time_out_if_overdue(self, call: TrackedOutcome, state: OpenedState, opened_at_ms: int) -> float | None:
+        """Return the seconds that the call has left. If it has none, its replica may have died: set UNKNOWN."""
+        remaining_ms = await fetch_time_to_succeed_ms(self.call_log, state, opened_at_ms, call.timeout_ms)
+        if remaining_ms > 0:
+            return remaining_ms / 1000
+        if call.status is EffectStatus.RUNNING:  # another task may have resolved it during the read
+            call.set_outcome(EffectStatus.UNKNOWN)
+        return None
+
+    def resolve(self, call: TrackedOutcome, status: EffectStatus, payload: bytes | None) -> None:
+        """Set the outcome. If this replica already reported a different one, the call becomes undelivered again."""
+        needs_correction = call.status not in (EffectStatus.RUNNING, status) and call.was_reported_here
+        call.set_outcome(status, payload or call.payload)
+        if needs_correction:
+            self._mark_undelivered(call)

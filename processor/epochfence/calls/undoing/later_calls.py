@@ -1,0 +1,70 @@
+"""Keep a repeated undo from removing the effect of a later call on the same backend object.
+
+"Book seat 12" times out and is undone. A new call books seat 12 again. Then the first call's result arrives late, and
+triggers another undo, which would cancel the new booking. An operator has to decide instead.
+
+Seat 12 is the *target* of both calls. Later calls on it are looked for in memory, in the old part of the log that this
+replica skipped at startup, and in a list in the log where calls register themselves by target.
+"""
+
+from collections.abc import Awaitable, Callable
+
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.open_calls import OpenCalls, Target, compute_target, was_closed_before_undo
+from epochfence.calls.skipped_calls import SkippedCalls
+from epochfence.calls.tools import PersonNeeded, Tool
+from epochfence.calls.unfinished_call import UnfinishedCall
+from epochfence.clients.compensator import Compensator
+from epochfence.protocol.conventions import ledgers
+
+
+class LaterCallFinder:
+    """`compensator` is this replica's reader of the log. Pass each decision that it reads to `apply`."""
+
+    def __init__(
+        self,
+        call_log: CallLog,
+        open_calls: OpenCalls,
+        compensator: Compensator,
+        catch_up_with_log: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._call_log = call_log
+        self._open_calls = open_calls
+        self._compensator = compensator
+        self._catch_up_with_log = catch_up_with_log
+        self._skipped_calls = SkippedCalls(call_log.connection, open_calls.tools)
+        self.apply = self._skipped_calls.apply
+        self.close = self._skipped_calls.close
+        self.first_caught_up_ms = 0
+        """When the reader first reached the end of the log. It has skipped nothing since."""
+
+    async def escalate_if_any_has_effect(
+        self, tool: Tool, arguments: bytes | None, since_ms: int, require_live_call: Callable[[], UnfinishedCall]
+    ) -> None:
+        """Raise PersonNeeded if a call since `since_ms` may have an effect on the same target.
+
+        `require_live_call` returns the call that is being undone, and raises if that undo has become obsolete.
+        """
+        target = compute_target(tool, arguments)
+        if target is None:
+            return
+        await self._catch_up_with_log()
+        call = require_live_call()
+        later_ids = await self._find_in_skipped_log_and_memory(call, target, since_ms)
+        registered = self._call_log.ledger(ledgers.equal_calls(*target))
+        async for record in registered.iter_newest_first(await registered.fetch_head()):
+            if record.at_ms < since_ms or record.entry.call_id == call.call_id:
+                break
+            later_ids.append(record.entry.call_id)
+        require_live_call()
+        for later_id in later_ids:
+            if await self._call_log.may_have_effect(later_id) is not False:  # None: the call has expired
+                raise PersonNeeded(f"an equal call was made since ({later_id}), and the undo could remove its effect")
+
+    async def _find_in_skipped_log_and_memory(self, call: UnfinishedCall, target: Target, since_ms: int) -> list[str]:
+        # A late result can reopen a call that ended before this replica started. Later calls may then be skipped too.
+        was_reopened = was_closed_before_undo(call) or call.reopened_by is not None
+        may_be_skipped = was_reopened and self._compensator.has_skipped and since_ms < self.first_caught_up_ms
+        skipped = await self._skipped_calls.find_duplicates(target, since_ms) if may_be_skipped else []
+        other_skipped = [call_id for call_id in skipped if call_id != call.call_id]
+        return self._open_calls.targets.find_duplicates_since(call.call_id, target, since_ms) + other_skipped

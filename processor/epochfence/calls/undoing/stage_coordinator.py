@@ -1,0 +1,138 @@
+"""Let one replica run each stage of an undo, and report its success.
+
+A timed-out booking may still arrive after its cancellation. So the undo is repeated in *stages*: IMMEDIATE, perhaps
+INTERMEDIATE, and FINAL once the booking can no longer arrive. Every replica calls `complete_stage` for each:
+
+1. Read the call's lease from the log. It also tells which stages are complete.
+2. If this one is, return. If another replica holds the lease, wait and read again.
+3. Take the lease, run the undo, and release the lease with the stage marked as complete.
+
+The replica that completes the FINAL stage is the *reporter*: it tells the log that the call is undone.
+Throughout, the `guard` raises NoAnswer if the undo is no longer needed or must back off. That ends it without a report.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+
+from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
+from epochfence.calls.undoing.guard import UndoGuard
+from epochfence.calls.undoing.rules import LeaseState, UndoStage, evaluate_lease, is_failure_report_pending
+from epochfence.calls.undoing.undo_lease import LeaseUnconfirmedError, UndoLease
+from epochfence.calls.unfinished_call import UnfinishedCall
+from epochfence.clients.cluster_retries import retry_delays_s
+from epochfence.clients.compensator import NoAnswer
+from epochfence.clients.undo_slots import UndoSlots
+from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
+from epochfence.system.asyncio_compat import timeout
+
+AsyncCallback = Callable[[], Awaitable[None]]
+_StageFunction = Callable[[AsyncCallback], Awaitable[None]]
+"""`async def run(confirm_lease)`. It may prepare slowly, but must await `confirm_lease()` just before it undoes."""
+
+_MIN_HANG_LIMIT_MS = 120_000
+_MAX_DOUBLINGS = 10
+_REPORTER_GRACE_MS = 3_000
+
+
+class StageCoordinator:
+    """Serves one undo attempt. `slots` limits concurrent undos, and `lock_resources` locks the data to restore."""
+
+    def __init__(self, guard: UndoGuard, slots: UndoSlots, tool: Tool, lock_resources: AsyncCallback | None) -> None:
+        self._guard = guard
+        self._call_log = guard.call_log
+        self._slots = slots
+        self._lock_resources = lock_resources
+        self._lease = UndoLease(guard, tool)
+        # Usually nobody has taken the lease before the first attempt, which therefore skips its first read.
+        self._assume_lease_unused = guard.dispatch.attempt == 1 and lock_resources is None
+        self._final_release_task: asyncio.Task[None] | None = None
+        self._has_completed_final_stage = False
+        self._failed_undo_in_flight_until_ms = 0
+
+    async def complete_stage(self, stage: UndoStage, undo: _StageFunction | None) -> None:
+        """Run `undo` unless some process has already completed this stage. If `undo` is None, just mark it complete.
+
+        Raises UndoFailedError, PersonNeeded or NoAnswer.
+        """
+        delays_s = retry_delays_s()
+        while not self._has_completed_final_stage:
+            if undo is not None and not self._assume_lease_unused:
+                await self._guard.catch_up_with_log()  # a lagging replica must not take the locks or the lease
+            call = self._guard.require_call_due_for_undo()
+            newest = await self._lease.load_newest(call, assume_empty=self._assume_lease_unused)
+            self._assume_lease_unused = False
+            call = self._guard.require_call_due_for_undo()  # the call may have changed during the read
+            self._failed_undo_in_flight_until_ms = newest.doubt_until_ms
+            state, base_entry = evaluate_lease(
+                newest, self._guard.dispatch.idempotency_key, stage, self._call_log.now_ms()
+            )
+            if state is LeaseState.DONE:
+                return
+            # If another replica has just failed, wait for its report, which starts a backoff for all of them.
+            has_failed_elsewhere = is_failure_report_pending(newest, call.attempt_seq, self._call_log.now_ms())
+            if state is LeaseState.TAKEN or has_failed_elsewhere:
+                next_poll_ms = self._call_log.now_ms() + next(delays_s) * 1000
+                await self._guard.wait_for_change(next_poll_ms, earliest_finish_ms=newest.lease_until_ms)
+            elif await self._run_stage(call, base_entry, stage, undo):
+                self._has_completed_final_stage = stage is UndoStage.FINAL
+                return
+
+    async def elect_reporter(self) -> None:
+        """If no undo function had to run, the replicas race to mark the FINAL stage as complete."""
+        await self.complete_stage(UndoStage.FINAL, undo=None)
+
+    async def wait_for_turn_to_report(self) -> None:
+        """Other replicas report only if the reporter seems dead, because a second report is flagged as a violation."""
+        if not self._has_completed_final_stage:
+            await self._guard.sleep_until(self._call_log.now_ms() + _REPORTER_GRACE_MS)
+
+    async def wait_until_no_undo_in_flight(self) -> None:
+        """Wait until our lease cannot delay the next call, and no failed undo's request can overwrite its effect."""
+        await self.wait_for_lease_release()
+        await self._guard.sleep_until(self._failed_undo_in_flight_until_ms)
+
+    async def wait_for_lease_release(self) -> None:
+        """Wait for the release after the final stage. It runs in the background, so as not to delay the report."""
+        if self._final_release_task is not None:
+            await asyncio.shield(self._final_release_task)
+
+    async def _run_stage(
+        self, call: UnfinishedCall, base_entry: UndoLeaseEntry, stage: UndoStage, undo: _StageFunction | None
+    ) -> bool:
+        """Run the undo under the lease. Return False if it did not run and the lease must be reread.
+
+        `base_entry` is the template for lease entries: it has the progress so far, and no holder.
+        """
+        if undo is None:
+            return await self._lease.compare_and_append(call, replace(base_entry, completed_stage=stage))
+        if self._lock_resources is not None:
+            await self._lock_resources()
+        async with self._slots.acquire():
+            self._guard.require_undo_needed()
+            if not await self._lease.acquire(call, base_entry):
+                return False
+            try:
+                await self._run_undo(call, base_entry, undo)
+            except LeaseUnconfirmedError:
+                return False
+        release = self._lease.release(call, replace(base_entry, completed_stage=stage))
+        if stage is UndoStage.FINAL:
+            self._final_release_task = self._guard.spawn(release)
+        else:
+            await release
+        return True
+
+    async def _run_undo(self, call: UnfinishedCall, base_entry: UndoLeaseEntry, undo: _StageFunction) -> None:
+        attempt_seq = call.attempt_seq  # identifies this attempt across replicas; it may change during the undo
+        # A hung undo is retried. The limit doubles after each failure, so a merely slow undo eventually completes.
+        hang_limit_ms = max(self._lease.duration_ms, _MIN_HANG_LIMIT_MS) * 2 ** min(call.undo_failures, _MAX_DOUBLINGS)
+        try:
+            async with timeout(hang_limit_ms / 1000):
+                await undo(partial(self._lease.confirm, call, base_entry))
+        except Exception as error:
+            await self._lease.release_after_error(call, base_entry, error, attempt_seq)
+            if isinstance(error, PersonNeeded | NoAnswer):
+                raise
+            raise UndoFailedError(error) from None
