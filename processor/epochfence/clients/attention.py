@@ -120,6 +120,7 @@ class AlertNotifier:
             self._on_state_change(view, committed)
 
     def _apply_untracked(self, committed: CommittedDecision) -> None:
+        """Start tracking a newly escalated call. Any other may need an all-clear for an alert before a restart."""
         decision = committed.decision
         state = state_after(decision)  # None if the decision changes nothing
         if state is State.NEEDS_A_PERSON and self._handles_tool(decision.tool or ""):

@@ -126,7 +126,7 @@ def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
     Raises MisplacedError if gevent or eventlet has monkey-patched the program.
     """
     _require_real_threads()
-    start_spare_threads()
+    start_spare_threads()  # closing at exit needs threads, and Python may refuse to start any by then
     thread = LoopThread("epochfence-clients")
     loop = thread.loop
     loop.set_default_executor(ThreadPool(_DEFAULT_THREADS, "epochfence-asyncio"))

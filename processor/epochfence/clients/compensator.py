@@ -9,7 +9,8 @@ The base class, `DispatchLoop`, reads the decisions, keeps the pending dispatche
 only then reports it. After a crash, a journaled success is reported without running the function again. Otherwise the
 function reruns, so it must first check what is left of the effect.
 
-`_policy` holds optional hooks for recovering calls that other processes abandoned. By default it only caps retry delay.
+`_policy` adjusts retry delays, alert delivery and shutdown. By default it only caps the delay. An agent's policy, for
+example, lets the process exit without an undo that is not due for minutes, since another replica can run it.
 """
 
 import asyncio

@@ -111,6 +111,7 @@ class DispatchLoop(ABC):
         self._timer: asyncio.TimerHandle | None = None
 
         # Handling.
+        # Lets a task wait until this loop has read everything that is in the log so far.
         self._barrier = ReadBarrier(as_log_reader(connection).committed_ends)
         self._running: dict[asyncio.Task[None], str] = {}  # handler task -> call_id
         self._background_tasks: set[asyncio.Task[None]] = set()
@@ -496,7 +497,7 @@ class DispatchLoop(ABC):
             self._wake_scheduler.set()
 
     async def _load_dispatch(self, open_dispatch: OpenDispatch) -> Dispatch:
-        """Return the full dispatch, refetching it from the log if its arguments and evidence are not cached."""
+        """Return the full dispatch, refetching it from the log if its arguments and late result are not cached."""
         dispatch = self._dispatches.pop_cached_dispatch(open_dispatch)
         if dispatch is None:
             committed = await retry(lambda: self._connection.decision(open_dispatch.partition, open_dispatch.seq))

@@ -112,7 +112,7 @@ async def run_tool(
     result = await run_and_capture(function, run, start_deadline_s=run.deadline_s)
     matches_no_effect = result.error is not None and no_effect is not None and no_effect.covers(result.error)
     is_declared = matches_no_effect or isinstance(result.error, NoEffect)
-    verdict = classify_attempt(result.error, is_declared_no_effect=is_declared)  # REFUSED, IN_DOUBT: both UNKNOWN here
+    verdict = classify_attempt(result.error, is_declared_no_effect=is_declared)
     if verdict is AttemptVerdict.SUCCESS:
         return FunctionOutcome(Outcome.SUCCESS, result.payload or b"")
     assert result.error is not None

@@ -138,6 +138,7 @@ class Ledgers:
         event = ledgers.build_ledger_request(event_id, stored_name, action, body, expect, keep_ms, self._source, now_ms)
         with self._connection.watch(event.call_id) as watch:
             timeout_ms = self._decision_timeout_ms
+            # Decisions on other requests to this ledger may come before ours. Caching them saves later reads.
             committed = await submit_event(self._connection, watch, event, timeout_ms, on_skipped=self._cache.add)
         response = _parse_response(committed, len(body or b""))
         self._cache.add_response(committed, response)

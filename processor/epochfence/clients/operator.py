@@ -1,17 +1,18 @@
 """Let a human operator resolve aborted calls whose effect may still exist.
 
-Suppose a `charge` times out, and the bank refuses every attempt at the refund. An operator finds the call with
-`standing`, and then retries the refund (`compensate_again`), declares it made by hand (`done`), or accepts the
-charge (`keep`). The last two send a *resolution*, which closes the call. If the tool's success arrives after that, the
-closed call has a new effect and needs another resolution. Three kinds of call need an operator:
+Suppose a `charge` times out, and the bank refuses every attempt at the refund. The call is *escalated*, and the charge
+is left standing. An operator lists such calls with `standing`, and has three choices:
 
-- *Escalated*: the undo has run out of attempts.
-- *Unsettled*: the tool's result arrived late, and the undo of that effect has not succeeded yet.
-- Closed before its tool succeeded, and configured not to undo such a late effect automatically.
+    compensate_again   retry the refund
+    done               declare that the refund was done by hand, and close the call
+    keep               keep the charge, and close the call
+
+The last two are *resolutions*. A closed call can need one too, if its tool succeeds late: either the undo of that late
+effect has not succeeded yet (the call is *unsettled*), or the call is configured not to undo it automatically.
 
 An operator cannot edit a call. It sends requests to the log, and the processor responds to each with a decision, which
 has the call's state. A call's attempts are numbered by *epoch*. Only requests for the current one (`live_epoch`) are
-accepted, so each action begins with a state query. A closed call has the status COMMITTED, whatever its outcome.
+accepted, so each action begins with a state query.
 """
 
 import asyncio
@@ -159,7 +160,7 @@ class Operator:
     async def leave_to_a_person(self, again: Decision) -> CommittedDecision:
         """Mark a call as needing an operator again, so that it stays listed until its undo succeeds.
 
-        `again` is the decision that `compensate_again` yielded.
+        Use it if a retry will likely undo nothing. `again` is the decision that `compensate_again` yielded.
         """
         return await self._requests.escalate(again)
 
@@ -192,7 +193,7 @@ class Operator:
             except EpochfenceError as error:
                 if tracker.newest is not None and ends_call(tracker.newest.decision):
                     return Resolved(call_id, tracker.newest)  # another client closed it first
-                return Resolved(call_id, None, str(error))
+                return Resolved(call_id, newest=None, why_not=str(error))
             idle_timer.start()
             newest = tracker.newest or epoch_response
             while not ends_call(newest.decision) and newest.decision.verdict is not Verdict.ESCALATE:
@@ -230,8 +231,11 @@ class Operator:
     ) -> AsyncIterator[CommittedDecision]:
         """Send requests until the call closes, at most `_MAX_REQUESTS`, and yield each response.
 
-        Each epoch accepts one resolution, so start a new epoch whenever none is open. That is needed if the call has
-        closed before, or if a late result arrived during the epoch, since a resolution covers only earlier effects.
+        Each epoch accepts one resolution, which covers only the effects from before that epoch. So it takes:
+
+            an escalated call                           close_call
+            a call that has closed before               start_epoch, close_call
+            a late result during the current epoch      close_call, start_epoch, close_call
 
         Reuse an open epoch, so that of two concurrent operators the first wins, as the call's record will show.
         Reaching the limit raises nothing: the last response then shows that the call is unresolved.
@@ -335,7 +339,7 @@ class _OperatorRequests:
         return await submit_event(self._connection, watch, event, self._timeout_ms)
 
     async def escalate(self, state: Decision) -> CommittedDecision:
-        """Send the Timeout that the processor's watchdog would send once the undo is overdue."""
+        """Report the undo as overdue, as the processor's watchdog would. With no epochs left, that escalates it."""
         event = self._build_timeout(state, Cause.WATCHDOG)
         with self._connection.watch(state.call_id) as watch:
             return await submit_event(self._connection, watch, event, self._timeout_ms)
@@ -363,15 +367,17 @@ def _waiting_since_ms(record: CallRecord) -> int:
     return record.live_since_ms if record.closed_at_ms is None else record.closed_at_ms
 
 
+def _is_closed(decision: Decision) -> bool:
+    return decision.status is Status.COMMITTED
+
+
 def _is_escalated_or_unsettled(decision: Decision) -> bool:
     return decision.status is Status.ESCALATED or decision.unsettled
 
 
 def _may_need_operator(decision: Decision) -> bool:
     """A decision does not show an unhandled late effect, so any call that closed without success might have one."""
-    has_closed_without_success = (
-        decision.status is Status.COMMITTED and decision.committed_outcome is not Outcome.SUCCESS
-    )
+    has_closed_without_success = _is_closed(decision) and decision.committed_outcome is not Outcome.SUCCESS
     return _is_escalated_or_unsettled(decision) or has_closed_without_success
 
 
@@ -384,7 +390,7 @@ def _has_changed(reviewed: CallRecord, state: Decision) -> bool:
 
 async def _describe_closing(connection: Connection, later: CommittedDecision) -> str:
     """Describe who undid or kept the effect before `later`. Return "" if nobody did, or if that is unknown."""
-    if later.decision.status is not Status.COMMITTED or later.decision.unsettled:
+    if not _is_closed(later.decision) or later.decision.unsettled:
         return ""
     with suppress(ClusterError):
         transition = await find_last_transition(connection, later)
@@ -395,7 +401,7 @@ async def _describe_closing(connection: Connection, later: CommittedDecision) ->
 
 def _explain_nothing_to_resolve(decision: Decision, closing: str = "") -> str:
     """`closing` describes who closed the call, if known."""
-    if decision.status is not Status.COMMITTED:
+    if not _is_closed(decision):
         outcome = _OPEN_STATE_BY_STATUS.get(decision.status, "failed")
     elif closing:
         outcome = closing

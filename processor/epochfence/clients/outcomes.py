@@ -5,6 +5,7 @@ A booking that times out may still go through, so it is aborted and undone. `rea
     Permit -> Committed or Failed           the tool returned in time
     Permit -> Compensating -> Compensated   aborted, then undone
     Permit -> Compensating -> Escalated     aborted, and the undo did not succeed
+    Permit -> UnderWay -> KeptAnswer        aborted, but its tool opts to keep a late result (`in_doubt="finish"`)
 
 `epoch` numbers a call's attempts to run the tool or its undo. Only a result of the newest epoch is accepted. A late one
 may need another undo, during which even a final state is `unsettled`.

@@ -273,6 +273,7 @@ class Planner:
         return state
 
     async def _cancel_epoch(self, call_id: str, epoch: int, incarnation: int | None) -> PermitOrOutcome:
+        """`incarnation` tells apart calls that reuse an id. It is None if not known yet."""
         now_ms = self._connection.now_ms()
         return await self._submit(Timeout(new_id(), call_id, epoch, incarnation, Cause.CANCELLED, self.name, now_ms))
 
@@ -421,6 +422,7 @@ class Planner:
             return await history.submit(event, self._decision_timeout_ms)
 
     def _build_state_query(self, call_id: str) -> Timeout:
+        """The protocol has no query event. A Timeout that changes nothing gets a decision with the call's state."""
         require_type(str, call_id=call_id, example="outcome.call_id")
         return build_state_query(call_id, self.name, self._connection.now_ms())
 

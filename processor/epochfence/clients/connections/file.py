@@ -260,7 +260,8 @@ class FileConnection(LogConnection):
                     f"the processor of {self._path} runs epochfence {handshake['program']}, which this version "
                     "does not understand: stop the programs that use it, and this one starts its own"
                 )
-            await self._catch_up(handshake["decisions"])
+            topic_id = handshake["decisions"]
+            await self._catch_up(topic_id)
             self._can_ping = handshake.get("ping", False)
         except BaseException:
             self._close_socket()

@@ -107,7 +107,7 @@ class OwnerLoop:
 
 def get_owner_loop(connection: object) -> OwnerLoop | None:
     """Return the connection's owner loop. A user-defined connection may have none."""
-    owner_loop = getattr(connection, "home", None)  # `isinstance` with a Protocol takes 50 µs
+    owner_loop = getattr(connection, "home", None)  # avoids a 50 µs Protocol `isinstance`
     return owner_loop if isinstance(owner_loop, OwnerLoop) else None
 
 
@@ -169,14 +169,14 @@ class Connection(Protocol):
 
 async def check_acls(connection: Connection, role: "Role") -> None:
     """Report missing ACLs at client startup, because some are not exercised until a call fails."""
-    check = getattr(connection, "check_rights", None)  # `isinstance` with a Protocol takes 50 µs
+    check = getattr(connection, "check_rights", None)  # avoids a 50 µs Protocol `isinstance`
     if check is not None:
         await check(role)
 
 
 async def require_write_access(connection: Connection, event_type: type[Event]) -> None:
     """Raise AccessError unless this event type may be written. Call it before the work that produces the event."""
-    require = getattr(connection, "require_right_to_write", None)  # `isinstance` with a Protocol takes 50 µs
+    require = getattr(connection, "require_right_to_write", None)  # avoids a 50 µs Protocol `isinstance`
     if require is not None:
         await require(event_type)
 

@@ -74,8 +74,8 @@ _POLL_FAILURE_TIMEOUT_S = 60.0
 _STALL_TIMEOUT_S = 5.0
 _ACL_CACHE_TTL_S = 2.0
 """How long the ACL check before a tool start is cached. A rejected write also reveals a missing ACL."""
-_SNAPSHOT_MIN_LAG = 2_000
-"""Up to this lag, reading every record is faster than finding a snapshot."""
+_MIN_LAG_TO_SKIP = 2_000
+"""Up to this lag, reading every record is faster than finding a list of unfinished calls."""
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
@@ -443,7 +443,7 @@ class KafkaConnection(LogConnection):
             self._feeds.discard(feed)
 
     async def skip_finished(self, start: Mapping[int, int]) -> Batch:
-        """Call `open_work` for all tools."""
+        """Skip ahead from `start`, past the decisions of finished calls, for all tools."""
         return await self.open_work(start, tool_prefix="")
 
     async def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
@@ -452,7 +452,7 @@ class KafkaConnection(LogConnection):
         next_offsets = {}
         for partition in range(self.partition_count):
             position = start.get(partition, 0)
-            if self._follower_positions[partition] - position <= _SNAPSHOT_MIN_LAG:
+            if self._follower_positions[partition] - position <= _MIN_LAG_TO_SKIP:
                 continue
             work = await self._run_query(self._point_lookup.fetch_open_work, partition, position, tool_prefix)
             if work is not None:

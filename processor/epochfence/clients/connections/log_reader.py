@@ -53,13 +53,13 @@ class LogReader:
     async def decisions_before(
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
-        """Fetch the call's decisions before `found`, oldest first, through the first one that satisfies `enough`."""
+        """Walk the call's decisions back from `found`, through one that satisfies `enough`. Return oldest first."""
         return []
 
     async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
         """Prefetch the decisions with the same call_id among roughly `back` records before `found`, oldest first.
 
-        This is only an optimization, so the list may be incomplete. It is limited to the newest NEARBY_MAX_BYTES, and
+        This is only an optimization, so the list may be incomplete. A size limit drops the oldest, and it
         is empty if the decisions are already cached.
         """
         return []

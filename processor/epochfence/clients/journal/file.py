@@ -293,7 +293,7 @@ class _JournalConnection:
         execute = self._connection.execute
         self._check_existing_schema(execute)  # first, so that another program's file is not changed
         if self._path != ":memory:":
-            revoke_read_access(self._path)
+            revoke_read_access(self._path)  # from group and world
         # WAL mode needs one fsync instead of three, but relies on shared memory, which does not span machines.
         if self._path != ":memory:" and _is_on_network_fs(Path(self._path)):
             if not self.journals:  # warn once, not on every reconnect

@@ -1,12 +1,16 @@
 """Interfaces of the journals that keep a restarted client from repeating work.
 
-A gateway runs tools and uses a `StartJournal`. It records a start before running the tool, then the result (`answer`),
-and marks the entry as settled once it has read the processor's decision about that result. Gateways with the same
-`runner` name share their starts, and `owner` identifies one of them. A compensator runs undos and records completed
-ones in a `DoneJournal`.
+A gateway runs tools, and must not charge a card twice if it crashes. So it writes each step to a `StartJournal`:
+
+1. `begin` records the start, before the tool runs.
+2. `answer` records the tool's answer, before that is sent to the log.
+3. `settle` records that the log has decided on the answer. After a restart, only `unsettled` entries need work.
+4. `forget` deletes old entries.
+
+A compensator runs undos. It asks its `DoneJournal` whether an undo is `done`, and if not, runs it and calls `finish`.
 
 All methods block, so call them in a thread. Writes are atomic, and durable on return. Entries are scoped to the id of
-the `decisions` topic, because fence tokens and compensation keys contain offsets, which repeat if the topic is
+the `decisions` topic, because fence tokens and undo keys contain offsets, which repeat if the topic is
 recreated.
 """
 
@@ -18,7 +22,7 @@ from epochfence.protocol.vocabulary import Outcome
 
 
 class Start(NamedTuple):
-    """One execution of a tool. `released_at_ms` is the broker timestamp of its dispatch, if known."""
+    """One start of a tool. `released_at_ms` is when the log allowed it to run, in broker time, if known."""
 
     call_id: str
     token: FenceToken
@@ -27,7 +31,7 @@ class Start(NamedTuple):
 
 
 class RecordedAnswer(NamedTuple):
-    """The result of an execution. It keeps its `event_id` when resent."""
+    """What a started tool returned or raised. It keeps its `event_id` when resent."""
 
     event_id: str
     outcome: Outcome
@@ -35,7 +39,7 @@ class RecordedAnswer(NamedTuple):
 
 
 class Entry(NamedTuple):
-    """A recorded start, with the gateway that recorded it and its result, if any."""
+    """A recorded start, with the gateway that recorded it and its answer, if any."""
 
     start: Start
     owner: str
@@ -43,7 +47,7 @@ class Entry(NamedTuple):
 
 
 class Done(NamedTuple):
-    """A completed undo: its compensation key, execution id and result payload."""
+    """An undo that is done, with its idempotency key and what it returned."""
 
     key: str
     execution_id: str
@@ -51,17 +55,17 @@ class Done(NamedTuple):
 
 
 class Positions(Protocol):
-    """The saved offsets from which a client resumes reading decisions after a restart."""
+    """The saved positions in the log from which a client resumes reading decisions after a restart."""
 
     def positions(self) -> dict[int, int]:
-        """Return the saved offset of each partition that has one."""
+        """Return the saved position of each partition that has one."""
 
     def move(self, next_offsets: Mapping[int, int]) -> None:
-        """Save new offsets for these partitions."""
+        """Move the saved positions of these partitions."""
 
 
 class StartJournal(Positions, Protocol):
-    """One gateway's access to the starts of its runner.
+    """The starts that a group of gateways shares. Each entry's owner is the gateway that recorded it.
 
     Once another process takes over the `owner` name, every write raises FencedError.
     """
@@ -72,44 +76,44 @@ class StartJournal(Positions, Protocol):
     def begin(self, starts: Sequence[Start]) -> list[Entry | None]:
         """Record starts, at most one per call_id and token. For each, return:
 
-        - None if it was recorded and the tool may run;
-        - the existing entry, possibly another gateway's, if it is a duplicate;
-        - an entry with the same start if it was recorded, but a failover may have lost an earlier one. The owner must
-          still report a result for it.
+        - New: None. The tool may run.
+        - Duplicate: the existing entry, possibly another gateway's.
+        - In doubt: an entry with the very start that was passed. It was recorded, but a database failover may have lost
+          an earlier one, so the tool may already have run. The owner must still report an answer.
         """
 
     def begin_again(self, start: Start) -> None:
-        """Assign a new execution_id to this owner's entry for the token, which must have no result yet."""
+        """Assign a new execution_id to this owner's entry for the token, which must have no answer yet."""
 
     def answer(self, answers: Sequence[tuple[Start, RecordedAnswer]]) -> None:
-        """Record results for this owner's starts, replacing any earlier ones."""
+        """Record answers for this owner's starts, replacing any earlier ones."""
 
     def settle(self, starts: Sequence[Start], now_ms: int) -> None:
-        """Mark starts whose results have been decided. Their entries still block duplicate starts."""
+        """Mark starts whose answers have been decided. Their entries still block duplicate starts."""
 
     def forget(self, settled_before_ms: int) -> int:
         """Delete entries settled before this time, and return the count."""
 
 
 class DoneJournal(Positions, Protocol):
-    """Completed undos by compensation key. All compensators of a topic share them, but not their positions."""
+    """The undos that are done, by key. All compensators of a topic share them, but not their positions."""
 
     def done(self, keys: Sequence[str]) -> list[Done | None]:
-        """Return each key's entry, or None if its undo has not completed."""
+        """Return each key's entry, or None if its undo is not done."""
 
     def finish(self, done: Sequence[Done], now_ms: int) -> list[Done]:
-        """Record completed undos, and return the stored entry for each key. The first write wins."""
+        """Record undos as done, and return the stored entry for each key. The first write wins."""
 
     def forget(self, done_before_ms: int) -> int:
-        """Delete entries completed before this time, and return the count."""
+        """Delete entries done before this time, and return the count."""
 
 
 @runtime_checkable
 class SupportsErase(Protocol):
-    """A StartJournal or DoneJournal that can erase results, which may contain personal data."""
+    """A StartJournal or DoneJournal that can erase answers, which may contain personal data."""
 
     def erase(self, entries: Sequence[Any]) -> None:
-        """Erase the results of settled starts or completed undos, but keep the entries. The log has a copy."""
+        """Erase the answers of settled starts or finished undos, but keep the entries. The log has a copy."""
 
 
 class CompensatorJournal(Protocol):
@@ -123,4 +127,4 @@ class Journal(CompensatorJournal, Protocol):
     """Storage that outlives the process: a file, or a database shared by several machines."""
 
     def starts(self, topic_id: str, runner: str, owner: str) -> StartJournal:
-        """Open a gateway's journal, fencing any earlier process with the same `owner`."""
+        """Open the starts of the group `runner` for the gateway `owner`, and fence any earlier process of that name."""
