@@ -4,8 +4,8 @@ If `book(12)` times out and the model repeats it at once, the first call's undo 
 are duplicates: they have the same *target*, by default the tool and its arguments. So the second waits until the
 first has *settled*: neither its tool nor its undo has work left.
 
-A request may instead declare its conflicts: `resources` are named locks in the log, and `alone_on` are targets
-on which no other call may be unfinished.
+A request may instead declare its conflicts: `resources` are named locks in the log, and `alone_on` are exclusive
+targets, on which no other call may be unfinished.
 
 The thread is reserved last, so that blocked requests cannot use up the pool. Usage:
 
@@ -156,7 +156,8 @@ class Admission:
 
     async def _find_blocking_duplicate(self, call_id: str) -> str | None:
         target = compute_target(self._request.tool, self._request.arguments, self._request.target)
-        if target is not None or self._request.tool.finishes:  # an earlier call may be undone or retried
+        retries_after_timeout = self._request.tool.finishes
+        if target is not None or retries_after_timeout:  # an earlier call may be undone or retried
             await self._catch_up_with_log()
         for other_id in self._open_calls.targets.find_calls(target):
             if other_id != call_id and await self._may_be_undone(other_id):

@@ -170,4 +170,5 @@ class CallLog:
         state, undo = await self.fetch_with_undo(await self.fetch_state(call_id))
         if state is None:
             return None
-        return not has_no_effect(state) and not has_no_effect(undo)
+        is_rolled_back = has_no_effect(undo)  # False without an undo call, or until it has completed
+        return not has_no_effect(state) and not is_rolled_back

@@ -1,70 +1,42 @@
-"""List the tool calls of a conversation, and record what its model was told about them.
+"""List the tool calls of a conversation from the log, since a chat history can lose a call in a crash.
 
-A chat history can lose a call in a crash, so the log keeps its own list of each conversation's requests, the *ledger*.
-A *bookmark*, saved with the history, marks how much of it the model has seen. A *receipt* records a completed turn.
+Every request is appended to the conversation's ledger, an append-only list in the log:
 
-A call's *parent* is the call whose tool made it. Undoing `book_trip` also undoes the `book_hotel` that it called.
+    1  book_trip
+    2  book_hotel, whose parent is book_trip
+    3  send_email
 
-A call is *settled* once neither its tool nor its undo has work left. A `Committed` call has succeeded. A `Kept` call
-was aborted, but its effect stays. *Forward recovery* completes a timed-out call instead of undoing it.
+`fetch_calls` returns these three calls with their current states. The chat history stores a bookmark into the ledger.
+If that is at entry 2, `fetch_call_ids_before` returns the first two. If `book_trip` is being undone, that will undo
+`book_hotel` too, although its own state still shows a success. `attach_parent_undo` adds this information.
 """
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container
 from contextlib import aclosing
-from dataclasses import replace
 
-from epochfence.calls.advice.rules import NOT_DONE, AbortedState, ReportedEffect, classify_effect
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, is_settled
 from epochfence.calls.conversations import LoggedCall
-from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.rollback import to_listed_call
 from epochfence.calls.rollback.reused_ids import read_opening_records
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Kept, Running
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.finishing import uses_forward_recovery
-from epochfence.protocol.conventions.ledgers import CallRequested, InterimReported, OutcomeReported
+from epochfence.protocol.conventions.ledgers import CallRequested
 from epochfence.protocol.conventions.relations import PARENT_LABEL
 
-
-def bookmark_to_position(bookmark: str | None, head: LedgerHead) -> int:
-    return Bookmark.parse(bookmark, head).seen_count
-
-
-async def record_reported(
-    call_log: CallLog, agent: str, conversation: str, reported_calls: Iterable[LoggedCall]
-) -> None:
-    """Record what the model was just told about these calls, where later requests depend on it."""
-    ledger = call_log.ledger(ledgers.conversation(conversation))
-    for reported in reported_calls:
-        state = reported.state
-        if isinstance(state, Committed | Kept) and uses_forward_recovery(reported.call.labels):
-            # Until the model knows of the success, an equal request counts as a retry, and shares this call.
-            # A message added to the chat delivered the outcome, so there is no request to take metadata from.
-            await ledger.append(OutcomeReported(reported.call.call_id, agent, metadata=None))
-        elif not isinstance(state, Running) and not is_final(state):
-            # The outcome can still change, as with "is being undone". Have a later turn report how it ended.
-            await ledger.append(_build_interim_entry(agent, conversation, reported))
-
-
-def _build_interim_entry(agent: str, conversation: str, reported: LoggedCall) -> InterimReported:
-    """Record whether the model heard "needs an operator" or "was not done", so that it is not told so again."""
-    request = ledgers.conversation(conversation).parse(reported.entry)
-    assert isinstance(request, CallRequested), "only a missing call is reported in an interim state"
-    interim = InterimReported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
-    state, advice_inputs = reported.state, reported.facts  # e.g. whether the tool has an undo
-    effect = classify_effect(state, advice_inputs) if isinstance(state, AbortedState) else None
-    return replace(interim, expects_escalation=effect is ReportedEffect.ESCALATED, says_not_done=effect in NOT_DONE)
+_DO_NOT_WAIT = 0  # a deadline in the past
 
 
 async def fetch_calls(
     call_log: CallLog, agent: str, conversation: str, predicate: Callable[[CallRequested], bool] = lambda request: True
 ) -> list[LoggedCall]:
     """Return the conversation's unexpired calls, oldest first."""
-    _, records = await _read_opening_requests(call_log, agent, conversation, "the list of a conversation's calls")
+    _, records = await _read_creating_requests(
+        call_log, agent, conversation, feature_in_error="the list of a conversation's calls"
+    )
     records = [record for record in records if predicate(record.entry)]
     loaded = [
         await load_call(call_log, request, conversation, await call_log.fetch_state(request.entry.call_id))
@@ -73,23 +45,38 @@ async def fetch_calls(
     return [logged_call for logged_call in loaded if logged_call is not None]
 
 
+async def load_call(
+    call_log: CallLog, request: LedgerRecord[CallRequested], conversation: str, state: CallState | None
+) -> LoggedCall | None:
+    """Load the requested call, or return None unless this conversation created it."""
+    state, undo_state = await call_log.fetch_with_undo(state)
+    if state is None or isinstance(state, Cancelled):
+        return None
+    call = await call_log.fetch_tool_call(state.call_id, state.incarnation)
+    was_created_by_conversation = to_listed_call(request, conversation).was_opened_here(call)
+    if not was_created_by_conversation:
+        return None  # the request only shared a call, by using the same deduplication key
+    return LoggedCall(request.entry.to_fields(), call, state, undo_state, request.number)
+
+
 async def fetch_call_ids_before(call_log: CallLog, agent: str, conversation: str, bookmark: str) -> set[str]:
-    head, records = await _read_opening_requests(call_log, agent, conversation, feature_name="a receipt")
+    head, records = await _read_creating_requests(call_log, agent, conversation, feature_in_error="a receipt")
     seen_count = bookmark_to_position(bookmark, head)
     return {record.entry.call_id for record in records if record.number <= seen_count}
 
 
-async def _read_opening_requests(
-    call_log: CallLog, agent: str, conversation: str, feature_name: str
-) -> tuple[LedgerHead, list[LedgerRecord[CallRequested]]]:
-    """Return the request that opened each call, skipping expired calls whose id has since been reused.
+def bookmark_to_position(bookmark: str | None, head: LedgerHead) -> int:
+    return Bookmark.parse(bookmark, head).seen_count
 
-    `feature_name` is only text for the error that is raised if the log does not support ledgers.
-    """
+
+async def _read_creating_requests(
+    call_log: CallLog, agent: str, conversation: str, feature_in_error: str
+) -> tuple[LedgerHead, list[LedgerRecord[CallRequested]]]:
+    """Return the request that created each call. Raise if the log is too old to support ledgers."""
     ledger = call_log.ledger(ledgers.conversation(conversation))
-    head = await ledger.require_head(feature_name)
-    openings = await read_opening_records(call_log, await ledger.read_records(head), agent, head.now_ms)
-    return head, openings.current
+    head = await ledger.require_head(feature_in_error)
+    requests = await read_opening_records(call_log, await ledger.read_records(head), agent, head.now_ms)
+    return head, requests.current  # without those of expired calls whose id has since been reused
 
 
 async def attach_parent_undo(call_log: CallLog, logged_call: LoggedCall) -> LoggedCall:
@@ -97,8 +84,30 @@ async def attach_parent_undo(call_log: CallLog, logged_call: LoggedCall) -> Logg
     if not isinstance(logged_call.state, Committed) or logged_call.undo is not None:
         return logged_call
     parent_id = logged_call.call.labels.get(PARENT_LABEL)
-    parent_state = await find_unsettled_parent(call_log, parent_id, exempt_ids=(), deadline_s=0)
+    parent_state = await find_unfinished_ancestor(call_log, parent_id, stop_at_ids=(), deadline_s=_DO_NOT_WAIT)
     return logged_call if isinstance(parent_state, Running) else logged_call._replace(undo=parent_state)
+
+
+async def find_unfinished_ancestor(
+    call_log: CallLog, call_id: str | None, stop_at_ids: Container[str], deadline_s: float
+) -> OpenedState | None:
+    """Walk up the parents, starting at `call_id`, and return the state of the first that is running or being undone.
+
+    A running call is first given until `deadline_s` to end. A caller lists its own ancestors in `stop_at_ids`, because
+    waiting for them would deadlock.
+    """
+    while call_id is not None and call_id not in stop_at_ids:
+        state, undo_state = await call_log.fetch_with_undo(await wait_while_running(call_log, call_id, deadline_s))
+        if state is None or isinstance(state, Cancelled):
+            break  # expired, or cancelled before it was created, so nothing names its parent
+        latest = undo_state or state
+        if isinstance(latest, Kept):
+            break  # an operator chose to keep its effect instead of undoing it
+        has_work_left = not is_settled(latest)
+        if has_work_left:
+            return latest
+        call_id = (await call_log.fetch_tool_call(call_id, state.incarnation)).labels.get(PARENT_LABEL)
+    return None
 
 
 async def wait_while_running(call_log: CallLog, call_id: str, deadline_s: float) -> CallState | None:
@@ -108,33 +117,3 @@ async def wait_while_running(call_log: CallLog, call_id: str, deadline_s: float)
             if not isinstance(state, Running):
                 break
     return state
-
-
-async def find_unsettled_parent(
-    call_log: CallLog, call_id: str | None, exempt_ids: Container[str], deadline_s: float
-) -> OpenedState | None:
-    """Walk up the parents, starting at `call_id`, and return the state of the first that is running or being undone."""
-    while call_id is not None and call_id not in exempt_ids:
-        state, undo_state = await call_log.fetch_with_undo(await wait_while_running(call_log, call_id, deadline_s))
-        if state is None or isinstance(state, Cancelled):
-            break
-        latest = undo_state or state
-        if isinstance(latest, Kept):
-            break
-        if not is_settled(latest):
-            return latest
-        call_id = (await call_log.fetch_tool_call(call_id, state.incarnation)).labels.get(PARENT_LABEL)
-    return None
-
-
-async def load_call(
-    call_log: CallLog, request: LedgerRecord[CallRequested], conversation: str, state: CallState | None
-) -> LoggedCall | None:
-    """Load the requested call, or return None unless this conversation opened it."""
-    state, undo_state = await call_log.fetch_with_undo(state)
-    if state is None or isinstance(state, Cancelled):
-        return None
-    call = await call_log.fetch_tool_call(state.call_id, state.incarnation)
-    if not to_listed_call(request, conversation).was_opened_here(call):
-        return None
-    return LoggedCall(request.entry.to_fields(), call, state, undo_state, request.number)

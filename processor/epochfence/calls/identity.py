@@ -4,17 +4,7 @@ An agent calls `book(seat=12)`, crashes, restarts and calls it again. The log ad
 is booked once if both requests arrive at the same id. The caller either supplies that id (`Identity`), or derives it
 from a business key, such as an order number (`Key`).
 
-The runtime settles on the id by calling these hooks, which subclasses override. Simplified:
-
-    while True:
-        async with identity.choosing():
-            await identity.choose(call_log)
-            is_new, state = await try_to_open(identity.first_id)
-            if is_new or await identity.is_ours(call_log, state):
-                identity.opened(tool_name, is_new=is_new)
-                break
-
-A call that left no effect may be executed again. Each such *run* gets its own call_id, derived from `first_id`.
+A call that left no effect may run again. The first run has `first_id`, and the ids of later runs derive from it.
 """
 
 import asyncio
@@ -39,30 +29,24 @@ reusing the stored result could skip a booking, so the request must fail.
 """
 
 
-async def find_ambiguity_error(
-    call_log: CallLog, check: AmbiguityCheck, candidates: Iterable[ToolCall]
-) -> Exception | None:
-    """Return the error for the first candidate that may be this call and may have an effect."""
-    for call in candidates:
-        error = check(call)
-        if error is not None and await has_run_with_effect(call_log, call.call_id):
-            return error
-    return None
-
-
 class Identity:
-    """Identifies a call by its call_id. Without one, a random id is used and the call cannot be repeated.
+    """Identifies a call by its call_id. Without one, a random id is minted, and the call cannot be repeated.
 
-    - `earlier`: ids that this call may have had before an upgrade. The first that is in the log replaces `call_id`.
-    - `is_same`: recognizes a repeat if the id is taken by a call with different bytes.
-    - `changed_id`: the id to fall back on if it is not a repeat. Without one, CallConflictError is raised.
-    - `doubt_about`: can veto that fallback. See `AmbiguityCheck`.
+    With `Identity("msg-7", earlier=["old/msg-7"], changed_id="msg-7/b")`, the runtime proceeds as follows:
+
+    1. `choose` picks "old/msg-7" if the log has the call under that earlier id, from before an upgrade. Else "msg-7".
+    2. The runtime tries to create the call. If the id is free, or has an identical call, it is done.
+    3. Otherwise it asks whether the stored call `is_ours`. If `is_same` accepts the difference, it is.
+    4. If not, the request has changed, say to `book(seat=14)`, so the runtime starts over with the `changed_id`.
+       Without one, or if there is `doubt_about` whether it really is another call, the request fails.
     """
 
     is_key = False
+    """Whether this is a `Key`."""
     refuses_conflicts = False
     step = ""
-    """Names the unit of the agent's work, such as one model message, to which the call belongs."""
+    """The agent's step, such as one model message, that made the call. When a step is replayed after a crash, a failed
+    call does not run again if a later call of the step had an effect."""
 
     def __init__(
         self,
@@ -74,10 +58,10 @@ class Identity:
         doubt_about: AmbiguityCheck = lambda _: None,
     ) -> None:
         self.first_id = call_id or call_ids.mint()
-        self.is_minted = not call_id  # the id is random
+        self.is_minted = not call_id
         self._is_same = is_same
         self._check_ambiguity = doubt_about
-        self._fallback_id = changed_id
+        self._changed_id = changed_id
         self._earlier_ids = [earlier_id for earlier_id in earlier if earlier_id != call_id]
 
     def run_id(self, number: int) -> str:
@@ -85,7 +69,7 @@ class Identity:
         return build_run_id(self.first_id, number)
 
     def choosing(self) -> AbstractAsyncContextManager[object]:
-        """Return a lock, in subclasses whose calls must choose their ids one at a time."""
+        """Return the lock to hold while choosing an id. Only subclasses that number their calls need one."""
         return nullcontext()
 
     async def choose(self, calls: CallLog) -> None:
@@ -97,23 +81,23 @@ class Identity:
                 self._earlier_ids = []
 
     def opened(self, tool: str, *, is_new: bool) -> None:
-        """Confirm `first_id` as this call's id. `is_new` is True if this request opened the call."""
+        """A hook, called once the call is known to have opened under `first_id`. `is_new`: this request opened it."""
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
-        """Return whether the call at `first_id` is this call. If not, move on to the fallback id for the next pass."""
+        """Return whether the call at `first_id` is ours. If not, set `first_id` to the changed id, or raise."""
         if isinstance(state, Cancelled):  # cancelled before it opened, so there is no ToolCall to compare
             return True
         call = await calls.fetch_tool_call(self.first_id, state.incarnation)
         if self._is_same(call):
             return True
-        if self._fallback_id is None:
+        if self._changed_id is None:
             message = f"call {self.first_id!r} already exists with another tool or other arguments"
             raise CallConflictError(message, state)
         error = await find_ambiguity_error(calls, self._check_ambiguity, [call])
         if error is not None:
             raise error
-        self.first_id = self._fallback_id
-        self._fallback_id = None
+        self.first_id = self._changed_id
+        self._changed_id = None
         return False
 
     @property
@@ -125,12 +109,11 @@ class Identity:
 class Key(Identity):
     """Identifies a call by a business key. All requests with the key share one call, whatever their arguments.
 
-    - `run_id`: maps a run number to its call_id, overriding the default format.
-    - `earlier`: the key's ids before an upgrade of the tool, such as a rename.
-    - `legacy`: its ids in formats that this library no longer writes. Such an id may now belong to a different key, so
-      it is used only if `is_legacy` confirms that an old release opened the call.
-    - `differences`: returns the parameters in which a stored call differs from this request.
-    - `refuses_conflicts`: if any differ, do not reuse the stored call's outcome.
+    Say `charge(order=42, amount=20)` follows `charge(order=42, amount=10)`. Their `differences` are `["amount"]`. The
+    second request gets the first one's outcome, or KeyConflictError if it `refuses_conflicts`.
+
+    The key may be in the log under an `earlier` id, from before the tool was renamed, or under a `legacy` id, in a
+    format of an old release. A legacy id may now belong to a different key, so `is_legacy` must confirm the call.
     """
 
     is_key = True
@@ -171,12 +154,23 @@ class Key(Identity):
                 self.first_id = call_id
                 return
 
-    async def _is_legacy_call(self, call_log: CallLog, call_id: str) -> bool:
-        state = await call_log.fetch_state(call_id)
+    async def _is_legacy_call(self, calls: CallLog, call_id: str) -> bool:
+        state = await calls.fetch_state(call_id)
         if state is None or isinstance(state, Cancelled):
             return False
-        return self._is_legacy(await call_log.fetch_tool_call(call_id, state.incarnation))
+        return self._is_legacy(await calls.fetch_tool_call(call_id, state.incarnation))
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
         """Return True: the key alone identifies the call."""
         return True
+
+
+async def find_ambiguity_error(
+    calls: CallLog, check: AmbiguityCheck, candidates: Iterable[ToolCall]
+) -> Exception | None:
+    """Return the error for the first candidate that may be this call and may have an effect."""
+    for call in candidates:
+        error = check(call)
+        if error is not None and await has_run_with_effect(calls, call.call_id):
+            return error
+    return None

@@ -8,7 +8,7 @@ user's. Its request is not linked to that call or recorded as a call of its conv
 key becomes free, and otherwise gets KeyConflictError.
 """
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 from epochfence.calls.advice.texts import FLAGGED
@@ -69,6 +69,23 @@ async def find_conflict(call_log: CallLog, identity: Identity, state: CallState)
         log.warning("the arguments of the call with this key cannot be read, or compared", call_id=state.call_id)
         return None
     return KeyConflict(state.call_id, parameters) if parameters else None
+
+
+async def wait_until_key_is_free(
+    call_log: CallLog,
+    wait_for_call: Callable[[str], Awaitable[CallState | None]],
+    conflict: KeyConflict,
+    earlier: CallState,
+    tool_name: str,
+) -> CallState:
+    """Wait for the earlier call and any undo, and return its state. Raise KeyConflictError if an effect may be left."""
+    state = await wait_for_call(earlier.call_id)
+    _, undo = await call_log.fetch_with_undo(state)  # a success is rolled back by a separate undo call
+    final_state = state if undo is None else await wait_for_call(undo.call_id)
+    if state is None or not has_no_effect(final_state):
+        conflict.log_warning(tool_name)
+        raise KeyConflictError(conflict, state or earlier, is_rolled_back=undo is not None)
+    return state
 
 
 def find_differing_keys(expected: Mapping[str, object], actual: Mapping[str, object]) -> list[str]:

@@ -53,7 +53,7 @@ class CompletedRun:
     @property
     def may_still_succeed(self) -> bool:
         """Whether the run was aborted, but a late result would be kept rather than undone."""
-        return isinstance(self.effective_state, UnderWay)
+        return isinstance(self.effective_state, UnderWay)  # a subclass of Compensating
 
 
 class RunAction(Enum):

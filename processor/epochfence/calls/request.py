@@ -1,7 +1,10 @@
-"""The request and result of a fenced call, and the `Services` shared by a process's calls.
+"""The request and result of a tool call, and the `Services` shared by a process's calls.
 
-The `@fenced` wrapper or the MCP proxy passes a `Request` to `CallRuntime.run`, which waits for conflicting calls,
-opens the call in the log, and awaits `execute`. Requests with the same `identity` share one call and its outcome.
+    request = Request(change_seat, b'{"seat": 14}', execute, resources=["booking/7"], before=read_seat)
+    outcome, _ = await runtime.run(request)
+
+The runtime waits for conflicting calls, opens the call in the log and locks "booking/7". It stores the seat from before
+the change, which an undo would restore, and then awaits `execute`. Requests with the same `identity` share one call.
 """
 
 import asyncio
@@ -28,7 +31,7 @@ from epochfence.system.bulkhead import Bulkhead, ThreadSlot
 
 
 class OuterCallEndedError(EpochfenceError):
-    """The parent call, transaction or conversation has ended or was rolled back. The tool did not start."""
+    """The outer call, transaction or conversation has ended or was rolled back. The tool did not start."""
 
     def __init__(self, why: str = "the call or transaction around it has ended") -> None:
         super().__init__(why)
@@ -41,7 +44,7 @@ class Request:
     tool: Tool
     arguments: bytes
     execute: Callable[[ExecutionContext], Awaitable[bytes]]
-    """Calls the tool. Raises NoEffect if it did nothing. The payload `{"asks": true}` means that it stopped for user
+    """Calls the tool. Raises NoEffect if it did nothing. The payload `{"asks": true}` means that it asks for user
     input, so the calls nested in it are kept for when it resumes."""
     identity: Identity = field(default_factory=Identity)
     conversation: str | None = None
@@ -50,26 +53,26 @@ class Request:
     resources: Collection[str] = ()
     """Names to lock through the log, such as "seat/12"."""
     before: Callable[[], Awaitable[bytes]] | None = None
-    """Takes the "before" snapshot (UTF-8) that an undo would restore. Called once `resources` are locked."""
+    """Returns UTF-8. Called once `resources` are locked."""
     labels: Mapping[str, str] = field(default_factory=dict)
     note: Mapping[str, Any] = field(default_factory=dict)
-    """Metadata to store with the call's entry in the conversation's list of calls."""
+    """Stored with the call's entry in the conversation's list of calls."""
     undo_if_cancelled: bool = False
     """Abort the call when the last request waiting for it is cancelled."""
     alone_on: Sequence[bytes] = ()
-    """Targets that the call needs exclusively, starting with its own `target`. It waits for unfinished calls on them.
-    Unlike `resources`, they are not locked in the log, so two processes can still race."""
+    """The call waits until it is alone on these targets, such as b"seat 14": no other call on them is unfinished. Its
+    own `target` comes first. Unlike `resources`, they are not locked in the log, so two processes can still race."""
     last_arguments: Callable[[], Awaitable[bytes]] | None = None
-    """Returns the final `arguments` after the wait for conflicting calls, whose effects may have changed them."""
+    """Recomputes `arguments` at the last moment, since the calls that this one waited for may have changed them."""
     target: bytes | None = None
-    """The key of what the call's undo would affect: `tool.target(arguments)`, if already computed."""
+    """What the call's undo would affect. Caches `tool.target(arguments)`."""
     needs_thread: bool = False
     exclusive_run: ExclusiveRun | None = None
-    """The agent invocation that made the request. The tool does not start once a newer one has superseded it."""
+    """Set if only the newest run of the agent may make calls. The tool does not start once this one is superseded."""
 
 
 class Ended(NamedTuple):
-    """The result of a request."""
+    """How a request ended."""
 
     outcome: RunOutcome  # the call's state in the log, such as Committed or Failed
     run: ToolExecution | None  # None if the request shared a call that another request opened
@@ -80,8 +83,11 @@ CallResult = Ended  # `Ended` is the released name and must stay. Internal code 
 
 @dataclass(slots=True)
 class Services:
+    """The components that the runtime creates once, and passes to every call."""
+
     call_log: CallLog
     agent: str
+    """The prefix of this agent's tool names, such as "shop/"."""
     open_calls: OpenCalls
     resources: Resources
     rollback: RollbackExecutor
@@ -96,7 +102,7 @@ class Services:
         """Queue for a thread if the tool needs one. Retries have priority, since their timeout is already running."""
         if not request.needs_thread:
             return None
-        # Each depth has its own slots, or parents could hold them all while waiting for their nested calls.
+        # Each depth has its own slots, or outer calls could hold them all while waiting for their nested calls.
         ancestors = [] if request.outer is None else request.outer.chain
         depth = sum(ancestor.slot is not None for ancestor in ancestors)
         return self.thread_slots.request(request.tool.name, depth, has_priority=is_retry)
@@ -105,9 +111,9 @@ class Services:
         """Start a task that shutdown waits for. Its exception is left to whoever awaits it."""
         return self.running_tools.spawn(coroutine)
 
-    def create_driver(self, history: CallSubscription) -> CallDriver:
+    def create_driver(self, subscription: CallSubscription) -> CallDriver:
         log = self.call_log
-        return CallDriver(log.connection, history, log.source, log.answer_timeout_ms, self.running_tools)
+        return CallDriver(log.connection, subscription, log.source, log.answer_timeout_ms, self.running_tools)
 
     def get_opened_ms(self, call_id: str) -> int:
         """Return when the call opened, in log time, or the current time if that decision has not been read yet."""
@@ -118,4 +124,5 @@ class Services:
         """Notify other replicas that the tool is still running, and by how much its deadline has been extended."""
         heartbeat = Heartbeat(round(execution.deadline.paused_s * 1000))  # the timeout pauses during nested undos
         ledger = self.call_log.ledger(ledgers.heartbeats(execution.ref))
-        self.spawn(ledger.append(heartbeat, keep_ms=execution.tool.quiet_ms))
+        max_effect_delay_ms = execution.tool.quiet_ms  # heartbeats matter for as long as the call may take effect
+        self.spawn(ledger.append(heartbeat, keep_ms=max_effect_delay_ms))

@@ -43,9 +43,12 @@ _WEEK_MS = 7 * 24 * 3600 * 1000
 
 
 class RequestTasks:
-    def __init__(self, services: Services, give_up: Callable[[str], None]) -> None:
-        self._give_up = give_up  # `Calls.give_up`, which calls `abort` unless a subclass overrides it
+    def __init__(self, services: Services, overridable_abort: Callable[[str], None]) -> None:
+        self._overridable_abort = (
+            overridable_abort  # `Calls.give_up`, which calls `abort` unless a subclass overrides it
+        )
         self._services = services
+        self._tool_name_prefix = services.agent
         self._call_log = services.call_log
         self.task_by_call: dict[Call, asyncio.Task[CallResult]] = {}
         self.key_expiry_warning = _KeyExpiryWarning()
@@ -81,7 +84,7 @@ class RequestTasks:
         return [(tool, call_id) for tool, call_id in calls if self._is_user_tool(tool)]
 
     def _is_user_tool(self, tool: str) -> bool:
-        return tool.removeprefix(self._services.agent) not in (TRANSACTION, ROLLBACK)
+        return tool.removeprefix(self._tool_name_prefix) not in (TRANSACTION, ROLLBACK)
 
     async def _run(self, call: Call) -> CallResult:
         call_result = None
@@ -91,16 +94,17 @@ class RequestTasks:
             call.request.execute = stopwatch.execute
         try:
             await require_write_access(self._call_log.connection, Result)
-            if call.request.tool.finishes and not self._has_checked_ledgers:
+            uses_forward_recovery = call.request.tool.finishes
+            if uses_forward_recovery and not self._has_checked_ledgers:
                 await self._require_ledger_support()
             call_result = await (_run_in_span(call) if tracing.is_tracing() else call.execute())
-            if call.request.identity.is_key and call.request.tool.name != self._services.agent + TRANSACTION:
+            if call.request.identity.is_key and call.request.tool.name != self._tool_name_prefix + TRANSACTION:
                 self.key_expiry_warning.check(self._call_log.info.retention_ms)
             return call_result
         finally:
             del self.task_by_call[call]
             if stopwatch is not None:
-                tool = call.request.tool.name.removeprefix(self._services.agent)
+                tool = call.request.tool.name.removeprefix(self._tool_name_prefix)
                 stopwatch.record(
                     self._call_log.source, tool, call, None if call_result is None else call_result.outcome
                 )
@@ -133,7 +137,7 @@ class RequestTasks:
         invokes this again once it is open.
         """
         if call.should_abort and call.call_id is not None:
-            self._give_up(call.call_id)
+            self._overridable_abort(call.call_id)
         elif call.is_cancelled:
             call.detach_forward_recovery()
 

@@ -77,7 +77,7 @@ class _LockSnapshot:
     head: LedgerHead
     claim: Claim | None
     has_claimant_no_effect: bool = False
-    """Set on finding that the claimant failed or was undone."""
+    """Set by `_check_holder` if the claimant failed or was undone. It then does not count as the last writer."""
 
     def get_holders(self, exempt_ids: Collection[str]) -> list[CallRef]:
         holders = () if self.claim is None else (self.claim.call, *self.claim.position.ancestors)
@@ -374,7 +374,7 @@ class ResourceWait:
         await ticket.wait(call_id, wait_until_free, deadline_s)
         if ticket.has_waited:
             self._queues.record_contention(name)
-        return await wait_until_free()
+        return await wait_until_free()  # the ticket only orders the waiters, so the resource may still be held
 
     def leave_queues(self) -> None:
         while self._tickets:

@@ -1,10 +1,10 @@
 """Open a request's call in the log, or find that another request already has.
 
-Two replicas that request the same booking both send a ToolCall event with the same call_id. The log gives one of them
-the *start right*: only that one may start the tool. The other just learns the call's state.
+Two replicas request the same booking. Each waits until no conflicting call is unfinished, and then sends a ToolCall
+event with the same call_id. The first event opens the call, and only its sender may start the tool. The other replica
+just learns the call's state.
 
-A call that left no effect can be made again under a new call_id. These are its *runs*, numbered from 0. The request's
-`Identity` supplies their ids. If it `is_key`, a key such as `order-42` identifies the call, whatever its arguments.
+A call that left no effect can be made again. Each such *run* has its own call_id, derived from that of run 0.
 """
 
 import asyncio
@@ -13,7 +13,6 @@ from contextlib import aclosing, nullcontext
 from functools import partial
 from typing import NamedTuple
 
-from epochfence.calls import used_keys
 from epochfence.calls.admission import Admission
 from epochfence.calls.call_states import CallState, is_settled, require_known
 from epochfence.calls.finishing.attempt_ledger import MAX_START_DELAY_MS
@@ -26,6 +25,167 @@ from epochfence.clients.outcomes import Cancelled, Escalated, Kept, Running
 from epochfence.clients.planner_call import CallDriver
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.protocol.events import ToolCall
+
+
+class OpenResponse(NamedTuple):
+    state: CallState
+    accepted_event: ToolCall | None = None
+    """The event that this request sent. None if it sent none, or if the log has a different one for the call_id."""
+    may_start_tool: bool = False
+    is_delayed: bool = False
+    """Whether the tool may be starting well after the call opened, so that other replicas cannot infer when."""
+
+    @property
+    def is_exact_match(self) -> bool:
+        return self.accepted_event is not None
+
+
+class RunOpener:
+    """Opens the current run of one request, and stays subscribed to its state until `release`."""
+
+    def __init__(
+        self,
+        services: Services,
+        request: Request,
+        runs: RunSequence,
+        admission: Admission,
+        registration: Registration,
+        wait: "RequestWait",
+    ) -> None:
+        self._services = services
+        self._call_log = services.call_log
+        self._request = request
+        self._parent = request.outer
+        self._runs = runs
+        self._admission = admission  # holds the request back while conflicting calls are unfinished
+        self._registration = registration  # lists the call in its conversation
+        self._wait = wait
+        self.subscription: CallSubscription | None = None
+        self._timeout_enforced_for_id: str | None = None
+
+    async def open(self) -> OpenResponse:
+        """Open the current run, or find it in the log.
+
+        A request may not open a run while conflicting calls block it, or after its parent call has ended. It may
+        still reuse an existing run, so it looks for one before it waits or fails.
+        """
+        identity = self._runs.identity
+        must_choose_id = self._runs.number == 0
+        is_admitted = False
+        while True:
+            id_lock = identity.choosing() if must_choose_id else nullcontext()
+            async with id_lock:
+                if must_choose_id:
+                    await identity.choose(self._call_log)
+                call_id = identity.run_id(self._runs.number)
+                is_admitted = is_admitted or await self._admission.try_admit(call_id)
+                has_parent_ended = self._parent is not None and self._parent.rejects_nested_calls
+                self.unsubscribe()
+                may_open = is_admitted and not has_parent_ended
+                response = await self._send_tool_call(call_id) if may_open else await self._find_run(call_id)
+                if response is not None:
+                    if must_choose_id and not await self._try_confirm_id(response):
+                        continue  # a different call has this id, and the identity will now choose another
+                    return response
+            # The run does not exist, and this request may not open it now.
+            if has_parent_ended:
+                raise OuterCallEndedError
+            is_admitted = await self._wait_for_admission(call_id)
+
+    async def _try_confirm_id(self, response: OpenResponse) -> bool:
+        """Confirm the proposed call_id to the identity, unless a different call already has it."""
+        if not response.is_exact_match and not await self._is_our_call(response.state):
+            return False
+        self._runs.identity.opened(self._request.tool.name, is_new=response.may_start_tool)
+        return True
+
+    async def _is_our_call(self, state: CallState) -> bool:
+        """Whether the stored call is ours: byte for byte, or else by the identity's own comparison."""
+        has_deduplication_key = self._runs.identity.is_key  # which identifies the call whatever its arguments
+        if not isinstance(state, Cancelled) and not has_deduplication_key:
+            call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
+            if (call.tool, call.arguments) == (self._request.tool.name, self._request.arguments):
+                return True
+        return await self._runs.identity.is_ours(self._call_log, state)
+
+    async def _find_run(self, call_id: str) -> OpenResponse | None:
+        state = await self._call_log.fetch_state(call_id, with_reason=True)
+        return None if state is None else OpenResponse(state)
+
+    async def _send_tool_call(self, call_id: str) -> OpenResponse:
+        recompute_arguments = self._request.last_arguments
+        if recompute_arguments is not None:  # they may depend on the calls that this request waited for
+            self._request.arguments = await recompute_arguments()
+        idempotency_key = await self._runs.fetch_forwarded_idempotency_key(call_id) if self._runs.number > 0 else None
+        driver = self._services.create_driver(self.subscribe(call_id))
+        # A call with this id but other arguments may be someone else's, which this conversation must not list.
+        must_compare_arguments_first = self._runs.identity.refuses_conflicts
+        if not must_compare_arguments_first:
+            self._registration.register_in_background(call_id)
+        build_event = partial(
+            build_opening_event, self._call_log, self._request, self._runs.identity, self._runs.number
+        )
+        event = build_event(self._runs.resumed_from, idempotency_key)
+        response = await self._compete_to_start(driver, event)
+        may_have_random_idempotency_key = not self._runs.identity.is_key
+        if may_have_random_idempotency_key and isinstance(response.state, Running) and not response.is_exact_match:
+            # An identical request may have opened the run but never started the tool. Only the sender of a matching
+            # event may start it instead, so resend with the stored idempotency key.
+            stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
+            if (stored_event.tool, stored_event.arguments) == (event.tool, event.arguments):
+                event = build_event(self._runs.resumed_from, stored_event.idempotency_key)
+                return await self._compete_to_start(driver, event)
+        return response
+
+    async def _compete_to_start(self, driver: CallDriver, event: ToolCall) -> OpenResponse:
+        loop = asyncio.get_running_loop()
+        sent_s = loop.time()
+        try:
+            # Given no function, the driver only reserves the start, and the caller runs the tool.
+            state = require_known(await driver.open(event, function=None, idempotent=False))
+        except CallConflictError as error:
+            if (existing_state := error.standing) is None:
+                raise
+            return OpenResponse(require_known(existing_state))
+        may_start_tool = driver.has_started
+        if not isinstance(state, Running) or not may_start_tool:
+            return OpenResponse(state, event)
+        was_opened_by_other_request = not state.opened_here
+        is_delayed = was_opened_by_other_request or (loop.time() - sent_s) * 1000 > MAX_START_DELAY_MS
+        return OpenResponse(state, event, may_start_tool=True, is_delayed=is_delayed)
+
+    async def _wait_for_admission(self, call_id: str) -> bool:
+        """Wait for conflicting calls. Return False if admission must be tried again."""
+        if await self._registration.check_for_duplicate(call_id):
+            self._admission.bypass()  # it gets an earlier call's result and starts no tool, so it cannot conflict
+            return True
+        await self._registration.record_wait_start()
+        self._wait.raise_if_cancelled()
+        self._wait.is_blocked = True
+        try:
+            return await self._admission.wait_to_admit(call_id, self._wait.deadline_s)
+        finally:
+            self._wait.is_blocked = False
+
+    def subscribe(self, call_id: str, *, enforce_timeout: bool = True) -> CallSubscription:
+        """Subscribe to a run's state. Unless this request enforces the timeout, background recovery does."""
+        if enforce_timeout:
+            self._services.open_calls.add_local_task(call_id)
+            self._timeout_enforced_for_id = call_id
+        self.subscription = CallSubscription(self._call_log.connection, call_id)
+        return self.subscription
+
+    def unsubscribe(self) -> None:
+        if self.subscription is not None:
+            self.subscription.close()
+        if self._timeout_enforced_for_id is not None:
+            self._services.open_calls.remove_local_task(self._timeout_enforced_for_id)
+        self.subscription = None
+        self._timeout_enforced_for_id = None
+
+    def release(self) -> None:
+        self._admission.release()
+        self.unsubscribe()
 
 
 class RequestWait:
@@ -47,9 +207,12 @@ class RequestWait:
         if self.is_cancelled:
             raise asyncio.CancelledError
 
+    async def wait_until_settled_or_escalated(self, call_id: str) -> CallState | None:
+        return await self.wait_for_state(call_id, is_settled_or_escalated)
+
     async def wait_for_state(self, call_id: str, predicate: Callable[[CallState | None], bool]) -> CallState | None:
         """Return the first state that satisfies `predicate`, or the last state seen before the wait deadline."""
-        await self._registration.record_waiting()
+        await self._registration.record_wait_start()
         state = None
         self.is_blocked = True
         try:
@@ -66,163 +229,3 @@ class RequestWait:
 def is_settled_or_escalated(state: CallState | None) -> bool:
     """Whether neither the tool nor its undo has work left, or an operator has to decide."""
     return is_settled(state) or isinstance(state, Escalated | Kept)
-
-
-class OpenResponse(NamedTuple):
-    state: CallState
-    accepted_event: ToolCall | None = None
-    """The event that this request sent. None if it sent none, or if the log has a different one for the call_id."""
-    has_start_right: bool = False
-    is_delayed: bool = False
-    """Whether the start right came so late that other replicas cannot infer the start time from the open time."""
-
-    @property
-    def may_be_other_call(self) -> bool:
-        return self.accepted_event is None
-
-
-class RunOpener:
-    """Opens the current run of one request, and stays subscribed to its state until `release`."""
-
-    def __init__(
-        self,
-        services: Services,
-        request: Request,
-        runs: RunSequence,
-        admission: Admission,
-        registration: Registration,
-        wait: RequestWait,
-    ) -> None:
-        self._services = services
-        self._call_log = services.call_log
-        self._request = request
-        self._runs = runs
-        self._admission = admission  # holds the request back while conflicting calls are unfinished
-        self._registration = registration  # lists the call in its conversation
-        self._wait = wait
-        self.subscription: CallSubscription | None = None
-        self._supervised_call_id: str | None = None
-
-    async def open(self) -> OpenResponse:
-        """Open the current run, or find it in the log.
-
-        A request may not open a run while conflicting calls block it, or after the enclosing call has ended. It may
-        still reuse an existing run, so it looks for one before it waits or fails.
-
-        Run 0 also settles the call_id, from which later ids derive: `identity.choose` proposes one, `is_ours` checks a
-        call that already has it, and `opened` confirms it.
-        """
-        identity = self._runs.identity
-        must_choose_id = self._runs.number == 0
-        is_admitted = False
-        while True:
-            id_lock = identity.choosing() if must_choose_id else nullcontext()
-            async with id_lock:
-                if must_choose_id:
-                    await identity.choose(self._call_log)
-                call_id = identity.run_id(self._runs.number)
-                is_admitted = is_admitted or await self._admission.try_admit(call_id)
-                has_parent_ended = self._request.outer is not None and self._request.outer.rejects_nested_calls
-                self.unsubscribe()
-                may_open = is_admitted and not has_parent_ended
-                response = await self._send_tool_call(call_id) if may_open else await self._find_run(call_id)
-                if response is not None:
-                    if must_choose_id and not await self._try_confirm_id(response):
-                        continue  # a different call has this id, so try the next
-                    return response
-            # The run does not exist, and this request may not open it now.
-            if has_parent_ended:
-                raise OuterCallEndedError
-            is_admitted = await self._wait_for_admission(call_id)
-
-    async def _try_confirm_id(self, response: OpenResponse) -> bool:
-        """Confirm the proposed call_id to the identity, unless a different call already has it."""
-        if response.may_be_other_call and not await self._matches_request(response.state):
-            return False
-        self._runs.identity.opened(self._request.tool.name, is_new=response.has_start_right)
-        return True
-
-    async def _matches_request(self, state: CallState) -> bool:
-        """Whether the stored call is the requested one: byte for byte, or else by the identity's own comparison."""
-        if not isinstance(state, Cancelled) and not self._runs.identity.is_key:
-            call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
-            if (call.tool, call.arguments) == (self._request.tool.name, self._request.arguments):
-                return True
-        return await self._runs.identity.is_ours(self._call_log, state)
-
-    async def _find_run(self, call_id: str) -> OpenResponse | None:
-        state = await self._call_log.fetch_state(call_id, with_reason=True)
-        return None if state is None else OpenResponse(state)
-
-    async def _send_tool_call(self, call_id: str) -> OpenResponse:
-        if self._request.last_arguments is not None:  # recompute them, as they may depend on the awaited calls
-            self._request.arguments = await self._request.last_arguments()
-        idempotency_key = None
-        if self._runs.number > 0 and self._runs.has_business_key:  # a failed run may have passed its key on
-            idempotency_key = await used_keys.fetch_inherited_key(self._call_log, call_id)
-        driver = self._services.create_driver(self.subscribe(call_id))
-        # With `refuses_conflicts`, a call with this key but other arguments counts as someone else's. It must not be
-        # listed in this conversation, so registration waits until the arguments have been compared.
-        if not self._runs.identity.refuses_conflicts:
-            self._registration.start_early(call_id)
-        build_event = partial(
-            build_opening_event, self._call_log, self._request, self._runs.identity, self._runs.number
-        )
-        event = build_event(self._runs.inherits_from, idempotency_key)
-        response = await self._compete_to_start(driver, event)
-        if response.may_be_other_call and isinstance(response.state, Running) and not self._runs.identity.is_key:
-            # An identical request may have opened the run but never used the start right. Its event differs in the
-            # random idempotency key, and only a matching event can win the start right. So resend with that key.
-            stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
-            if (stored_event.tool, stored_event.arguments) == (event.tool, event.arguments):
-                event = build_event(self._runs.inherits_from, stored_event.idempotency_key)
-                return await self._compete_to_start(driver, event)
-        return response
-
-    async def _compete_to_start(self, driver: CallDriver, event: ToolCall) -> OpenResponse:
-        loop = asyncio.get_running_loop()
-        sent_s = loop.time()
-        try:
-            state = require_known(await driver.open(event, function=None, idempotent=False))
-        except CallConflictError as error:
-            if (existing_state := error.standing) is None:
-                raise
-            return OpenResponse(require_known(existing_state))
-        has_start_right = driver.has_started
-        if not isinstance(state, Running) or not has_start_right:
-            return OpenResponse(state, event)
-        is_delayed = not state.opened_here or (loop.time() - sent_s) * 1000 > MAX_START_DELAY_MS
-        return OpenResponse(state, event, has_start_right=True, is_delayed=is_delayed)
-
-    async def _wait_for_admission(self, call_id: str) -> bool:
-        """Wait for conflicting calls. Return False if admission must be tried again."""
-        if await self._registration.check_for_duplicate(call_id):
-            self._admission.bypass()  # it gets an earlier call's result and starts no tool, so it cannot conflict
-            return True
-        await self._registration.record_waiting()
-        self._wait.raise_if_cancelled()
-        self._wait.is_blocked = True
-        try:
-            return await self._admission.wait_to_admit(call_id, self._wait.deadline_s)
-        finally:
-            self._wait.is_blocked = False
-
-    def subscribe(self, call_id: str, *, supervise: bool = True) -> CallSubscription:
-        """Subscribe to a run's state. With `supervise`, this request enforces its timeout, and crash recovery won't."""
-        if supervise:
-            self._services.open_calls.add_local_task(call_id)
-            self._supervised_call_id = call_id
-        self.subscription = CallSubscription(self._call_log.connection, call_id)
-        return self.subscription
-
-    def unsubscribe(self) -> None:
-        if self.subscription is not None:
-            self.subscription.close()
-        if self._supervised_call_id is not None:
-            self._services.open_calls.remove_local_task(self._supervised_call_id)
-        self.subscription = None
-        self._supervised_call_id = None
-
-    def release(self) -> None:
-        self._admission.release()
-        self.unsubscribe()

@@ -7,12 +7,12 @@ past the runs that left no effect.
 
 from epochfence.calls import used_keys
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import has_no_effect, parse_call_kind, to_call_ref
+from epochfence.calls.call_states import CallState, has_no_effect, parse_call_kind, to_call_ref
 from epochfence.calls.identity import Identity
 from epochfence.calls.repetition_rules import CompletedRun, RunAction, RunOutcome
 from epochfence.calls.run_numbers import advance_newest_run, fetch_newest_run
 from epochfence.calls.run_state import Lineage
-from epochfence.clients.outcomes import Failed
+from epochfence.clients.outcomes import Cancelled, Failed
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.relations import TRANSACTION
 
@@ -26,13 +26,17 @@ class RunSequence:
         self.newest_stored_number = 0
         self.undone_run_id: str | None = None
         """The call_id of the previous run, if that was undone."""
-        self.inherits_from: Lineage | None = None
+        self.resumed_from: Lineage | None = None
         """An earlier run whose tool stopped to ask for user input. This run reuses the calls that the tool had made."""
 
     @property
     def has_business_key(self) -> bool:
         """Whether the id comes from a key such as `order-42`. A transaction's key is none: it reaches no backend."""
         return self.identity.is_key and parse_call_kind(self.identity.first_id) != TRANSACTION
+
+    async def warn_if_expired_key_is_reused(self, state: CallState) -> None:
+        if self.has_business_key and not has_no_effect(state) and not isinstance(state, Cancelled):
+            await used_keys.warn_if_reused(self._call_log, to_call_ref(state))
 
     async def load_newest_number(self) -> None:
         """Load the run number that is stored for a key. Without it, runs that have expired would look unused."""
@@ -58,16 +62,16 @@ class RunSequence:
         if self.identity.is_key and number > 0:
             number = await advance_newest_run(self._call_log, self.identity.first_id, number)
         self.number = number
-        self._update_inheritance(action, outcome, None if failure is None else failure.kind)
+        self._update_resumed_from(action, outcome, None if failure is None else failure.kind)
         is_undone = failure is None and has_no_effect(completed.effective_state)
         self.undone_run_id = outcome.call_id if is_undone else None
 
-    def _update_inheritance(self, action: RunAction, outcome: RunOutcome, failure_kind: NoEffectKind | None) -> None:
-        """Set `inherits_from` when a tool asks for input, and keep it until a later run has started the tool."""
+    def _update_resumed_from(self, action: RunAction, outcome: RunOutcome, failure_kind: NoEffectKind | None) -> None:
+        """Set `resumed_from` when a tool asks for input, and keep it until a later run has started the tool."""
         if failure_kind is NoEffectKind.INPUT_REQUIRED and isinstance(outcome, Failed):
-            self.inherits_from = self.inherits_from or Lineage(outcome.call_id, outcome.incarnation)
+            self.resumed_from = self.resumed_from or Lineage(outcome.call_id, outcome.incarnation)
         elif action is not RunAction.REOPEN_RUN and failure_kind is not NoEffectKind.NOT_STARTED:
-            self.inherits_from = None
+            self.resumed_from = None
 
     async def _forward_idempotency_key(self, outcome: RunOutcome) -> None:
         """Let the next run reuse a failed run's idempotency key, where a new key could duplicate an effect.
@@ -81,3 +85,6 @@ class RunSequence:
         if is_newest_run:  # otherwise another request has already set up the next run
             next_id = self.identity.run_id(self.number + 1)
             await used_keys.forward_idempotency_key(self._call_log, to_call_ref(outcome), next_id)
+
+    async def fetch_forwarded_idempotency_key(self, call_id: str) -> str | None:
+        return await used_keys.fetch_inherited_key(self._call_log, call_id) if self.has_business_key else None

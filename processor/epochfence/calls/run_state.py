@@ -197,8 +197,8 @@ class ToolExecution:
     def is_too_late_to_start(self) -> bool:
         if self.has_final_outcome:
             return True
-        # Forward recovery goes on past the deadline.
-        return self.is_aborted if self.tool.finishes else self.is_late
+        retries_past_deadline = self.tool.finishes
+        return self.is_aborted if retries_past_deadline else self.is_late
 
     async def raise_if_too_late(self) -> None:
         """Raise NoAnswer to stop a lookup that is no longer needed, just before it starts."""
@@ -228,7 +228,7 @@ class ToolExecution:
         self.incarnation = incarnation
         self.lineage = lineage or Lineage(self.call_id, incarnation)
         self._last_heartbeat_s = self._loop.time()
-        self.deadline.restart(self.tool.longest_ms / 1000)
+        self.deadline.restart(max_timeout_s=self.tool.longest_ms / 1000)
 
     def pause(self) -> None:
         """Stop the clock for one heartbeat interval. Called repeatedly while the tool waits for a nested undo."""
@@ -249,6 +249,11 @@ class ToolExecution:
             self._loop.call_soon_threadsafe(self._record_heartbeat, self)
 
 
+def compute_retention_for_undo_ms(execution: ToolExecution) -> int:
+    """Return how long this call or an ancestor may still take effect. Data for their undos must last that long."""
+    return max(call.tool.quiet_ms for call in execution.chain)
+
+
 @dataclass(frozen=True, slots=True)
 class RunningCall(ToolRun):
     """The current call, as passed to the tool's function. `deadline_s` is the initial deadline."""
@@ -257,7 +262,7 @@ class RunningCall(ToolRun):
     """The state of the call in this process."""
 
     @classmethod
-    def of(cls, given: ToolRun, run: ToolExecution) -> "ExecutionContext":
+    def of(cls, given: ToolRun, run: ToolExecution) -> "RunningCall":
         """Copy an attempt's fields, and attach the execution and its deadline."""
         call_fields = given.call_id, given.tool, given.arguments, given.token, given.idempotency_key, given.execution_id
         return cls(*call_fields, deadline_s=run.deadline_s, attempt=given.attempt, run=run)
@@ -273,6 +278,5 @@ class RunningCall(ToolRun):
         self.run.heartbeat()
 
 
-ExecutionContext = (
-    RunningCall  # `RunningCall` is the released name and must stay. Internal code uses `ExecutionContext`.
-)
+# `RunningCall` is the released name and must stay. Internal code uses `ExecutionContext`.
+ExecutionContext = RunningCall

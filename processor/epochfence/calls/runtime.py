@@ -1,11 +1,8 @@
 """The per-process runtime that runs tool calls and undoes those that were aborted or rolled back.
 
-If `book_flight` times out or its process dies, the booking may exist although the agent never hears of it. So each call
-is recorded in a durable log (*opened*) before its tool runs. If it is later *aborted*, by a timeout or a cancellation,
-a background worker (the *compensator*) sees that in the log and runs the tool's undo.
-
-`Fence` and the MCP proxy use this facade. `open` starts it, and `run` (or `start`, then `wait`) makes a call. Later,
-`undo` reverses one call, `rollback` those of a conversation, and `unseen` lists what the model has missed.
+If `book_flight` times out or its process dies, the booking may exist although the agent never hears of it. So `run`
+opens each call in a durable log before its tool starts. If the call is then aborted, a background compensator sees that
+in the log and runs the tool's undo. A success can be reversed later, with `undo` or a conversation's `rollback`.
 
 A caller can leave early in three ways. What happens depends on how far its request has got:
 
@@ -14,9 +11,6 @@ A caller can leave early in three ways. What happens depends on how far its requ
 | is cancelled         | dropped      | continues; aborted with `undo_if_cancelled` | stays       |
 | calls `stop_waiting` | dropped      | the same, and the caller gets its state     | stays       |
 | calls `take_back`    | dropped      | aborted                                     | rolled back |
-
-*Forward recovery* (`in_doubt="finish"`) prefers to keep the effect: after a timeout, the call is completed by
-a late result, a search of the backend or a retry. `stop_waiting` is meant for such calls.
 """
 
 import asyncio
@@ -29,11 +23,12 @@ from epochfence.calls import conversation_calls, conversation_updates, conversat
 from epochfence.calls.advice.inputs import load_call_inputs
 from epochfence.calls.advice.rules import AbortedState
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.conversation_updates import IsMissing
+from epochfence.calls.conversation_scan import IsMissing
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.finishing.duplicate_calls import DuplicateDetector
 from epochfence.calls.lifecycle import Call
 from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.outcome_recorder import record_reported
 from epochfence.calls.recovery import CallRecovery
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.calls.request import CallResult, Request, Services
@@ -63,24 +58,6 @@ from epochfence.protocol.conventions.relations import ROLLBACK, TRANSACTION
 WAIT_TIMEOUT_MS = 120_000
 _TOOL_GRACE_FRACTION = 0.8
 """The share of the close timeout given to running tools. The rest is for undoing the cancelled ones."""
-
-
-async def _noop_undo(effect: Effect) -> None:
-    """Do nothing: a transaction or rollback has effects only through other calls."""
-
-
-async def _await_shielded(task: "asyncio.Task[CallResult]") -> CallResult:
-    """Await a task without propagating cancellation to it. Like `asyncio.shield`, at half the cost."""
-    if not task.done():
-        waiter = task.get_loop().create_future()
-        task.add_done_callback(partial(_wake, waiter))
-        await waiter
-    return task.result()
-
-
-def _wake(waiter: "asyncio.Future[None]", _: object) -> None:
-    if not waiter.cancelled():
-        waiter.set_result(None)
 
 
 class Started(NamedTuple):
@@ -127,7 +104,7 @@ class Calls:
         self._services = services
         self._tools = tools
         self.recovery = recovery
-        self._rollbacks = Rollbacks(self.log, services.agent, self.unfinished, services.rollback)
+        self._rollbacks = Rollbacks(self.log, services.agent, services.open_calls, services.rollback)
         self._compensations = CompensationRunner(services, tools, recovery, self._rollbacks)
         self._requests = RequestTasks(services, lambda call_id: self.give_up(call_id))
         self._tools_grace_ms = DEFAULT_TIMEOUT_MS
@@ -157,6 +134,7 @@ class Calls:
         - `name`: the source and runner name in events. All replicas use the same one.
         - `agent`: the prefix of all tool names, such as `shop/`. It separates agents that share a log.
         - `wait_timeout_ms`: the maximum time that a call waits for earlier calls.
+        - `on_attention`: called when a call needs an operator's attention, for example because its undo keeps failing.
         """
         await check_acls(connection, "agent")
         call_log = CallLog(connection, name, answer_timeout_ms)
@@ -199,7 +177,7 @@ class Calls:
         await self._services.running_tools.close(self._tools_grace_ms)
 
     def plan_close(self, within_ms: int) -> None:
-        """Shorten the waits of the upcoming shutdown to fit in `within_ms`."""
+        """Plan the upcoming shutdown so that all its waits fit in `within_ms`."""
         self._tools_grace_ms = round(within_ms * _TOOL_GRACE_FRACTION)
         self.recovery.shutdown.set_timeout(within_ms)
 
@@ -253,7 +231,7 @@ class Calls:
             raise
 
     async def take_back(self, request: Started | CallResult) -> CallResult | None:
-        """Abort a request whose result cannot be delivered. If it succeeded, roll it back if the tool has an undo.
+        """Take back a request whose result cannot be delivered: abort it, or undo its success if the tool can.
 
         Return the state once the undo is durably requested, or None if no call was opened.
         """
@@ -281,9 +259,10 @@ class Calls:
         self._services.spawn(self.take_back(request))
 
     async def stop_waiting(self, request: Started | CallResult) -> CallResult | None:
-        """Stop waiting for a call with forward recovery. Return its current state, or None if no call was opened.
+        """Return the call's current state at once, or None if no call was opened.
 
-        The call continues, and its outcome is reported to the conversation later.
+        This is meant for forward recovery (`in_doubt="finish"`), which retries a timed-out call instead of undoing it.
+        The call continues, and the model is told its outcome later.
         """
         if not isinstance(request, Started):
             return request
@@ -300,7 +279,7 @@ class Calls:
         await self._requests.key_expiry_warning.fetch_and_check(self.log.connection)
 
     def give_up(self, call_id: str) -> None:
-        """Abort an open call in the background, which triggers its undo."""
+        """Give up on an open call. It is aborted and undone in the background."""
         self._requests.abort(call_id)
 
     # ---- transactions, rollbacks and conversations -------------------------------------------------------------------
@@ -328,7 +307,7 @@ class Calls:
         require_type(str, conversation=conversation, example="str(thread_id)")
         entries_seen = 0
         if bookmark is not None:
-            head = await self.log.ledger(ledgers.conversation(conversation)).require_head("a rollback")
+            head = await self.log.ledger(ledgers.conversation(conversation)).require_head(feature="a rollback")
             entries_seen = conversation_calls.bookmark_to_position(bookmark, head)
         entry_range = await select_after_call(self.log, self._services.agent, conversation, after, entries_seen, asking)
         return await self._rollbacks.run(entry_range)
@@ -336,7 +315,7 @@ class Calls:
     async def rollback_after_turn(
         self, conversation: str, turn: TurnId | None, asking: Iterable[str]
     ) -> RollbackReport:
-        """Roll back the calls made after a chat turn. See `rollback`."""
+        """Roll back the calls made after a chat turn, and supersede the current agent run so that it makes no more."""
         entry_range = await select_after_turn(self.log, self._services.agent, conversation, turn, asking)
         if entry_range is None:
             return await report_empty_conversation(self.log, conversation)
@@ -356,36 +335,54 @@ class Calls:
         head: LedgerHead | None = None,
         reader: ExclusiveRun | None = None,
     ) -> conversations.ConversationUpdates:
-        """Return what the model has not been told: calls missing from its history, new outcomes and rollbacks.
+        """Return what the model has not seen: calls lost from its history, new outcomes and rollbacks.
 
-        Afterwards, pass the calls that were reported to the model to `record_told`.
+            updates = await runtime.unseen("chat-7", saved_bookmark, is_lost)
+            ...  # tell the model, and save `updates.bookmark` with its history
+            await runtime.record_told("chat-7", [*updates.lost, *updates.ends])
 
-        - `bookmark`: a cursor into the conversation's list of calls, from the previous result of this method.
-        - `is_lost`: receives each request's entry in that list, and returns whether the history lacks its result.
-        - `within`: the tool or transaction that encloses the caller.
-        - `head`: the current end of the list, if the caller has already fetched it.
-        - `reader`: the caller's agent run, if the conversation allows only one at a time.
+        `is_lost` is asked about each request since the bookmark. Lost calls that are still running are waited for,
+        except those `within` which the caller itself runs. Passing the `head` of the conversation's list of calls saves
+        a query. If the conversation allows only one agent run at a time, pass that run as the `reader`.
         """
         timeout_ms = self._services.wait_timeout_ms
-        parent_ids = [] if within is None else [execution.lineage.call_id for execution in within.chain]
+        parent_ids = [] if within is None else [ancestor.lineage.call_id for ancestor in within.chain]
         return await conversation_updates.fetch_updates(
             self.log, self._services.agent, conversation, bookmark, is_lost, parent_ids, timeout_ms, head, reader
         )
 
     async def add_facts(self, seen: conversations.LoggedCall) -> conversations.LoggedCall:
-        """If the call was aborted, return a copy with the details needed to explain that to the model."""
+        """If the call was aborted, return a copy with the facts that explain it, such as whether it has an undo."""
         tool = self._services.open_calls.tools.get(seen.call.tool)
         if tool is None or not isinstance(seen.state, AbortedState):
             return seen
         return seen._replace(facts=await load_call_inputs(self._services, tool, seen.state))
 
     async def record_told(self, conversation: str, told: Iterable[conversations.LoggedCall]) -> None:
-        """Record that these missing calls and new outcomes from `unseen` were reported to the model.
+        """Record that the model was told about these lost calls and new outcomes.
 
         With forward recovery, an identical request counts as a new call once the result is reported. A call without
         a final outcome is reported again later.
         """
-        await conversation_calls.record_reported(self.log, self._services.agent, conversation, told)
+        await record_reported(self.log, self._services.agent, conversation, told)
 
 
 CallRuntime = Calls  # `Calls` is the released name and must stay. Internal code uses `CallRuntime`.
+
+
+async def _noop_undo(effect: Effect) -> None:
+    """Do nothing: a transaction or rollback has effects only through other calls."""
+
+
+async def _await_shielded(task: "asyncio.Task[CallResult]") -> CallResult:
+    """Await a task without propagating cancellation to it. Like `asyncio.shield`, at half the cost."""
+    if not task.done():
+        waiter = task.get_loop().create_future()
+        task.add_done_callback(partial(_wake, waiter))
+        await waiter
+    return task.result()
+
+
+def _wake(waiter: "asyncio.Future[None]", _: object) -> None:
+    if not waiter.cancelled():
+        waiter.set_result(None)

@@ -7,39 +7,30 @@ not simply book again, because A's request may have reached the backend. Each ha
 2. B calls `join`, which waits for the same outcome. Meanwhile it tries steps 3 and 4 concurrently.
 3. If the tool has a `lookup`, a user function that searches the backend for the result, B polls it.
 4. If the tool is `idempotent`, B takes over and executes it again, once A stops renewing its lease in the log.
-
-A booking may exist although its response was lost, or its process died. If the lookup finds it before the deadline, the
-call succeeds and needs no undo. `prior_state` is what the call's data looked like before the tool started.
 """
 
 import asyncio
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 
-from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, require_known, to_call_ref
-from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
-from epochfence.calls.finishing.lease import AttemptLease, lease_duration_ms
+from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.large_results import replace_if_oversized
-from epochfence.calls.lookup_polling import build_lookup_effect, poll_lookup
+from epochfence.calls.lost_results import complete_by_lookup, execute_with_lookup
 from epochfence.calls.nested_calls import roll_back_nested_calls
 from epochfence.calls.open_calls import compute_target
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.run_state import ExecutionContext, ExecutionEvent, ExecutionPhase, ToolExecution
-from epochfence.calls.takeover import Takeover
+from epochfence.calls.takeover import Takeover, create_attempt_ledger, try_rule_out_second_attempt
 from epochfence.clients import tracing
-from epochfence.clients.attempt_verdict import classify_attempt, may_appear_later
 from epochfence.clients.call_state import CallSubscription
-from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Committed, Failed, Running
 from epochfence.clients.round_trip import build_state_query, cancel_and_wait
 from epochfence.errors import EpochfenceError
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL
 from epochfence.protocol.events import ToolCall
 
@@ -58,16 +49,16 @@ class SingleAttempt:
         prerequisites: Prerequisites,
         tool_call: ToolCall,
         execution: ToolExecution,
-        history: CallSubscription,
+        subscription: CallSubscription,
         open_state: Running,
     ) -> None:
         self._services = services
         self._call_log = services.call_log
         self._request = request
-        self._prerequisites = prerequisites
+        self._prerequisites = prerequisites  # takes locks and stores the old value, for a later undo
         self._tool_call = tool_call
         self.execution = execution
-        self._history = history
+        self._subscription = subscription
         self._open_state = open_state
 
         self._has_own_attempt = False
@@ -76,10 +67,8 @@ class SingleAttempt:
         """The attempt count and the lease, which all processes share through the log. None rules out a takeover."""
         locks_resources = LOCK_COUNT_LABEL in tool_call.labels  # only attempt 1 takes locks and reads the old value
         if execution.tool.idempotent and not locks_resources:
-            duration_ms = lease_duration_ms(execution.tool.timeout_ms, finishes=False)
-            first_attempt = Attempts(lease_until_ms=services.get_opened_ms(execution.call_id) + duration_ms)
-            self._attempt_ledger = AttemptLedger(self._call_log, to_call_ref(open_state), first_attempt, finishes=False)
-        self._driver = services.create_driver(history)  # sends the result, or the timeout at the deadline
+            self._attempt_ledger = create_attempt_ledger(services, execution.tool.timeout_ms, to_call_ref(open_state))
+        self._driver = services.create_driver(subscription)  # sends the result, or the timeout at the deadline
 
     def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
         """Start the tool in the background, after locking `resources_to_lock` for it.
@@ -87,9 +76,9 @@ class SingleAttempt:
         Other processes assume that the first lease began when the call opened, which saves a write. Pass `is_delayed`
         if the tool starts later than that, so that the lease is written to the log.
         """
-        # A slot reserves a thread for a sync tool. The request's reservation passes to the attempt.
-        self.execution.assign_slot(self._prerequisites.admission.hand_over_slot())
-        self._start_attempt(1, resources_to_lock, is_delayed=is_delayed)
+        thread_slot = self._prerequisites.admission.hand_over_slot()
+        self.execution.assign_slot(thread_slot)
+        self._start_attempt(attempt_number=1, resources_to_lock=resources_to_lock, is_delayed=is_delayed)
 
     async def wait(self, state: CallState) -> RunOutcome:
         """Wait until the log accepts a result or aborts the call, and return that outcome."""
@@ -115,7 +104,7 @@ class SingleAttempt:
         """Wait for a call started by another request, and try to complete it in case that process has died."""
         self._prerequisites.admission.release_slot()
         query = build_state_query(self.execution.call_id, self._call_log.source, self._call_log.connection.now_ms())
-        state = require_known(await self._history.submit(query, self._call_log.answer_timeout_ms))
+        state = require_known(await self._subscription.submit(query, self._call_log.answer_timeout_ms))
         if isinstance(state, Running) and state.token != self._open_state.token:
             # The call was dispatched again, or its id was reused. The recorded attempts are those of the old one.
             self._open_state = state
@@ -135,7 +124,7 @@ class SingleAttempt:
             return []  # the tool is running in this very process
         tasks = []
         if self.execution.tool.lookup is not None:
-            lookup = _complete_by_lookup(self._call_log, self._request, open_state, self._attempt_ledger)
+            lookup = complete_by_lookup(self._call_log, self._request, open_state, self._attempt_ledger)
             tasks.append(asyncio.create_task(lookup))
         if self._attempt_ledger is not None and self._tool_call.arguments == self._request.arguments:
             tasks.append(asyncio.create_task(self._take_over(self._attempt_ledger)))
@@ -186,11 +175,11 @@ class SingleAttempt:
         lease = None if self._attempt_ledger is None else AttemptLease(self._call_log, self._attempt_ledger, execution)
         try:
             if lease is not None and is_delayed and not await lease.acquire_first():
-                # Another process has taken over. This makes `prerequisites.complete`, below, raise NoEffect.
+                # Another process has taken over. A refused execution never starts its tool: `_execute` gets NoEffect.
                 execution.apply(ExecutionEvent.REFUSED)
             async with lease or nullcontext():
                 result = await self._execute(ExecutionContext.of(attempt_info, execution), resources_to_lock)
-            if execution.is_late:  # aborted, or past the deadline
+            if execution.is_late:  # the empty span marks in the trace when the late result arrived
                 with tracing.span("late answer", execution.tool.name, call_id=execution.call_id):
                     return result
             return result
@@ -201,16 +190,16 @@ class SingleAttempt:
                 await asyncio.shield(execution.cancel_task)
 
     async def _execute(self, context: ExecutionContext, resources_to_lock: list[FreeResource]) -> bytes:
-        """Store what an undo would need (the prerequisites), run the tool, and return its result.
+        """Store what an undo would need, run the tool, and return its result.
 
         NoEffect means that this attempt certainly did nothing. Passing it on closes the call without an undo,
         which is safe only if there was no other attempt. Otherwise it becomes OtherTryInDoubtError.
         """
         try:
-            prior_state = await self._prerequisites.complete(self.execution, resources_to_lock)
-            result = await _execute_with_lookup(self._request, context, prior_state)
+            old_value = await self._prerequisites.complete(self.execution, resources_to_lock)
+            result = await execute_with_lookup(self._request, context, old_value)
         except NoEffect as no_effect:
-            is_only_attempt = context.attempt <= 1 and await _record_first_attempt_no_effect(self._attempt_ledger)
+            is_only_attempt = context.attempt <= 1 and await try_rule_out_second_attempt(self._attempt_ledger)
             if not is_only_attempt:
                 self.execution.apply(ExecutionEvent.RAISED)
                 raise OtherTryInDoubtError from no_effect
@@ -222,67 +211,3 @@ class SingleAttempt:
             raise
         self.execution.apply(ExecutionEvent.RETURNED)
         return await replace_if_oversized(self._call_log, self.execution.tool, result)
-
-
-async def _execute_with_lookup(request: Request, context: ExecutionContext, prior_state: bytes | None) -> bytes:
-    """Run the tool. After an ambiguous error, poll `lookup` for the result, and re-raise if none is found."""
-    execution = context.run
-    is_retry = context.attempt > 1
-    try:
-        return await request.execute(context)
-    except Exception as error:
-        verdict = classify_attempt(error, is_declared_no_effect=isinstance(error, NoEffect), earlier_in_doubt=is_retry)
-        if not verdict.needs_lookup or request.tool.lookup is None or execution.is_late:
-            raise
-        execution.apply(ExecutionEvent.RESULT_LOST)
-        result = await poll_lookup(
-            request.tool,
-            build_lookup_effect(context, prior_state, request.labels),
-            deadline_s=execution.deadline_s,
-            may_appear_later=may_appear_later(error, earlier_in_doubt=is_retry),
-            should_continue=lambda: not execution.is_late,
-        )
-        if result is None:
-            raise
-        return result
-
-
-async def _complete_by_lookup(
-    call_log: CallLog, request: Request, open_state: Running, ledger: AttemptLedger | None
-) -> None:
-    """Complete another process's open call with what `lookup` finds before the deadline. Ignore log errors."""
-    with suppress(EpochfenceError):
-        tool_call = await call_log.fetch_tool_call(open_state.call_id, open_state.incarnation)
-        start = await call_log.ledger(ledgers.tool_start(to_call_ref(open_state))).fetch_newest_entry()
-        remaining_ms = tool_call.occurred_at_ms + request.tool.timeout_ms - call_log.now_ms()
-        if remaining_ms <= 0:
-            return
-        deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
-        key = open_state.idempotency_key
-        # A stand-in for attempt 1, whose execution id is unknown here.
-        attempt_info = ToolRun(
-            tool_call.call_id, tool_call.tool, tool_call.arguments, open_state.token, key, "", deadline_s, 1
-        )
-        prior_state = None if start is None else start.before
-        effect = build_lookup_effect(attempt_info, prior_state, request.labels)
-        try:
-            result = await poll_lookup(
-                request.tool, effect, deadline_s=deadline_s, may_appear_later=True, should_continue=lambda: True
-            )
-        except NoEffect as no_effect:
-            if await _record_first_attempt_no_effect(ledger):
-                await call_log.planner.fail(open_state, no_effect.payload)
-            return
-        if result is not None:
-            await call_log.planner.complete(open_state, await replace_if_oversized(call_log, request.tool, result))
-
-
-async def _record_first_attempt_no_effect(ledger: AttemptLedger | None) -> bool:
-    """Record that attempt 1 had no effect, so that no process starts attempt 2. Return False if one already has.
-
-    `ledger` counts the attempts of all processes. It is None for a call that cannot have a second attempt.
-    """
-    if ledger is None:
-        return True
-    attempts = await retry(partial(ledger.update, partial(attempt_state.mark_no_effect, attempt_number=1)))
-    return attempts.started_count == 1

@@ -108,7 +108,7 @@ class StepIdentity(Identity):
     async def _load_slot(self, call_log: CallLog, slot: int) -> ToolCall | None:
         """Add the slot's existing call to `unmatched_calls` and return it. Return None if there is none."""
         state = await call_log.fetch_state(self._slots.slot_id(slot))
-        if state is None or isinstance(state, Cancelled):
+        if state is None or isinstance(state, Cancelled):  # cancelled before it opened, so it has no ToolCall
             return None
         self._slots.unmatched_calls[slot] = call = await call_log.fetch_tool_call(state.call_id, state.incarnation)
         self._slots.mark_used(slot)

@@ -119,7 +119,7 @@ class CallSweeper:
             self._open_calls.drop(call)
             return
         epoch_token = call.token
-        # A tool that `finishes` accepts a late result instead of undoing it. Without the reason code, the
+        # Forward recovery accepts a late result instead of undoing it. Without the reason code, the
         # Timeout would look like a cancellation.
         reason_code = ReasonCode.LATE_RESULT.value if call.recovers_forward else ""
         await self._send_timeout(call, Cause.OPERATOR, reason_code)

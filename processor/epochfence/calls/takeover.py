@@ -10,20 +10,23 @@ through the log. Say process A runs a tool with an 8 s timeout, and process B ge
 """
 
 import asyncio
+from functools import partial
 
 from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot
-from epochfence.calls.finishing.lease import AttemptLease
+from epochfence.calls.finishing.lease import AttemptLease, lease_duration_ms
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, Services
 from epochfence.calls.run_state import ToolExecution
 from epochfence.clients.cluster_retries import retry
 from epochfence.errors import ClusterError
+from epochfence.protocol.conventions.attempts import Attempts
+from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.events import ToolCall
 
 
 class Takeover:
-    """`tool_call` is the event that opened the call, and `run` is the in-process state of the waiting request."""
+    """`tool_call` is the event that opened the call, and `execution` is the in-process state of the waiting request."""
 
     def __init__(
         self,
@@ -31,7 +34,7 @@ class Takeover:
         request: Request,
         prerequisites: Prerequisites,
         tool_call: ToolCall,
-        run: ToolExecution,
+        execution: ToolExecution,
         ledger: AttemptLedger,
     ) -> None:
         self._services = services
@@ -39,7 +42,7 @@ class Takeover:
         self._request = request
         self._prerequisites = prerequisites
         self._tool_call = tool_call
-        self._run = run
+        self._execution = execution
         self._ledger = ledger
         self.deadline_s = 0.0
         """If a third process wins, its attempt's deadline, and otherwise in the past. `acquire_lease` updates it."""
@@ -52,25 +55,25 @@ class Takeover:
         while (expired := await self._wait_for_lease_expiry()) is not None:
             acquired = None
             thread_slot = self._services.request_slot(self._request, is_retry=True)
-            self._run.assign_slot(thread_slot)
+            self._execution.assign_slot(thread_slot)
             try:
                 if thread_slot is not None:
                     await thread_slot.wait()
                 if not await self._prepare_retry():
                     return None
-                acquired = await AttemptLease(self._call_log, self._ledger, self._run).acquire_next(expired)
+                acquired = await AttemptLease(self._call_log, self._ledger, self._execution).acquire_next(expired)
             except ClusterError:
                 return None
             finally:
                 if acquired is None:
-                    self._run.release_slot()
+                    self._execution.release_slot()
             if acquired is not None:
                 return acquired
         return None
 
     async def _prepare_retry(self) -> bool:
         """Return False if this call or a parent has ended, or a rollback or a conflicting call forbids a retry."""
-        return not self._run.rejects_nested_calls and await self._prerequisites.prepare_retry(self._run)
+        return not self._execution.rejects_nested_calls and await self._prerequisites.prepare_retry(self._execution)
 
     async def _wait_for_lease_expiry(self) -> AttemptSnapshot | None:
         """Return the recorded attempts once the lease has expired, or None if this request cannot take over."""
@@ -80,16 +83,34 @@ class Takeover:
             expires_ms = attempt_state.takeover_ms(snapshot.attempts, age_ms=age_ms)
             if expires_ms is None:
                 return None  # an outcome is recorded, or the backend may have forgotten the idempotency key
-            if self._run.call_id in self._services.open_calls.executions:
+            if self._execution.call_id in self._services.open_calls.executions:
                 return None  # the tool is running in this very process
             if not self._call_log.info.has_ledgers:
                 return None  # an upgrade is under way, and the processor cannot store leases yet
             remaining_ms = (
-                attempt_state.deadline_ms(snapshot.attempts, self._run.tool.settle_ms) - self._call_log.now_ms()
+                attempt_state.deadline_ms(snapshot.attempts, self._execution.tool.settle_ms) - self._call_log.now_ms()
             )
             self.deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
-            if not self._run.tool.has_attempt_after(snapshot.attempts.started_count):
+            if not self._execution.tool.has_attempt_after(snapshot.attempts.started_count):
                 return None  # `max_attempts` is reached
             if self._call_log.now_ms() >= expires_ms:
                 return snapshot
             await asyncio.sleep((expires_ms - self._call_log.now_ms() + 1) / 1000)
+
+
+def create_attempt_ledger(services: Services, timeout_ms: int, call: CallRef) -> AttemptLedger:
+    """Return the ledger of a call without forward recovery. Attempt 1 holds a lease from when the call opened."""
+    duration_ms = lease_duration_ms(timeout_ms, finishes=False)
+    first_attempt = Attempts(lease_until_ms=services.get_opened_ms(call.call_id) + duration_ms)
+    return AttemptLedger(services.call_log, call, first_attempt, finishes=False)
+
+
+async def try_rule_out_second_attempt(ledger: AttemptLedger | None) -> bool:
+    """Record that attempt 1 had no effect, so that no process starts attempt 2. Return False if one already has.
+
+    `ledger` counts the attempts of all processes. It is None for a call that cannot have a second attempt.
+    """
+    if ledger is None:
+        return True
+    attempts = await retry(partial(ledger.update, partial(attempt_state.mark_no_effect, attempt_number=1)))
+    return attempts.started_count == 1

@@ -69,7 +69,7 @@ class TypedLedger(Generic[EntryType]):
         head = await self._log_info.send_if_supported(
             lambda: self._client.append(name, _encode_json(entry.to_fields()).encode(), expect=expect, keep_ms=keep_ms)
         )
-        if keep_ms < min_keep_ms and self._log_info.expires_by_time:  # the response has disproved the guess
+        if keep_ms < min_keep_ms and self._log_info.expires_by_time:  # updated by the response: the guess was wrong
             await self.fetch_head(keep_ms=min_keep_ms)
         return head
 

@@ -4,6 +4,7 @@ The barrier is an undo lease that never expires. Version 0.3.0 waits for it, whi
 """
 
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import LEGACY_UNDO_BARRIER
@@ -42,3 +43,17 @@ class LegacyReplicaActivity:
         """Whether a legacy replica with this tool may still be running."""
         opened_ms = self._last_call_ms_by_tool.get(tool)
         return opened_ms is not None and now_ms < opened_ms + _UPGRADE_WINDOW_MS
+
+
+async def try_block_undo_by_old_replicas(
+    call_log: CallLog, old_replicas: LegacyReplicaActivity, execution: ToolExecution
+) -> bool:
+    """Write the barrier before the tool starts, if needed. Return False if an undo has already started.
+
+    If no legacy replica seems to be running, the write is left to `AttemptLedger` and `liveness.py`, which make it only
+    for a call that remains without a result.
+    """
+    tool = execution.tool
+    if not tool.finishes or not old_replicas.may_be_running(tool.name, call_log.now_ms()):
+        return True
+    return await set_undo_barrier(call_log, execution.ref)

@@ -1,0 +1,82 @@
+"""Save a call whose result was lost from being undone, by finding the result in the backend.
+
+A booking may exist although its response never arrived (`execute_with_lookup`), or its process died
+(`complete_by_lookup`). The tool's `lookup`, a user function, searches the backend for it. If it finds the booking
+before the call's deadline, the call succeeds. If it raises NoEffect, the backend certainly did nothing.
+
+The lookup also receives the old value of the data that the tool changes, so that it can tell whether it has changed.
+"""
+
+import asyncio
+from contextlib import suppress
+
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import to_call_ref
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger
+from epochfence.calls.large_results import replace_if_oversized
+from epochfence.calls.lookup_polling import build_lookup_effect, poll_lookup
+from epochfence.calls.request import Request
+from epochfence.calls.run_state import ExecutionContext, ExecutionEvent
+from epochfence.calls.takeover import try_rule_out_second_attempt
+from epochfence.clients.attempt_verdict import classify_attempt, may_appear_later
+from epochfence.clients.function_runner import NoEffect, ToolRun
+from epochfence.clients.outcomes import Running
+from epochfence.errors import EpochfenceError
+from epochfence.protocol.conventions import ledgers
+
+
+async def execute_with_lookup(request: Request, context: ExecutionContext, old_value: bytes | None) -> bytes:
+    """Run the tool. After an ambiguous error, poll `lookup` for the result, and re-raise if none is found."""
+    execution = context.run
+    is_retry = context.attempt > 1
+    try:
+        return await request.execute(context)
+    except Exception as error:
+        verdict = classify_attempt(error, is_declared_no_effect=isinstance(error, NoEffect), earlier_in_doubt=is_retry)
+        if not verdict.needs_lookup or request.tool.lookup is None or execution.is_late:
+            raise
+        execution.apply(ExecutionEvent.RESULT_LOST)
+        result = await poll_lookup(
+            request.tool,
+            build_lookup_effect(context, old_value, request.labels),
+            deadline_s=execution.deadline_s,
+            may_appear_later=may_appear_later(error, earlier_in_doubt=is_retry),
+            should_continue=lambda: not execution.is_late,
+        )
+        if result is None:
+            raise
+        return result
+
+
+async def complete_by_lookup(
+    call_log: CallLog, request: Request, open_state: Running, ledger: AttemptLedger | None
+) -> None:
+    """Complete another process's open call with what `lookup` finds before the deadline. Ignore log errors."""
+    with suppress(EpochfenceError):
+        tool_call = await call_log.fetch_tool_call(open_state.call_id, open_state.incarnation)
+        start = await call_log.ledger(ledgers.tool_start(to_call_ref(open_state))).fetch_newest_entry()
+        remaining_ms = tool_call.occurred_at_ms + request.tool.timeout_ms - call_log.now_ms()
+        if remaining_ms <= 0:
+            return
+        deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
+        key = open_state.idempotency_key
+        # A stand-in for attempt 1, whose execution id is unknown here.
+        attempt_info = ToolRun(
+            tool_call.call_id, tool_call.tool, tool_call.arguments, open_state.token, key, "", deadline_s, 1
+        )
+        old_value = None if start is None else start.before
+        lookup_argument = build_lookup_effect(attempt_info, old_value, request.labels)
+        try:
+            result = await poll_lookup(
+                request.tool,
+                lookup_argument,
+                deadline_s=deadline_s,
+                may_appear_later=True,
+                should_continue=lambda: True,
+            )
+        except NoEffect as no_effect:
+            if await try_rule_out_second_attempt(ledger):
+                await call_log.planner.fail(open_state, no_effect.payload)
+            return
+        if result is not None:
+            await call_log.planner.complete(open_state, await replace_if_oversized(call_log, request.tool, result))
