@@ -47,7 +47,8 @@ _EQUIVALENTS = {
     "doctor": ("check", "health", "validate"),
 }
 """Our option or subcommand -> its names in Kafka's scripts, kcat, rpk and Docker."""
-_ADVICE_BY_HABIT = {
+# Patterns match "COMMAND WORD". COMMAND is empty for the root command, so those patterns start with a space.
+_ADVICE_BY_PATTERN = {
     r" (init|setup|config|configure|settings)": (
         'Write settings in epochfence.toml, such as log = "file:agent.epochfence", and check them with '
         "`epochfence doctor`. Kafka also needs `epochfence topics apply`."
@@ -116,7 +117,7 @@ def report_parser_errors(root_context: Any) -> Iterator[None]:
         elif error.message.startswith("No such command '"):
             message = explain_unknown_command(error.message.split("'")[1], context)
         elif error.message.startswith("Got unexpected extra"):
-            extra = error.message.partition(" (")[2][:-1]
+            extra = error.message.partition(" (")[2][:-1]  # "Got unexpected extra arguments (a b)" -> "a b"
             parameter = _find_option_before(extra, words, context)
             advice = _explain_extra_arguments(extra, context) or _explain_placement(parameter, context)
             message = f"{error.message}. {advice}{_command_tree.format_usage(context)}"
@@ -152,13 +153,13 @@ def _explain_parameter(parameter: Any, words: list[str], context: Any) -> str:
     return help_text + _command_tree.suggest_sibling(parameter, words, context)
 
 
-def _explain_habit(name: str, context: Any) -> str:
-    words = f"{context.info_name if context.parent else ''} {name}"
-    return next((advice for pattern, advice in _ADVICE_BY_HABIT.items() if re.fullmatch(pattern, words)), "")
+def _find_advice(name: str, context: Any) -> str:
+    typed = f"{context.info_name if context.parent else ''} {name}"
+    return next((advice for pattern, advice in _ADVICE_BY_PATTERN.items() if re.fullmatch(pattern, typed)), "")
 
 
 def explain_unknown_command(name: str, context: Any) -> str:
-    if advice := _explain_habit(name, context):
+    if advice := _find_advice(name, context):
         return f"No such command {name!r}. {advice}"
     if context.parent is None:
         groups = {group: context.command.get_command(context, group).commands for group in ("audit", "mcp")}
@@ -174,21 +175,21 @@ def explain_unknown_command(name: str, context: Any) -> str:
     return f"No such command {name!r}.{hint}"
 
 
-def _explain_extra_arguments(words: str, context: Any) -> str:
+def _explain_extra_arguments(extra: str, context: Any) -> str:
     if context.info_name in ("send", "fold"):
         return f"Pass events on standard input: `{context.command_path} < FILE`."
     options = _list_options(context)
-    if words.startswith(("\N{EM DASH}", "\N{EN DASH}")):
+    if extra.startswith(("\N{EM DASH}", "\N{EN DASH}")):
         return "Start an option with two plain hyphens."
-    if words.lower() in ("true", "false", "yes", "no"):
+    if extra.lower() in ("true", "false", "yes", "no"):
         return "A flag takes no value: write it alone, or leave it out."
-    if "--since" in options and re.match(r"\d\d?:\d\d", words):
+    if "--since" in options and re.match(r"\d\d?:\d\d", extra):
         return "Join the date and time with T, and add a zone, as in 2026-01-31T14:30Z."
-    if re.match(r"((second|minute|min|hour|day|week)s?|ago)( |$)", words):
+    if re.match(r"((second|minute|min|hour|day|week)s?|ago)( |$)", extra):
         return "Write a duration as one word, such as 10m, 2h or 7d."
-    if advice := _explain_extra_location(words, options):
+    if advice := _explain_extra_location(extra, options):
         return advice
-    if (option := f"--{re.split('[ =]', words)[0]}") in options:
+    if (option := f"--{re.split('[ =]', extra)[0]}") in options:
         return f"Did you mean {option!r}?"
     return ""
 
@@ -208,18 +209,18 @@ def _explain_placement(option_before: Any, context: Any) -> str:
     return advice + _format_accepted(context)
 
 
-def _explain_extra_location(words: str, options: list[str]) -> str:
-    if words.endswith(".toml"):
+def _explain_extra_location(extra: str, options: list[str]) -> str:
+    if extra.endswith(".toml"):
         return "Pass a settings file with --config FILE."
-    if "--log" in options and (words.startswith("file:") or words.endswith(".epochfence")):
+    if "--log" in options and (extra.startswith("file:") or extra.endswith(".epochfence")):
         return "Pass a log file with --log file:PATH."
-    if "--from" in options and os.path.isdir(words):  # noqa: PTH112
+    if "--from" in options and os.path.isdir(extra):  # noqa: PTH112
         return "Pass an export with --from DIR."
-    if "--html" in options and words.endswith(".html"):
+    if "--html" in options and extra.endswith(".html"):
         return "Write a page with --html FILE."
-    if "--listen" in options and re.fullmatch(r"(\S*:)?\d+", words):
+    if "--listen" in options and re.fullmatch(r"(\S*:)?\d+", extra):
         return _LISTEN_ADVICE
-    if "--log" in options and (usage := explain_non_log(words)):
+    if "--log" in options and (usage := explain_non_log(extra)):
         return f"{usage}."
     return ""
 
@@ -247,7 +248,7 @@ def _list_options(context: Any) -> list[str]:
 def _explain_unknown_option(name: str, context: Any) -> str:
     options = _list_options(context)
     subcommands = _command_tree.list_subcommands(context)
-    if advice := _explain_habit(name, context):
+    if advice := _find_advice(name, context):
         hint = f" {advice}"
     elif name in _CLIENT_PROPERTY_OPTIONS:
         hint = " Put Kafka client properties under [kafka] in epochfence.toml, or in the file that --config names."

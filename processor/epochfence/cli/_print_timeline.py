@@ -1,7 +1,15 @@
-"""Terminal rendering for `epochfence audit timeline`.
+"""Print a call's history for `epochfence audit timeline`: a summary, then one block per event.
 
-A `Timeline` is a call's history, in which each *moment* pairs an event with the processor's decision on it. The content
-comes from `audit/render/timeline_sections.py`, which also feeds the HTML page.
+A block shows what a sender said, what the processor decided, any work that this released to a tool or an undo, and the
+call's status then. For a timeout, abridged:
+
+    seq 2  <time>  +5,000 ms
+      said      TIMEOUT ... from the watchdog
+      decided   <verdict>. <explanation>
+      released  <the undo that may now start>
+      then      COMPENSATING, epoch 2 live
+
+The live epoch is the call's current fencing number. A call is unsettled while a late effect awaits its undo.
 """
 
 import sys
@@ -18,6 +26,7 @@ from epochfence.cli._line_printer import format_utc_time, get_output_width, trun
 from epochfence.cli._print_summaries import render_fields, render_suggested_commands
 from epochfence.cli._styles import STATE_STYLES, STATUS_STYLES, UNSETTLED_STYLE, VERDICT_STYLES
 from epochfence.protocol.vocabulary import Status
+from epochfence.stories.story import CallSummary
 from epochfence.text.printable import printable
 
 _LABEL_WIDTH = 12
@@ -28,31 +37,39 @@ _MAX_KEY_WIDTH = 1_000
 
 def render_timeline(timeline: Timeline) -> Iterator[Text]:
     """Yield the call's summary, then one block per event. Untrusted text is escaped and truncated."""
-    summary = timeline.story
-    if summary is not None:
-        yield Text(summary.sentence, "bold")
-        yield Text(f"  {'outcome':<13}").append(summary.headline, STATE_STYLES[summary.state])
-        yield from (*render_fields(summary, detailed=True), *render_suggested_commands(summary), Text(""))
-    latest = timeline.standing
-    status_text = "no record" if latest is None else f"{latest.status} in epoch {latest.live_epoch}"
-    unsettled = ", unsettled" if latest is not None and latest.unsettled else ""  # a late effect awaits its undo
+    if timeline.story is not None:
+        yield from _render_summary(timeline.story)
+    yield from _render_heading(timeline)
+    for row in build_moment_rows(timeline):
+        yield from _render_event(row)
+
+
+def _render_summary(summary: CallSummary) -> Iterator[Text]:
+    yield Text(summary.sentence, "bold")
+    yield Text(f"  {'outcome':<13}").append(summary.headline, STATE_STYLES[summary.state])
+    yield from (*render_fields(summary, detailed=True), *render_suggested_commands(summary), Text(""))
+
+
+def _render_heading(timeline: Timeline) -> Iterator[Text]:
+    latest_state = timeline.standing
+    status_text = "no record" if latest_state is None else f"{latest_state.status} in epoch {latest_state.live_epoch}"
+    unsettled = ", unsettled" if latest_state is not None and latest_state.unsettled else ""
     # Users copy the id, so never truncate it.
     call_label = f"call {printable(timeline.call_id)}"
     details = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {status_text}{unsettled}"
     fits_one_line = cell_len(call_label) + len(", ") + cell_len(details) <= get_output_width()
     yield from map(Text, [f"{call_label}, {details}"] if fits_one_line else [call_label, details])
-    for limitation in filter(None, (describe_timeline_range(timeline), timeline.lacks)):
-        yield Text(f"in part: {limitation}")
-    for row in build_moment_rows(timeline):
-        yield from _render_event(row)
+    for why_incomplete in filter(None, (describe_timeline_range(timeline), timeline.lacks)):
+        yield Text(f"in part: {why_incomplete}")
 
 
 def _render_event(row: MomentRow) -> Iterator[Text]:
     event = row.moment
-    decision = row.moment.decision
+    decision = event.decision
     yield Text("")
     yield Text(f"seq {decision.seq}  {format_utc_time(decision.input.timestamp_ms)}  {row.elapsed_ms:+,} ms", "bold")
-    missing_text = "" if event.lost is None else f"; its record is not shown: {event.lost}"
+    why_lost = event.lost
+    missing_text = "" if why_lost is None else f"; its record is not shown: {why_lost}"
     yield from _render_field("said", f"{event.said} {_describe_sender(row)}{missing_text}")
     if event.remark:
         yield from _render_field("remark", event.remark)
@@ -74,11 +91,13 @@ def _render_event(row: MomentRow) -> Iterator[Text]:
 
 def _describe_sender(row: MomentRow) -> str:
     event = row.moment
-    source = truncate(event.source or "", _MAX_SENDER_WIDTH)
+    role = event.speaker
+    self_reported_name = truncate(event.source or "", _MAX_SENDER_WIDTH)
     if not sys.stdout.isatty():  # scripts may parse this form
-        return f"by the {event.speaker}{source and f', calls itself {source}'}, token {event.token}"
-    # The quotes set the self-reported name apart from our own text.
-    sender = f"from {source!r}" if source else f"from the {event.speaker}"
+        name_text = f", calls itself {self_reported_name}" if self_reported_name else ""
+        return f"by the {role}{name_text}, token {event.token}"
+    # The quotes set the untrusted name apart from our own text.
+    sender = f"from {self_reported_name!r}" if self_reported_name else f"from the {role}"
     return sender if event.token == "none" else f"{sender}, token {event.token}"
 
 

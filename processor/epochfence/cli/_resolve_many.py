@@ -103,11 +103,15 @@ async def _fetch_selection(
 ) -> CallSelection:
     log_args = request.bootstrap_servers, request.prefix
     window = call_filter.time_range
-    candidates = await operator.standing(tool=call_filter.tool, since_ms=window.since_ms, until_ms=window.until_ms)
-    if call_filter.tool is not None and not candidates:
-        known_tools = ()
-        require_tool(call_filter.tool, known_tools, *log_args)  # raises if the log has no such tool
-    return select_calls(open_live_log(*log_args), candidates, call_filter, review_token)
+    unresolved_calls = await operator.standing(
+        tool=call_filter.tool, since_ms=window.since_ms, until_ms=window.until_ms
+    )
+    if call_filter.tool is not None and not unresolved_calls:
+        # Search the whole log for the tool, and raise if its name is misspelled.
+        require_tool(
+            call_filter.tool, known_tools=(), bootstrap_servers=request.bootstrap_servers, prefix=request.prefix
+        )
+    return select_calls(open_live_log(*log_args), unresolved_calls, call_filter, review_token)
 
 
 async def _apply_resolution(
@@ -207,7 +211,7 @@ def _explain_omissions(selection: CallSelection) -> Iterator[str]:
 
 
 def _is_resolvable(call: EscalatedCall) -> bool:
-    """Return False for a call that an old processor merely flagged for attention. It must be undone by hand."""
+    """An old processor flagged calls without recording that their effect may stand. Those must be undone by hand."""
     return call.record.may_stand
 
 

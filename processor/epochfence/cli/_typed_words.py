@@ -20,13 +20,13 @@ _COMMA_LIST = r"[\w.:/-]+(, ?[\w.:/-]+)+"
 """Matches neither JSON nor names like `CN=a,O=b`."""
 
 
-class TypedOption(NamedTuple):
+class RawOption(NamedTuple):
     option: Any
     value: str
     next_word: str
 
 
-def read_options(words: list[str], context: Any) -> Iterator[TypedOption]:
+def read_options(words: list[str], context: Any) -> Iterator[RawOption]:
     """Yield each option as it was typed. The parser itself keeps neither positions nor overridden values."""
     remaining = list(words)
     while remaining and remaining[0] != "--":
@@ -34,14 +34,14 @@ def read_options(words: list[str], context: Any) -> Iterator[TypedOption]:
         if name.startswith("-") and (option := find_option(name, context)):
             if remaining and not equals and not option.is_flag:
                 value = remaining.pop(0)
-            yield TypedOption(option, value, remaining[0] if remaining else "")
+            yield RawOption(option, value, remaining[0] if remaining else "")
 
 
 class ExplainingCommand(TyperCommand):
     """Warns of misread values before it runs. After a usage error or an empty search, says how the words were read."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        self._typed_options = list(read_options(args, ctx))
+        self._raw_options = list(read_options(args, ctx))
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
@@ -58,12 +58,12 @@ class ExplainingCommand(TyperCommand):
             raise
 
     def _find_warnings(self, context: Any) -> Iterator[str]:
-        typed = {option.opts[0] for option, _, _ in self._typed_options}
+        typed = {option.opts[0] for option, _, _ in self._raw_options}
         for (command, name), companion in _COMPANIONS.items():
             if command == self.name and name in typed and companion not in typed:
                 yield f"{name} does nothing without {companion}: add {companion}, or remove {name}"
         for name in _FILTERS:
-            values = {value for option, value, _ in self._typed_options if name in option.opts and not option.multiple}
+            values = {value for option, value, _ in self._raw_options if name in option.opts and not option.multiple}
             if len(values) > 1:
                 yield f"only the last {name} is used: run the command once for each value"
         for parameter in context.command.params:
@@ -72,7 +72,7 @@ class ExplainingCommand(TyperCommand):
                 yield f"{_get_name(parameter)} is read as a local path, not a URL: use a path, and copy the files"
 
     def _find_misreadings(self, context: Any) -> Iterator[str]:
-        for option, value, _ in self._typed_options:
+        for option, value, _ in self._raw_options:
             if value.startswith("--") and find_option(value, context):
                 yield f"{value} was read as the value of {option.opts[0]}. {describe_form(option)}"
             if option.multiple and re.fullmatch(_COMMA_LIST, value):
@@ -82,8 +82,9 @@ class ExplainingCommand(TyperCommand):
             if parameter.metavar in ("ID", "CALL_ID") and re.fullmatch(_COMMA_LIST, word):
                 yield f"{_get_name(parameter)} takes one id, not a list: run the command once for each."
             if word and _get_name(parameter) in ("CALL_ID", "TEXT") and not parameter.required:
-                # An optional argument absorbs a word that the parser would otherwise report as extra.
-                for option, _, next_word in self._typed_options:
+                # An optional argument absorbs a word that the parser would otherwise report as extra:
+                # `table --json true` looks for a call with the id "true".
+                for option, _, next_word in self._raw_options:
                     if next_word == word and (option.is_flag or option.opts[0] not in SHARED_OPTIONS):
                         yield f"{word!r:.100} was read as {parameter.metavar}, because {describe_form(option)}"
 

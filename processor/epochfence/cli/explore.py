@@ -2,7 +2,8 @@
 
 There are three modes:
 - By default, explore every interleaving of one call's events. --break drops a `Promise`, an assumption about a
-  participant, to show why the protocol needs it.
+  participant, to show why the protocol needs it. --policy sets whether a timed-out call is undone or run again
+  (REPLAY), and --orphans what happens to the side effect of a rejected late result.
 - --two-calls checks that two calls are independent.
 - --seal checks the rule that a decision counts only once a checkpoint follows it.
 """

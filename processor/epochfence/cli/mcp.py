@@ -69,16 +69,13 @@ class _ServeByDefault(TyperGroup):
         words = list(takewhile(lambda arg: arg.partition("=")[0] not in options, args))
         if len(words) < 2 or words[0].startswith("-"):
             return
-        if subcommand == "serve" and not _is_config_path(words[0]):
+        if subcommand == "serve" and not _is_config_path(words[0]):  # mcp chekc fence.toml
             raise UsageError(_explain_unknown_word(words[0], self.commands))
-        if subcommand == "serve" and words[1] in self.commands:
+        if subcommand == "serve" and words[1] in self.commands:  # mcp fence.toml check
             raise UsageError(f"put the subcommand first: epochfence mcp {words[1]} {shlex.quote(words[0])}")
         starts_with_command = not (_is_config_path(words[0]) and words[1].startswith("-"))
-        if (
-            subcommand == "check"
-            and starts_with_command
-            and any(word.startswith("-") and word != "-" for word in words)
-        ):
+        has_unknown_option = any(word.startswith("-") and word != "-" for word in words)
+        if subcommand == "check" and starts_with_command and has_unknown_option:  # mcp check npx -y server
             raise UsageError(
                 "put a config file and -- before the server's command: epochfence mcp check FILE -- COMMAND"
             )
@@ -417,16 +414,17 @@ def probe(
     if is_escalated:
         typer.echo(f"  the effect was LEFT STANDING: a person must look\n\n{undo_probe.build_report()}")
         raise typer.Exit(1)
+    is_undo_guessed = undo_probe.undo_tool is None
     if (report := undo_probe.build_report()).incomplete:
         typer.echo(f"\n{report}")
-        raise typer.Exit(int(undo_probe.undo_tool is None))
+        raise typer.Exit(int(is_undo_guessed))
     if not undo_probe.is_proven:
         typer.echo("  the undo has run, but no tool has read the effect, so the probe has proved nothing")
         typer.echo(f"  name a call that reads it with --read\n\n{report}")
-        raise typer.Exit(int(undo_probe.undo_tool is None))  # fail if the undo was only a guess
+        raise typer.Exit(int(is_undo_guessed))
     typer.echo(f"  nothing was left: the state reads as before the call\n\n{report}")
     undo_probe.save_proof()
-    if undo_probe.undo_tool is None:
+    if is_undo_guessed:
         typer.echo(f"\nThe guess is right. This makes it active: epochfence mcp check {shlex.quote(str(file))} --apply")
 
 

@@ -89,6 +89,8 @@ def run(
             return build_worker_command([*worker_args, "--worker", index])
 
         sys.exit(supervise(slots, build_command, should_stop))
+
+    # This process is a worker. The supervisor has added --child, and --again if it is restarting it.
     from epochfence.engine.process.acl_wait import run_worker
     from epochfence.engine.process.status_server import serve_worker_status
 

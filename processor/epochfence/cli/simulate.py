@@ -33,8 +33,8 @@ def register(app: typer.Typer) -> None:
 
 
 def simulate(
-    inject: Annotated[
-        str | None, typer.Option(metavar="TRACE", help="Run this built-in trace only.", show_default=False)
+    trace_name: Annotated[
+        str | None, typer.Option("--inject", metavar="TRACE", help="Run this built-in trace only.", show_default=False)
     ] = None,
     trace_file: Annotated[
         Path | None,
@@ -80,7 +80,7 @@ def simulate(
     if not policies and (seed, calls) != (_DEFAULT_SEED, _DEFAULT_CALLS):
         notify("--seed and --calls have no effect without --policies: add it, or leave them out")
     if policies or template:
-        selects_traces = inject is not None or trace_file is not None or run_all
+        selects_traces = trace_name is not None or trace_file is not None or run_all
         if selects_traces or control is not None or (policies and template):
             raise UsageError("use --policies or --template alone, without --inject, --trace-file, --all or --control")
         if policies and rules_version is not None:
@@ -91,7 +91,7 @@ def simulate(
             _print_policies(seed, calls, json_output)
         return
     broken_rule = None if control is None else parse_control(control)
-    traces = _select_traces(inject, trace_file, run_all, allow_undecodable)
+    traces = _select_traces(trace_name, trace_file, run_all, allow_undecodable)
     # Built-in traces have fixed expected results, so the user's settings apply only to --trace-file.
     parameters = resolve_parameters({"rules_version": rules_version}, use_settings=trace_file is not None)
     runs = [run_trace(trace, broken_rule, parameters) for trace in traces]
@@ -128,17 +128,17 @@ def _print_policies(seed: int, calls: int, json_output: bool) -> None:
 
 
 def _select_traces(
-    inject: str | None, trace_file: Path | None, run_all: bool, allow_undecodable: bool
+    trace_name: str | None, trace_file: Path | None, run_all: bool, allow_undecodable: bool
 ) -> tuple[NamedTrace, ...]:
     if allow_undecodable and trace_file is None:
         raise UsageError("--allow-undecodable needs --trace-file")
-    if (inject is not None) + (trace_file is not None) + run_all > 1:
+    if (trace_name is not None) + (trace_file is not None) + run_all > 1:
         raise UsageError("choose one of --inject, --trace-file and --all")
-    if inject is not None:
-        if inject in CONTROL_DESCRIPTIONS or Path(inject).suffix:
-            option = "--control" if inject in CONTROL_DESCRIPTIONS else "--trace-file"
-            raise UsageError(f"unknown built-in trace {inject!r}: pass it to {option} instead of --inject")
-        return (get_trace(inject),)
+    if trace_name is not None:
+        if trace_name in CONTROL_DESCRIPTIONS or Path(trace_name).suffix:
+            option = "--control" if trace_name in CONTROL_DESCRIPTIONS else "--trace-file"
+            raise UsageError(f"unknown built-in trace {trace_name!r}: pass it to {option} instead of --inject")
+        return (get_trace(trace_name),)
     if trace_file is not None:
         return (_read_trace(trace_file, allow_undecodable),)
     if run_all:

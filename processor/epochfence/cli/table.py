@@ -104,9 +104,9 @@ def _parse_status(name: str | None) -> Status | None:
 
 def _build_alert(records: list[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> str:
     counts_by_tool = Counter[str | None](record.tool for record in records)
-    # Without `may_stand`, a call is only flagged: `resolve` cannot undo it, as rules version 1 dropped its arguments.
-    flagged_by_tool = Counter[str | None](record.tool for record in records if not record.may_stand)
+    # Rules version 1 did not set `may_stand`, and dropped the arguments that `resolve` needs to undo the call.
+    unresolvable_by_tool = Counter[str | None](record.tool for record in records if not record.may_stand)
     calls = [(record.tool, record.call_id, record.opened_at_ms) for record in records]
     tools_without_undo = fetch_tools_without_undo(calls, bootstrap_servers, prefix)
     log_options = format_current_options(bootstrap_servers, prefix)
-    return format_alert(counts_by_tool, flagged_by_tool, tools_without_undo, log_options)
+    return format_alert(counts_by_tool, unresolvable_by_tool, tools_without_undo, log_options)

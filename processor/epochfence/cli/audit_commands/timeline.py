@@ -7,7 +7,7 @@ import typer
 
 from epochfence.audit.render.mermaid import render_mermaid
 from epochfence.audit.render.timeline import page
-from epochfence.audit.time_ranges import ALL_TIME
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.audit.timeline import covers_full_history, read_timeline
 from epochfence.cli import _log_options
 from epochfence.cli._file_arguments import check_output_file
@@ -60,17 +60,14 @@ def timeline(
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
     history = read_timeline(log, call_id, time_window)
     if history is None:
-        scope_text = " in this range" if time_window != ALL_TIME else " in the available part of the log"
-        if covers_full_history(log, call_id, time_window):
-            scope_text = ""
-        elif time_window != ALL_TIME:
-            scope_text += ". Try without --since and --until, where a duration such as 2d means two days ago"
+        scope_text = "" if covers_full_history(log, call_id, time_window) else _describe_partial_search(time_window)
         options = (
             f"--from {shell_quote(str(from_dir))}" if from_dir else format_current_options(bootstrap_servers, prefix)
         )
         message = f"there is no decision about call {call_id!r}{scope_text}. {suggest_search(call_id, options)}"
         raise tag_not_found("call", EpochfenceError(message))
-    history = history.shown(format_current_options(bootstrap_servers, prefix), bodies=not no_bodies)
+    options_for_suggested_commands = format_current_options(bootstrap_servers, prefix)
+    history = history.shown(options_for_suggested_commands, bodies=not no_bodies)
     printer = LinePrinter()
     if html_file is not None:
         _write_file(html_file, page(history))
@@ -82,12 +79,18 @@ def timeline(
     else:
         printer.print_lines(render_timeline(history))
     printer.flush()
-    if time_window.until_ms is None:
+    if time_window.until_ms is None:  # the warning is about the newest records, which --until may exclude
         warn_of_rejected_successes(log, format_current_options(bootstrap_servers, prefix), {call_id})
     if history.broken is not None:
         raise EpochfenceError(
             f"the log lacks decisions about call {call_id!r}: {history.broken}. `epochfence audit verify` shows more"
         )
+
+
+def _describe_partial_search(time_window: TimeRange) -> str:
+    if time_window == ALL_TIME:
+        return " in the available part of the log"
+    return " in this range. Try without --since and --until, where a duration such as 2d means two days ago"
 
 
 def _write_file(path: Path, text: str) -> None:

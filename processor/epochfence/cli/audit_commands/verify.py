@@ -1,7 +1,11 @@
-"""`epochfence audit verify`: checks that the log is complete and unaltered.
+"""`epochfence audit verify`: proves that the log is complete and unaltered.
 
-`prove` replays the log and returns a report, which this module prints and maps to an exit code. A finding is either a
-contradiction within the log, or a protocol violation by a client.
+The log stores every input event and the processor's decision on it. `prove` replays the events to test a fixed list of
+claims, such as that each input was decided once. This module prints the proof, with one line per claim, and fails if:
+
+1. the log contradicts itself: for example, a replayed event gets another decision than the stored one;
+2. a client broke the protocol: it answered before the decision that let its tool start, or undid a call early or twice;
+3. a part of the log could not be verified.
 """
 
 from collections.abc import Callable, Iterator
@@ -69,7 +73,7 @@ def verify(
             reduce_gc_frequency()
             proof = prove(log, partitions, at_rest=False, progress=progress)  # processors may be running
     if proof.contradiction is None:
-        warn_of_stray_records(log)
+        warn_of_stray_records(log)  # in partitions that were added to a topic later, and are never read
         warn_of_rejected_successes(log, _log_options.format_current_options(bootstrap_servers, prefix))
     report_proof(proof, as_json)
 
@@ -86,16 +90,7 @@ def report_proof(proof: Proof, as_json: bool) -> None:
     if proof.contradiction is not None:
         raise LogError(_describe_contradiction(proof.contradiction))
     if proof.findings:
-        early_results = proof.findings_by_kind[FindingKind.ANSWERED_EARLY]
-        faulty_undos = proof.findings_by_kind.total() - early_results
-        fault_counts = (
-            (early_results, "accepted answer", "sent before the releasing decision was committed"),
-            (faulty_undos, "call", "rolled back too early or twice"),
-        )
-        faults = ", and ".join(f"{pluralize(count, noun)} {fault}" for count, noun, fault in fault_counts if count)
-        raise EpochfenceError(
-            f"the log does not contradict itself, but shows {faults}. First place: {proof.findings[0]}"
-        )
+        raise EpochfenceError(_describe_client_faults(proof))
     if not proof.complete:
         verdict = "nothing is wrong" if proof.counts["decisions"] else _NO_DECISIONS_MESSAGE
         raise EpochfenceError(f"{verdict}, but a part could not be verified: {'; '.join(proof.unverified)}")
@@ -108,26 +103,24 @@ def _describe_contradiction(finding: Finding) -> str:
     return f"the log contradicts itself. First place: {finding}{mismatch}"
 
 
+def _describe_client_faults(proof: Proof) -> str:
+    early_answers = proof.findings_by_kind[FindingKind.ANSWERED_EARLY]
+    faulty_undos = proof.findings_by_kind.total() - early_answers
+    fault_counts = (
+        (early_answers, "accepted answer", "sent before the releasing decision was committed"),
+        (faulty_undos, "call", "rolled back too early or twice"),
+    )
+    faults = ", and ".join(f"{pluralize(count, noun)} {fault}" for count, noun, fault in fault_counts if count)
+    return f"the log does not contradict itself, but shows {faults}. First place: {proof.findings[0]}"
+
+
 def format_proof(proof: Proof) -> Iterator[str]:
-    counts = proof.counts
-    yield fix_plurals(
-        f"{proof.prefix}*: {counts['decisions']:,} decisions in {counts['transactions']:,} transactions, "
-        f"{counts['inputs']:,} inputs, {counts['calls']:,} calls"
-    )
-    yield f"decided again {proof.refolded:,} events; compared {proof.table_calls:,} records of the epoch table"
-    yield (
-        f"not in the order of the broker's clock {proof.departures:,} decisions, by up to "
-        f"{proof.largest_departure_ms:,} ms; not decided yet {proof.undecided:,} inputs"
-    )
-    for change in proof.parameter_changes[:_MAX_SHOWN_FINDINGS]:
-        yield (
-            f"parameters after seq {change.seq} of partition {change.partition}: retention_ms {change.retention_ms:,}, "
-            f"max_body_bytes {change.max_body_bytes:,}"
-        )
+    yield from _format_statistics(proof)
     for claim in CLAIMS:
         yield f"  {proof.verdict_on(claim):<4} {claim.text}"
-    for void in proof.void[:_MAX_SHOWN_FINDINGS]:
-        yield f"VOID {void}"
+    # A delayed transaction commit or abort can leave void decisions behind. Their inputs were decided again.
+    for void_decisions in proof.void[:_MAX_SHOWN_FINDINGS]:
+        yield f"VOID {void_decisions}"
     for reason in proof.unverified:
         yield f"NOT VERIFIED {reason}"
     for finding in proof.findings[:_MAX_SHOWN_FINDINGS]:
@@ -135,16 +128,36 @@ def format_proof(proof: Proof) -> Iterator[str]:
     omitted = proof.findings_by_kind.total() - _MAX_SHOWN_FINDINGS
     if omitted > 0:
         yield f"WRONG {omitted:,} more; --json has the first {len(proof.findings):,}"
-    for head in proof.heads:
-        yield f"chain of partition {head.partition} at seq {head.seq}"
-        yield f"  decisions {head.decisions}"
-        yield f"  inputs    {head.inputs}"
-    if proof.holds and proof.complete and not counts["decisions"]:
+    for hash_chain_head in proof.heads:
+        yield f"chain of partition {hash_chain_head.partition} at seq {hash_chain_head.seq}"
+        yield f"  decisions {hash_chain_head.decisions}"
+        yield f"  inputs    {hash_chain_head.inputs}"
+    if proof.holds and proof.complete and not proof.counts["decisions"]:
         yield "nothing is decided yet"
     elif proof.holds:
-        if not counts["decisions"]:
+        if not proof.counts["decisions"]:
             yield _NO_DECISIONS_MESSAGE
         yield "VERIFIED" if proof.complete else "VERIFIED IN PART"
+
+
+def _format_statistics(proof: Proof) -> Iterator[str]:
+    counts = proof.counts
+    replayed_count = proof.refolded
+    reordered_count, max_reordering_ms = proof.departures, proof.largest_departure_ms
+    yield fix_plurals(
+        f"{proof.prefix}*: {counts['decisions']:,} decisions in {counts['transactions']:,} transactions, "
+        f"{counts['inputs']:,} inputs, {counts['calls']:,} calls"
+    )
+    yield f"decided again {replayed_count:,} events; compared {proof.table_calls:,} records of the epoch table"
+    yield (
+        f"not in the order of the broker's clock {reordered_count:,} decisions, by up to "
+        f"{max_reordering_ms:,} ms; not decided yet {proof.undecided:,} inputs"
+    )
+    for change in proof.parameter_changes[:_MAX_SHOWN_FINDINGS]:
+        yield (
+            f"parameters after seq {change.seq} of partition {change.partition}: retention_ms {change.retention_ms:,}, "
+            f"max_body_bytes {change.max_body_bytes:,}"
+        )
 
 
 @contextmanager
