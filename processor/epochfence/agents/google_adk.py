@@ -5,7 +5,7 @@ logs each call, and *restores* from the log what the session lacks. ADK calls it
 
 1. `before_run_callback` reads the agent run's options.
 2. `before_agent_callback` restores the result if the session has only the call.
-3. `before_model_callback` restores calls that are missing altogether, and adds a text *notice* about other changes,
+3. `before_model_callback` restores calls that are missing altogether, and adds a text *note* about other changes,
    such as a rollback. It saves its position in the log as a *bookmark*, from which the next model request reads on.
 4. `before_tool_callback` routes the call through `Fence.around`, which logs it. Steps 3 and 4 repeat.
 5. `after_run_callback` logs that the user's message has its final reply, which ends the turn.
@@ -34,14 +34,13 @@ from epochfence.agents.adapter import current_model_call
 from epochfence.agents.adapter_hints import describe_adapter, warn_if_not_fence
 from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error
 from epochfence.agents.history.adk_events import (
-    build_history,
-    build_rewind_history,
     drop_rewound,
     ends_with_final_reply,
     find_turn,
     find_unanswered_calls,
 )
-from epochfence.agents.history.adk_restoring import add_to_session_and_request, fill_in_results, prepare_agent_contents
+from epochfence.agents.history.adk_history import build_history, build_rewind_history
+from epochfence.agents.history.adk_restoring import add_to_session_and_request, fill_in_results, unhide_restored_calls
 from epochfence.agents.history.turns import is_exclusive
 from epochfence.agents.identity.adk_identity import build_identity
 from epochfence.agents.restoring import BOOKMARK, Restore
@@ -64,7 +63,7 @@ with extra("google-adk"):
 
 @explain_attributes(lambda: describe_adapter("google.adk"))
 class FencePlugin(BasePlugin):
-    """Fences the tools passed to `Fence.open`. Other tools run unfenced.
+    """Fences the tools passed to `Fence.start` or `Fence.open`. Other tools run unfenced.
 
     Before each model request, it adds calls missing from the history and reports rollbacks. `restore="notes"` adds the
     calls as text, and `restore="nothing"` leaves the history unchanged.
@@ -117,9 +116,9 @@ class FencePlugin(BasePlugin):
         await fill_in_results(unanswered, additions, context, tools)
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
-        """Add missing calls and notices to the session and the request."""
+        """Add missing calls and notes to the session and the request."""
         context = callback_context
-        llm_request.contents = prepare_agent_contents(llm_request.contents, context.session)
+        llm_request.contents = unhide_restored_calls(llm_request.contents, context.session)
         events = drop_rewound(context.session.events)
         history = build_history(conversation_of(context.session), events, context, llm_request.tools_dict)
         additions = await restoring.restored(self._fence, history, self._restore_mode)

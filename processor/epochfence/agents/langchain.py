@@ -48,7 +48,8 @@ from typing import Annotated, Any, NotRequired
 from epochfence.agents import restoring
 from epochfence.agents.adapter_hints import MIDDLEWARE_USAGE, TOOL_NODE_USAGE, warn_if_not_fence, warn_of_wrong_inputs
 from epochfence.agents.fence import Fence
-from epochfence.agents.history.langchain_history import MessageSnapshot, build_history, with_bookmark
+from epochfence.agents.history.langchain_bookmarks import with_bookmark
+from epochfence.agents.history.langchain_history import MessageSnapshot, build_history
 from epochfence.agents.history.langchain_messages import add_invalid_call_results, get_messages
 from epochfence.agents.history.langchain_repair import HistoryRepair, NoRepair
 from epochfence.agents.history.langchain_replay import ReplayTracker, is_replayed_call
@@ -111,7 +112,7 @@ class _BookmarkState(AgentState[Any]):
 
 @explain_attributes(lambda: MIDDLEWARE_USAGE)
 class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
-    """Fences the tools passed to `Fence.open`. Other tools run unfenced.
+    """Fences the tools passed to `Fence.start` or `Fence.open`. Other tools run unfenced.
 
     Before each model request, it adds calls missing from the history and reports rollbacks. `restore="notes"` adds the
     calls as text, and `restore="nothing"` leaves the history unchanged.
@@ -227,8 +228,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         try:
             response = await handler(request.override(messages=repair.build_model_input(request.messages)))
         except Exception as error:
-            # Providers that sign their tool calls reject restored ones. Describe those in a text notice instead.
-            if not (_is_bad_request(error) and repair.replace_calls_with_notice()):
+            # Providers that sign their tool calls reject restored ones. Describe those in a text note instead.
+            if not (_is_bad_request(error) and repair.replace_calls_with_note()):
                 raise
             response = await handler(request.override(messages=repair.build_model_input(request.messages)))
         await self._end_turn_if_final(repair, response.result)
@@ -248,7 +249,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         try:
             response = handler(request.override(messages=repair.build_model_input(request.messages)))
         except Exception as error:
-            if not (_is_bad_request(error) and repair.replace_calls_with_notice()):
+            if not (_is_bad_request(error) and repair.replace_calls_with_note()):
                 raise
             response = handler(request.override(messages=repair.build_model_input(request.messages)))
         self._end_turn_if_final_blocking(repair, response.result)

@@ -15,7 +15,7 @@ from typing import Any, TypeAlias
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import langchain_turns, langgraph_runs
-from epochfence.agents.history.langchain_messages import FENCED_RESULT, NO_FENCED_CALL, get_messages
+from epochfence.agents.history.langchain_messages import NO_FENCED_CALL_KEY, PASSED_MIDDLEWARE_KEY, get_messages
 from epochfence.agents.history.langchain_tool_replay import has_artifact
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.scope.call_sites import ModelCall, get_current_site
@@ -97,7 +97,7 @@ def classify_output(output: ToolOutput, request: ToolCallRequest) -> ToolOutput 
     made_no_fenced_call = call_site is not None and not call_site.model_calls[-1].request_count
     if made_no_fenced_call:  # e.g. the tool asked for approval first, and the user denied it
         for message in _list_tool_messages(output, request):
-            message.response_metadata[NO_FENCED_CALL] = True
+            message.response_metadata[NO_FENCED_CALL_KEY] = True
     if isinstance(output, ToolMessage) and output.status == "error":
         return ErrorAnswer(output)
     return output
@@ -105,7 +105,7 @@ def classify_output(output: ToolOutput, request: ToolCallRequest) -> ToolOutput 
 
 def mark_as_fenced(output: ToolOutput, request: ToolCallRequest) -> ToolOutput:
     for message in _list_tool_messages(output, request):
-        message.response_metadata[FENCED_RESULT] = True
+        message.response_metadata[PASSED_MIDDLEWARE_KEY] = True
     return output
 
 

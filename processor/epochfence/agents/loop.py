@@ -3,7 +3,7 @@
 If the application crashes after a booking but before storing its result, the model would book again. The log still has
 the call, so it can be put back into the messages. Create a `ToolLoop` per user message, and call:
 
-1. `restore` before each model request, to add lost calls, and *notices* such as "the booking was undone". It reads the
+1. `restore` before each model request, to add lost calls, and *notes* such as "the booking was undone". It reads the
    log from a *bookmark*, the position that the previous `restore` reached;
 2. `call` for each tool call in the model's reply. `Fence.around` executes the tool and logs the call;
 3. `end_turn` after the final reply. A *turn* is one user message and all the replies to it.
@@ -30,7 +30,8 @@ from epochfence.agents.adapter_hints import (
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import provider_messages
 from epochfence.agents.history.loop_edits import EditWatcher
-from epochfence.agents.history.loop_messages import HistoryTracker, LoopMessageWriter
+from epochfence.agents.history.loop_history import HistoryTracker
+from epochfence.agents.history.loop_messages import LoopMessageWriter
 from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.history.provider_messages import MessageFormat, parse_arguments
 from epochfence.agents.history.rules import MessageKind
@@ -184,15 +185,16 @@ class ToolLoop:
         self._turn_ids = TurnIds.declared(turn, after, self._exclusive_run)  # None if `turn` is not given
         self._validate = validate
         self._tracker = HistoryTracker(conversation, messages, self._format, self._turn_ids)
-        self._replies = ReplyCache(conversation, messages, self._format, self._turn_ids)
-        self._edits = EditWatcher(messages, is_required=turn is None and restore != "nothing")
+        self._reply_keys = ReplyCache(conversation, messages, self._format, self._turn_ids)
+        # Warns if the application continues with a copy of `messages`, which would lack the restored calls.
+        self._list_watcher = EditWatcher(messages, is_required=turn is None and restore != "nothing")
 
     __enter__ = UnsupportedMethod(LOOP_USAGE)
     __aenter__ = UnsupportedMethod(LOOP_USAGE)
 
     @explain_arguments("await loop.restore()")
     async def restore(self) -> None:
-        """Add missing calls and notices to the messages. Call before each model request.
+        """Add missing calls and notes to the messages. Call before each model request.
 
         Raises FenceAwayError if the log is unavailable.
         """
@@ -211,12 +213,12 @@ class ToolLoop:
         return self._tracker.build_history(self._tools, self._writer, ignore_bookmark=for_rewind)
 
     def _apply_additions(self, history: History, additions: Restored) -> None:
-        self._edits.check(has_called_tools=self._tracker.has_returned_calls)
+        self._list_watcher.check(has_called_tools=self._tracker.has_returned_calls)
         self._tracker.advance(additions.bookmark)
-        self._replies.clear()
+        self._reply_keys.clear()
         if self._restore_mode != "nothing":
             self._writer.insert(history, additions)
-        self._edits.remember()
+        self._list_watcher.remember()
 
     @explain_arguments("await loop.call(name, arguments, response_id=response.id, tool_call_id=call.id)")
     async def call(self, name: str, arguments: str | Mapping[str, Any], *, response_id: str, tool_call_id: str) -> Any:
@@ -254,7 +256,7 @@ class ToolLoop:
         if type(response_id) is not str:
             warn_of_wrong_inputs("loop.call", response_id=response_id)
         bound = _bind_tool(self._tools, name, arguments, validate=self._validate)
-        reply = self._replies.get(response_id)
+        reply = self._reply_keys.get(response_id)
         call = ModelCall(
             identity=partial(CallIdentity, self._conversation, reply.key, tool_call_id or "none"),
             name=name,
@@ -283,7 +285,7 @@ class ToolLoop:
         restoring.end_turn_blocking(self._fence, self._build_final_history(), self._tracker.bookmark)
 
     def _build_final_history(self) -> History:
-        self._edits.warn_if_abandoned()
+        self._list_watcher.warn_if_abandoned()
         return History(self._conversation, turn=self._tracker.find_completed_turn())
 
     def _can_rewind_by_id(self, turn_ids: TurnIds) -> bool:

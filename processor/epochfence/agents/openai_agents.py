@@ -57,7 +57,7 @@ from epochfence.agents.adapter_hints import (
 from epochfence.agents.decorator import fenced
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
-from epochfence.agents.history.openai_agents_additions import AdditionLedger, insert_additions
+from epochfence.agents.history.openai_agents_additions import AdditionStore, insert_additions
 from epochfence.agents.history.openai_agents_items import build_rewind_history
 from epochfence.agents.history.openai_agents_restorer import RequestRestorer
 from epochfence.agents.history.provider_messages import parse_arguments
@@ -337,7 +337,7 @@ async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> 
 
     Raises UsageError, without undoing anything, if the end of `items` cannot be located in the log.
     """
-    additions = await AdditionLedger(fence, conversation).load()
+    additions = await AdditionStore(fence, conversation).load()
     with explain_history(items, (dict,), "to_input_list() of an earlier result"):
         full_history = insert_additions(items, additions)
         return await restoring.rollback_to(fence, build_rewind_history(conversation, full_history))

@@ -4,7 +4,7 @@ Suppose that `book` succeeds, and the process dies before the messages are saved
 that, Pydantic AI calls two hooks of `FenceCapability`:
 
 1. `wrap_tool_execute` runs each tool call through the fence, which records it in a durable log.
-2. `wrap_model_request` *restores* what the log has and the history lacks: lost results, lost calls, and a text *notice*
+2. `wrap_model_request` *restores* what the log has and the history lacks: lost results, lost calls, and a text *note*
    about rollbacks. A *bookmark* in the message metadata records how much of the log the history now reflects.
 
 If a tool may raise ModelRetry before it has any effect, declare that with `@fenced(no_effect=ModelRetry, …)`.
@@ -41,19 +41,18 @@ from epochfence.agents.history import matching, recorded_result
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.pydantic_ai_edits import (
     INSERTED_RESULTS_KEY,
-    NOTICE_KEY,
-    reapply_notices,
+    NOTE_KEY,
+    reapply_notes,
     reapply_results,
     set_metadata,
 )
 from epochfence.agents.history.pydantic_ai_history import (
     build_history,
-    find_last_bookmark,
+    build_rewind_history,
     find_last_response_index,
     find_turn,
     find_unanswered_calls,
     is_restored,
-    wrap_message,
 )
 from epochfence.agents.history.pydantic_ai_restoring import HistoryRestorer, find_tool_function, rebuild_result
 from epochfence.agents.history.rules import ModelToolCall
@@ -84,13 +83,13 @@ with extra("pydantic-ai"):
     from pydantic_ai.tools import ToolDefinition
     from pydantic_ai.toolsets import ToolsetTool, WrapperToolset
 
-_INTERRUPT_TYPES = (ApprovalRequired, CallDeferred)
+_REQUESTS_FOR_USER_INPUT = (ApprovalRequired, CallDeferred)
 _CONTROL_FLOW_ERRORS = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
 
 
 @explain_attributes(lambda: describe_adapter("pydantic_ai"))
 class FenceCapability(AbstractCapability[Any]):
-    """Fences the tools passed to `Fence.open`. Other tools run unfenced.
+    """Fences the tools passed to `Fence.start` or `Fence.open`. Other tools run unfenced.
 
     Before each model request, it adds calls missing from the history and reports rollbacks. `restore="notes"` adds the
     calls as text, and `restore="nothing"` leaves the history unchanged.
@@ -152,27 +151,30 @@ class FenceCapability(AbstractCapability[Any]):
         # A restored result passes through the tool hooks too, but its call is already logged.
         if recorded_result.RECORDED_RESULT.get() is not None:
             return await handler(args)
+        tool_call = self._describe_tool_call(ctx, call, args)
+        try:
+            return await self._fence.around(tool_call, lambda: handler(args))
+        except NotDone as error:  # for example, the tool raised or timed out
+            if error.is_without_effect and isinstance(error.__cause__, _CONTROL_FLOW_ERRORS):
+                raise error.__cause__ from None  # nothing happened, so the framework may safely act on it, e.g. retry
+            raise ToolFailed(str(error)) from error.__cause__
+
+    def _describe_tool_call(self, ctx: RunContext[Any], call: ToolCallPart, args: dict[str, Any]) -> ModelCall:
         tool = self._fence.tool_of(find_tool_function(ctx, call.tool_name) or call.tool_name)
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
-        model_call = ModelCall(
+        return ModelCall(
             identity=partial(build_identity, ctx, call, is_renamed=is_renamed),  # the same for every retry
             name=call.tool_name,
             tool_call_id=call.tool_call_id,
             arguments=args,
             tool=tool,
-            asks=_INTERRUPT_TYPES,  # raised to ask for user input, before any effect
+            asks=_REQUESTS_FOR_USER_INPUT,
             rebuild=rebuild_result,
-            earlier=partial(legacy_list_identities, ctx, call, is_renamed=is_renamed),  # of older releases
+            earlier=partial(legacy_list_identities, ctx, call, is_renamed=is_renamed),
             conversation=lambda: ctx.conversation_id,
             turn=lambda: find_turn(ctx.messages, self._get_turn_ids(ctx)),
             exclusive_run=self._exclusive_run,
         )
-        try:
-            return await self._fence.around(model_call, lambda: handler(args))
-        except NotDone as error:  # the fence's error for a call without a result
-            if error.is_without_effect and isinstance(error.__cause__, _CONTROL_FLOW_ERRORS):
-                raise error.__cause__ from None  # nothing happened, so the framework may safely act on it, e.g. retry
-            raise ToolFailed(str(error)) from error.__cause__
 
     async def wrap_model_request(
         self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: Any
@@ -184,12 +186,12 @@ class FenceCapability(AbstractCapability[Any]):
             return await handler(request_context)
         # An application may save only new messages. So edits to older ones are stored in metadata, and repeated here.
         reapply_results(ctx.messages, request_context)
-        reapply_notices(ctx.messages, request_context)
+        reapply_notes(ctx.messages, request_context)
         history = self._describe_history(ctx, request_context)
         additions = await restoring.restored(self._fence, history, self._restore_mode)
         restorer = HistoryRestorer(self._fence, additions, ctx, request_context)
         inserted_results_json = await restorer.fill_in_results(history.unanswered)
-        await restorer.add_calls_and_notice(last_message.instructions)
+        await restorer.add_calls_and_note(last_message.instructions)
         set_metadata(BOOKMARK, additions.bookmark, ctx.messages[-1])
         set_metadata(INSERTED_RESULTS_KEY, inserted_results_json, ctx.messages[-1])
 
@@ -197,11 +199,13 @@ class FenceCapability(AbstractCapability[Any]):
         # bookmark on the response would wrongly mark the browser's history as up to date.
         has_restored = any(message.run_id == ctx.run_id and is_restored(message) for message in ctx.messages)
         response: ModelResponse = await handler(request_context)
-        set_metadata(NOTICE_KEY, additions.note, response)
+        # The response may be the only message that is saved, so it carries the edits too.
+        set_metadata(NOTE_KEY, additions.note, response)
         set_metadata(INSERTED_RESULTS_KEY, inserted_results_json, response)
         if not has_restored:
             set_metadata(BOOKMARK, additions.bookmark, response)
         if self._restore_mode != "nothing" and _is_final_reply(response, request_context):
+            # Log what the model has seen, or this turn's calls would look lost if only its text is saved.
             await restoring.end_turn(self._fence, history, additions.bookmark, reply=response.text or "")
         return response
 
@@ -220,18 +224,11 @@ async def rollback_to(
 
     Raises UsageError, without undoing anything, if the end of `messages` cannot be located in the log.
     """
+    # Both checks only improve the error for a wrong argument, such as a prompt or a list of dicts.
     if isinstance(messages, str | list) and messages and not conversation_id:
         require_attribute(messages[-1], "conversation_id", "message", "all_messages() of an earlier result as messages")
     with explain_history(messages, (ModelRequest, ModelResponse), "all_messages() of an earlier result"):
-        stored_ids = (message.conversation_id for message in reversed(messages) if message.conversation_id)
-        conversation = conversation_id or next(stored_ids, None)
-        bookmark_index, _ = find_last_bookmark(messages)
-        recent_messages = [
-            wrapped for message in messages[max(bookmark_index, 0) :] for wrapped in wrap_message(message)
-        ]
-        return await restoring.rollback_to(
-            fence, replace(build_history(conversation, messages), messages=recent_messages)
-        )
+        return await restoring.rollback_to(fence, build_rewind_history(messages, conversation_id))
 
 
 def _is_final_reply(response: ModelResponse, outgoing: ModelRequestContext) -> bool:

@@ -1,20 +1,22 @@
 """Reconcile a framework's message history with the calls in the log. See docs/guides/adapters.md.
 
 An agent books a seat and crashes before its messages are saved. Unless the call is added back to the history, the model
-may book again. Likewise, it must learn that a booking which it sees has been undone. So a framework adapter:
+may book again. Likewise, it must learn that a booking which it sees has been undone. So before each model request, a
+framework adapter describes its messages, and fetches what to add to them:
 
-1. Calls `restored` before each model request. That reads the log from the history's *bookmark*, the position
-   up to which it is known to be current. It returns the missed calls, and a *notice*: a text for the model.
-2. Adds those to the history, with the new bookmark.
-3. Calls `end_turn` after the model's final reply to a user message, which ends that *turn*.
+    history = History("trip-7", bookmark, answered=[("call_1", "search")])
+    additions = await restored(fence, history)
 
-`rollback_to` does the reverse: when the user returns to an earlier message, it undoes the calls made since.
+    additions.calls       book(seat=12), with the tool's answer
+    additions.note        a text for the model, such as "order_meal() was undone"
+    additions.bookmark    how far the log has been read; save it with the messages, for the next request
 
-A `call_id` names a call in the log, and a `tool_call_id` names it in the history. An "answer" is a tool's result.
+After the model's final reply to a user message, the adapter calls `end_turn`. When the user returns to an earlier
+message, `rollback_to` undoes the calls made since.
+
+A `call_id` names a call in the log, and a `tool_call_id` names it in the history.
 """
 
-import re
-from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -24,21 +26,22 @@ from typing import Any, Literal, get_args
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.additions_builder import AdditionsBuilder, is_same_call
+from epochfence.agents.history.history_matcher import UnmatchedResults, count_results
 from epochfence.agents.history.missed_calls import Missed, MissedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.overridden_results import ResultGetter
-from epochfence.agents.history.rewind_position import RetainedHistory
+from epochfence.agents.history.retained_history import RetainedHistory
 from epochfence.agents.history.rewinding import (
     build_unknown_conversation_report,
-    fetch_calls_after,
+    fetch_call_ids_after,
     fetch_end_bookmark,
     find_last_retained_call,
 )
 from epochfence.agents.history.rules import Message, ModelToolCall
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turn_reader import HistoryResults, TurnReader
-from epochfence.agents.history.turns import Turn
+from epochfence.agents.history.turns import Turn, hash_for_log
 from epochfence.agents.recall import RECALL_TOOL_NAME
 from epochfence.agents.scope.accessors import current_model_call
 from epochfence.calls.rollback import UnknownConversationError
@@ -49,7 +52,7 @@ from epochfence.logger import Logger
 log = Logger()
 
 Restore = Literal["calls", "notes", "nothing"]
-"""How to show missing calls to the model: as its own tool calls, as a text notice, or not at all."""
+"""How to show missing calls to the model: as its own tool calls, as a text note, or not at all."""
 
 BOOKMARK = "epochfence_bookmark"
 """The name under which an adapter stores the bookmark in a history."""
@@ -57,30 +60,29 @@ BOOKMARK = "epochfence_bookmark"
 _OPERATION_NAME = "the conversation"  # for error messages
 _RECALL_HINT = f"The tool {RECALL_TOOL_NAME} gives the arguments and the answer of a call."
 
-_LEGACY_ID_SUFFIX = re.compile(r"_restored\d+$")
-"""Version 0.3.0 gave this suffix to the id of a call that it added back to a history."""
-
 
 @dataclass(frozen=True)
 class History:
     """A framework-independent description of a message history. Only `conversation` is required.
 
+    An *answer* is what a tool returned, as the history shows it.
+
     What the model has seen:
 
     - `conversation`: the conversation id. If None, nothing is restored.
     - `bookmark`: the latest bookmark stored with the history.
-    - `answered`: (tool_call_id, tool name) of each result after the bookmark. Omit placeholder results that the
+    - `answered`: (tool_call_id, tool name) of each answer after the bookmark. Omit placeholder answers that the
       framework generated for interrupted calls.
-    - `said`: the text of user and tool messages. Notices found in it are not repeated.
+    - `said`: the text of user and tool messages. Notes found in it are not repeated.
     - `tool_call_ids`: all ids in the history. Providers reject duplicates.
-    - `unanswered`: calls without a result. If the log has the result, it is filled in at the original call.
-    - `list_calls`: returns (tool_call_id, tool name) of each call the model sees, oldest first. Used only for notices.
-    - `turn`: the current turn (see `adapter.turn_of`). It lets notices say that a call belongs to an earlier turn.
+    - `unanswered`: calls without an answer. If the log has the answer, it is filled in at the original call.
+    - `list_calls`: returns (tool_call_id, tool name) of each call the model sees, oldest first. Used only for notes.
+    - `turn`: the current turn (see `adapter.turn_of`). It lets notes say that a call belongs to an earlier turn.
     - `begins_run`: whether this is the agent run's first model request. Only then can the user's message be a resend.
 
     How calls may be restored:
 
-    - `tools`: the names of the model's tools, or None for any. Calls to other tools are restored as notices.
+    - `tools`: the names of the model's tools, or None for any. Calls to other tools are restored as notes.
     - `keeps_ids`: if False, every restored call gets a new id instead of the model's.
     - `inserts_earlier_calls`: also return earlier turns' calls in the additions, to go before the user's message.
 
@@ -89,10 +91,10 @@ class History:
     - `successes`: call_ids of successful calls restored after the bookmark under their original tool_call_ids.
     - `has_answer`: checks whether a success was already filled in, for histories that cannot store `successes`.
 
-    To detect a substitute result, such as "Stopped" or "Denied", for a call that was in fact executed:
+    To detect a substitute answer, such as "Stopped" or "Denied", for a call that was in fact executed:
 
-    - `answers_to`: returns the result contents for a tool_call_id, except those known to come from the tool.
-    - `bypassed`: tool_call_ids of new results that may have bypassed the tool, because the user denied the call.
+    - `answers_to`: returns the answer contents for a tool_call_id, except those known to come from the tool.
+    - `bypassed`: tool_call_ids of new answers that may have bypassed the tool, because the user denied the call.
 
     For `rollback_to`:
 
@@ -124,11 +126,11 @@ class History:
 class Restored:
     """What to add to a history. Store `bookmark` together with the additions.
 
-    - `note`: a notice to append to the latest user or tool message, or "".
-    - `calls`: calls to add, with their results.
-    - `in_place`: results for calls in `History.unanswered`.
+    - `note`: a note to append to the latest user or tool message, or "".
+    - `calls`: calls to add, with their answers.
+    - `in_place`: answers for calls in `History.unanswered`.
 
-    Results must go through the framework's tool output hooks. If they cannot, send `left_out(call)`.
+    Answers must go through the framework's tool output hooks. If they cannot, send `left_out(call)`.
     """
 
     bookmark: str | None = None
@@ -136,20 +138,20 @@ class Restored:
     note: str = ""
     in_place: list[MissedCall] = field(default_factory=list)
     can_recall: bool = False
-    """Whether the model has `recall_tool`, with which it can look up the arguments and result of a call."""
+    """Whether the model has `recall_tool`, with which it can look up the arguments and answer of a call."""
 
     def as_note(self) -> "Restored":
-        """Return a copy with the calls moved into the notice, for providers that reject injected tool calls."""
+        """Return a copy with the calls moved into the note, for providers that reject injected tool calls."""
         return replace(self.with_lines([call.note for call in self.calls]), calls=[])
 
     def with_lines(self, lines: Sequence[str]) -> "Restored":
-        """Return a copy with these lines appended to the notice, without duplicates."""
+        """Return a copy with these lines appended to the note, without duplicates."""
         # Strip the header line and the hint. Both are added back below.
         existing_lines = [line for line in self.note.splitlines()[1:] if line != _RECALL_HINT]
         all_lines = list(dict.fromkeys([*existing_lines, *lines]))
         if all_lines and self.can_recall:
             all_lines.append(_RECALL_HINT)
-        return replace(self, note=history_rules.build_notice(all_lines))
+        return replace(self, note=history_rules.build_note(all_lines))
 
     def for_each(self, unanswered: Sequence[ModelToolCall]) -> list[tuple[ModelToolCall, MissedCall | None]]:
         """Pair each unanswered call with its match in `in_place`, or with None if it needs a placeholder."""
@@ -160,17 +162,11 @@ class Restored:
         return list(zip(unanswered, calls, strict=True))
 
     def left_out(self, call: MissedCall) -> str:
-        """Return the text that replaces a result which did not pass the framework's tool output hooks."""
+        """Return the text that replaces an answer which did not pass the framework's tool output hooks."""
         lines = [call.note, "Its answer is left out."]
         if self.can_recall:
             lines.append(_RECALL_HINT)
         return "\n".join(lines)
-
-
-def warn_hook_failed(call: MissedCall, error: Exception) -> None:
-    """Log an exception from a tool output hook. Propagating it would make every later turn fail the same way."""
-    message = "a hook for tool output has refused a restored answer, so the model is told the call without its answer"
-    log.warning(message, tool=call.tool, call_id=call.call_id, error=type(error).__name__)
 
 
 def checked(restore: Restore) -> Restore:
@@ -205,13 +201,15 @@ def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> C
         return _prepare_turn_start(fence, history)
     reader = fence._create_missed_reader()
     results = HistoryResults(
-        consume=_ResultMatcher(history.answered, history.turn).consume,
+        consume=UnmatchedResults(history.answered, history.turn).consume,
         has_unanswered_calls=bool(history.unanswered),
-        tool_call_ids={tool_call_id for tool_call_id, _ in _count_results(history.answered)},
+        tool_call_ids={tool_call_id for tool_call_id, _ in count_results(history.answered)},
         get_unverified=history.answers_to,
         maybe_denied_ids=history.bypassed,
+        # The application may have answered these with "Stopped" although they went through.
         cancelled_model_calls=fence._bridge.step_outcomes.cancelled_model_calls,
     )
+    # Both find the missed calls. TurnReader also assigns them to user messages, which a sub-agent does not have.
     if history.turn is None or reader.is_sub_agent:
         return partial(reader.read, history.conversation, history.bookmark, results.consume)
     turn_reader = TurnReader(reader, history.conversation, history.bookmark, history.turn, results)
@@ -223,20 +221,40 @@ def _prepare_turn_start(fence: Fence, history: History) -> Callable[[], Any] | N
 
     With `exclusive=True`, that entry also claims the conversation, which supersedes its older agent runs.
     """
-    turn = history.turn
     turn_log = _create_turn_log(fence, history, history.bookmark)
-    if turn_log is None or turn is None or not turn.is_declared:
+    if turn_log is None or not turn_log.should_record_start():
         return None
-    exclusive_run = turn.run
-    if exclusive_run is not None:
-        exclusive_run.raise_if_superseded()
-    must_claim_conversation = exclusive_run is not None and exclusive_run.conversation is None
 
     async def record_start() -> Missed:
         await turn_log.record_start()
         return Missed(history.bookmark)
 
-    return record_start if turn.is_unanswered or must_claim_conversation else None
+    return record_start
+
+
+def _build_additions(missed: Missed, history: History, restore: Restore) -> Restored:
+    has_changes = bool(missed.calls or missed.news)  # if not, avoid scanning the whole history
+    builder = AdditionsBuilder(
+        history_text="\n".join(history.said) if has_changes else "",
+        history_ids=history.tool_call_ids,
+        unanswered_calls=list(history.unanswered),
+        has_success=partial(_has_success, history),
+        restorable_tools=history.tools if restore == "calls" else (),
+        may_reuse_original_ids=history.keeps_ids,
+        can_insert_earlier_calls=history.inserts_earlier_calls and bool(history.turn and history.turn.is_unanswered),
+    )
+    if has_changes:
+        builder.add(missed)
+    can_recall = RECALL_TOOL_NAME in (history.tools or ())
+    additions = Restored(missed.bookmark, in_place=builder.recovered_results, can_recall=can_recall)
+    additions = additions.with_lines(builder.format_notes(history.list_calls))
+    # If the user has resent "book it", repeat the first attempt's booking after it, or the model would book again.
+    copies, lines = builder.copy_for_resent_message(missed.of_earlier_tries, additions.note)
+    return replace(additions, calls=[*copies, *builder.calls]).with_lines(lines)
+
+
+def _has_success(history: History, call: MissedCall) -> bool:
+    return call.call_id in history.successes or (history.has_answer is not None and history.has_answer(call))
 
 
 async def end_turn(fence: Fence, history: History, bookmark: str | None, *, reply: str | None = None) -> None:
@@ -273,11 +291,11 @@ async def rollback_to(fence: Fence, history: History) -> RollbackReport:
     Raises UsageError, without undoing anything, if the history's end cannot be located in the log.
     """
     conversation = _require_conversation(history)
-    query = partial(_fetch_later_calls, fence._create_missed_reader(), history)
-    later_calls = await fence._bridge.run(query, _OPERATION_NAME)
+    query = partial(_fetch_later_call_ids, fence._create_missed_reader(), history)
+    later_call_ids = await fence._bridge.run(query, _OPERATION_NAME)
     try:
         calls = await fence.calls_of(conversation)
-        return await fence.rollback(conversation, after=find_last_retained_call(calls, later_calls))
+        return await fence.rollback(conversation, after=find_last_retained_call(calls, later_call_ids))
     except UnknownConversationError:
         return build_unknown_conversation_report(conversation)
 
@@ -285,11 +303,11 @@ async def rollback_to(fence: Fence, history: History) -> RollbackReport:
 def rollback_to_blocking(fence: Fence, history: History) -> RollbackReport:
     """Blocking version of `rollback_to`."""
     conversation = _require_conversation(history)
-    query = partial(_fetch_later_calls, fence._create_missed_reader(), history)
-    later_calls = fence._bridge.run_blocking(query, _OPERATION_NAME)
+    query = partial(_fetch_later_call_ids, fence._create_missed_reader(), history)
+    later_call_ids = fence._bridge.run_blocking(query, _OPERATION_NAME)
     try:
         calls = fence.calls_of_blocking(conversation)
-        return fence.rollback_blocking(conversation, after=find_last_retained_call(calls, later_calls))
+        return fence.rollback_blocking(conversation, after=find_last_retained_call(calls, later_call_ids))
     except UnknownConversationError:
         return build_unknown_conversation_report(conversation)
 
@@ -301,19 +319,21 @@ async def check_rewind(fence: Fence, history: History) -> None:
 
 async def _fetch_end_bookmark(reader: MissedCallsReader, history: History) -> str | None:
     conversation = _require_conversation(history)
-    digests = None if history.turn is None else history.turn.texts()
-    salted = None if digests is None else digests.with_salt(conversation)
-    retained = RetainedHistory(salted, _count_results(history.answered), history.messages, history.has_all_calls)
+    # A history that shows no calls is located by its text, of which the log has digests.
+    digests = hash_for_log(history.turn, conversation)
+    retained = RetainedHistory(digests, count_results(history.answered), history.messages, history.has_all_calls)
     return await fetch_end_bookmark(reader, conversation, history.bookmark, retained)
 
 
-async def _fetch_later_calls(reader: MissedCallsReader, history: History) -> list[MissedCall]:
+async def _fetch_later_call_ids(reader: MissedCallsReader, history: History) -> set[str]:
     conversation = _require_conversation(history)
     if reader.is_sub_agent:  # it works within a single turn, so any call without a result is a later one
-        matcher = _ResultMatcher(history.answered, history.turn)
-        return (await reader.read(conversation, history.bookmark, matcher.consume)).calls
+        missed = await reader.read(
+            conversation, history.bookmark, UnmatchedResults(history.answered, history.turn).consume
+        )
+        return {call.call_id for call in missed.calls}
     end_bookmark = await _fetch_end_bookmark(reader, history)
-    return [] if end_bookmark is None else await fetch_calls_after(reader, conversation, end_bookmark)
+    return set() if end_bookmark is None else await fetch_call_ids_after(reader, conversation, end_bookmark)
 
 
 def _require_conversation(history: History) -> str:
@@ -325,47 +345,13 @@ def _require_conversation(history: History) -> str:
     return history.conversation
 
 
-def _build_additions(missed: Missed, history: History, restore: Restore) -> Restored:
-    has_changes = bool(missed.calls or missed.news)  # if not, avoid scanning the whole history
-    builder = AdditionsBuilder(
-        history_text="\n".join(history.said) if has_changes else "",
-        history_ids=history.tool_call_ids,
-        unanswered_calls=list(history.unanswered),
-        has_success=partial(_has_success, history),
-        restorable_tools=history.tools if restore == "calls" else (),
-        keeps_ids=history.keeps_ids,
-        can_insert_earlier_calls=history.inserts_earlier_calls and bool(history.turn and history.turn.is_unanswered),
-    )
-    if has_changes:
-        builder.add(missed)
-    can_recall = RECALL_TOOL_NAME in (history.tools or ())
-    additions = Restored(missed.bookmark, in_place=builder.recovered_results, can_recall=can_recall)
-    additions = additions.with_lines(builder.format_lines(history.list_calls))
-    # If the user has resent "book it", repeat the first attempt's booking after it, or the model would book again.
-    copies, lines = builder.copy_for_resent_message(missed.of_earlier_tries, additions.note)
-    return replace(additions, calls=[*copies, *builder.calls]).with_lines(lines)
+def warn_hook_failed(call: MissedCall, error: Exception) -> None:
+    """Log an exception from a tool output hook. Propagating it would make every later turn fail the same way."""
+    message = "a hook for tool output has refused a restored answer, so the model is told the call without its answer"
+    log.warning(message, tool=call.tool, call_id=call.call_id, error=type(error).__name__)
 
 
-def _has_success(history: History, call: MissedCall) -> bool:
-    return call.call_id in history.successes or (history.has_answer is not None and history.has_answer(call))
-
-
-def _count_results(results: Sequence[tuple[str, str]]) -> Counter[tuple[str, str]]:
-    """Count (tool_call_id, tool name) pairs."""
-    return Counter((_LEGACY_ID_SUFFIX.sub("", tool_call_id), name) for tool_call_id, name in results)
-
-
-class _ResultMatcher:
-    """Models reuse tool_call_ids, so two logged calls with the id "call_0" need two results."""
-
-    def __init__(self, results: Sequence[tuple[str, str]], turn: Turn | None) -> None:
-        self._unmatched = _count_results(results)
-        # With turn ids from the application, the provider may store the calls. Results then have no tool names.
-        self._may_lack_names = turn is not None and turn.is_declared
-
-    def consume(self, tool_call_id: str, name: str) -> bool:
-        """Use up one result of this call. Return False if none is left."""
-        if self._may_lack_names and self._unmatched[tool_call_id, ""] > 0:
-            name = ""
-        self._unmatched[tool_call_id, name] -= 1
-        return self._unmatched[tool_call_id, name] >= 0
+def log_and_withhold_result(call: MissedCall, hook_error: Exception, additions: Restored) -> str:
+    """Return the text to send instead of an answer on which a tool output hook has raised."""
+    warn_hook_failed(call, hook_error)
+    return additions.left_out(call)

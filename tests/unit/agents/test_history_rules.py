@@ -5,7 +5,7 @@ from itertools import permutations, product
 import pytest
 
 from epochfence.agents.history import matching, notice_lines
-from epochfence.agents.history.ordering import arrange_messages, find_unanswered_calls, needs_bridge
+from epochfence.agents.history.ordering import arrange_messages, find_unanswered_calls, needs_filler
 from epochfence.agents.history.rules import Message, MessageKind, ModelToolCall
 
 BRIDGE = Message(MessageKind.BRIDGE, "bridge")
@@ -29,7 +29,7 @@ HISTORIES = [[USER, *(message for step in steps for message in step)] for steps 
 
 def additions_to(history):
     added = [answer(call.tool_call_id) for call in reversed(find_unanswered_calls(history))]
-    return [*added, *[BRIDGE] * needs_bridge([*history, *added]), NOTE, RESTORED]
+    return [*added, *[BRIDGE] * needs_filler([*history, *added]), NOTE, RESTORED]
 
 
 def test_each_call_is_answered_directly_and_nothing_is_lost():
@@ -85,7 +85,7 @@ def test_an_earlier_call_stands_before_the_newest_request_and_stays_there():
 
 def test_a_history_that_a_model_has_answered_gets_no_bridge():
     history = [USER, asks("a"), answer("a"), USER, REPLY, USER]
-    assert (needs_bridge(history), arrange_messages(history, BRIDGE)) == (False, history)
+    assert (needs_filler(history), arrange_messages(history, BRIDGE)) == (False, history)
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from pydantic_ai.toolsets import WrapperToolset
 from pydantic_ai.ui.vercel_ai import VercelAIAdapter
 
 from epochfence.agents import Fence, fenced
-from epochfence.agents.history.rules import BRIDGE
+from epochfence.agents.history.rules import FILLER_REPLY
 from epochfence.agents.langchain import FenceMiddleware, only_new_calls
 from epochfence.agents.openai_agents import fenced_run, fenced_tool
 from epochfence.agents.pydantic_ai import FenceCapability
@@ -87,7 +87,14 @@ def test_langchain_runs_its_middleware_on_a_restored_answer(loss, hook, order):
         ended = await agent.ainvoke(PLEASE, THREAD)
         assert (script.answers, seats.starts) == (HIDDEN, [1])
         if loss == "the answer":
-            assert [message.text for message in ended["messages"]] == ["please", "", *HIDDEN, BRIDGE, "please", "done"]
+            assert [message.text for message in ended["messages"]] == [
+                "please",
+                "",
+                *HIDDEN,
+                FILLER_REPLY,
+                "please",
+                "done",
+            ]
 
 
 @pytest.mark.parametrize("order", [1, -1])
@@ -331,7 +338,11 @@ def test_openai_agents_answers_a_call_of_the_input_in_place():
             agent = on_openai_agents.agent_with(fence, {"book": book}, script)
             await agents.Runner.run(agent, items, run_config=fenced_run(fence, "trip-7"))
         sent = agent.model.calls[-1].input
-        assert [item.get("content") or item.get("output") for item in sent[2:]] == ["seat 1 is yours", BRIDGE, "please"]
+        assert [item.get("content") or item.get("output") for item in sent[2:]] == [
+            "seat 1 is yours",
+            FILLER_REPLY,
+            "please",
+        ]
 
 
 @pytest.mark.parametrize("has_session", [True, False])

@@ -40,7 +40,7 @@ class Chat:
     def after(self, text, fate):
         shown = [said for asked, reply in VIEWS[self.view](self.stored) for said in ((USER, asked), (MODEL, reply))]
         turn = turn_of([*shown, (USER, text)]).texts().with_salt("chat")
-        receipt = turns.find_matching_receipt(turn, self.receipts)
+        receipt = turns.find_matching_fingerprint(turn, self.receipts)
         start = receipt.bookmark if receipt else 0
         last = turns.find_last_finished(turn, self.receipts)
         ended = last.end_bookmark if last else 0

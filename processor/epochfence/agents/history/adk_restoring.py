@@ -1,14 +1,14 @@
 """Writes calls that a crash has lost back into a Google ADK session, and into the pending model request.
 
 `agents/google_adk.py` finds out from the log what the session lacks, and passes it here as `additions`: the missing
-calls, and a *notice*, which is a text that tells the model about other changes such as a rollback.
+calls, and a *note*, which is a text that tells the model about other changes such as a rollback.
 
 Agents can share a session, and ADK quotes one agent's events to the others as user text. Restored tool output must not
 gain the user's authority, so:
 
 1. `_append_event` stores it as a "thought", which ADK does not quote.
-2. `_notify_other_agents` gives the others a notice without the output.
-3. `prepare_agent_contents` reverses both in each model request of the agent that owns the calls.
+2. `_notify_other_agents` gives the others a note without the output.
+3. `unhide_restored_calls` reverses both in each model request of the agent that owns the calls.
 """
 
 from collections.abc import Mapping, Sequence
@@ -22,8 +22,8 @@ from epochfence.agents.history import ordering, restored_ids
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.adk_events import (
     FOR_OTHER_AGENTS_KEY,
-    IS_NOTICE_KEY,
-    SUCCESSES_KEY,
+    IS_NOTE_KEY,
+    RESTORED_SUCCESSES_KEY,
     build_text_content,
     list_tagged_texts,
     to_message,
@@ -40,31 +40,33 @@ with extra("google-adk"):
     from google.adk.tools import BaseTool
     from google.genai.types import Content, FunctionCall, FunctionResponse, Part
 
-_NOTICE_FIELD = "note_from_the_program"
+_NOTE_FIELD = "note_from_the_program"
 _PLACEHOLDER_SIGNATURE = b"skip_thought_signature_validator"
 """Gemini signs its tool calls, and accepts this documented value for calls that it did not generate."""
 
 
 async def add_to_session_and_request(additions: Restored, context: Context, request: LlmRequest) -> None:
+    """Before a model request, add the note, and the calls that the session has lost entirely."""
     # Some providers require a model message between a tool result and a user message.
-    filler = build_text_content("model", history_rules.BRIDGE)
+    filler = build_text_content("model", history_rules.FILLER_REPLY)
     # History trimming would mistake a stored user message for the start of a turn.
-    notice = build_text_content("model", additions.note)
-    notice_texts = {additions.note, *list_tagged_texts(context.session, IS_NOTICE_KEY)} - {""}
-    convert = partial(to_message, notices=notice_texts)
-    new_contents = [filler] if ordering.needs_bridge(map(convert, request.contents)) else []
+    note = build_text_content("model", additions.note)
+    note_texts = {additions.note, *list_tagged_texts(context.session, IS_NOTE_KEY)} - {""}
+    convert = partial(to_message, notes=note_texts)
+    new_contents = [filler] if ordering.needs_filler(map(convert, request.contents)) else []
     if additions.note:
-        new_contents.append(notice)
+        new_contents.append(note)
     for call in additions.calls:
         result = await _restore_result(call, additions, context, request.tools_dict)
         new_contents += _build_call_contents(call, result)
 
     for content in new_contents:
-        await _append_event(content, context, {IS_NOTICE_KEY: True} if content is notice else None)
+        await _append_event(content, context, {IS_NOTE_KEY: True} if content is note else None)
     current_turn_calls = [call for call in additions.calls if not call.is_earlier]
     await _notify_other_agents(current_turn_calls, context)
 
-    # ADK has already built this request, so it lacks the events that were just appended.
+    # ADK has already built this request, so it lacks the events that were just appended. Add them, in an
+    # order that providers accept.
     messages = map(convert, [*request.contents, *new_contents])
     arranged = ordering.arrange_messages(messages, convert(filler), build_text_content)
     request.contents = [_to_content(message) for message in arranged]
@@ -73,21 +75,24 @@ async def add_to_session_and_request(additions: Restored, context: Context, requ
 async def fill_in_results(
     unanswered: Sequence[ModelToolCall], additions: Restored, context: Context, tools: Mapping[str, BaseTool]
 ) -> None:
-    """If the log has a result for any of the unanswered calls, store one for each: the real one or a placeholder."""
-    logged_calls = additions.in_place
-    if not logged_calls:
+    """When an agent starts, complete in place the calls that the session has without a result.
+
+    If the log has a result for any of them, store one for each: the real one or a placeholder.
+    """
+    recovered_calls = additions.in_place
+    if not recovered_calls:
         return
     parts = []
-    for model_call, logged_call in additions.for_each(unanswered):
-        if logged_call is None:
+    for model_call, recovered in additions.for_each(unanswered):
+        if recovered is None:
             result = {"error": history_rules.get_placeholder_result()}
         else:
-            result = await _restore_result(logged_call, additions, context, tools)
+            result = await _restore_result(recovered, additions, context, tools)
         parts.append(_build_result_part(model_call.tool_call_id, model_call.name, result))
-    successes = [call.call_id for call in logged_calls if call.error is None]
-    await _append_event(Content(role="user", parts=parts), context, {SUCCESSES_KEY: successes})
+    successes = [call.call_id for call in recovered_calls if call.error is None]
+    await _append_event(Content(role="user", parts=parts), context, {RESTORED_SUCCESSES_KEY: successes})
     # Needed even with a single agent: if a result were the last event, ADK would drop the user's message.
-    await _notify_other_agents(logged_calls, context)
+    await _notify_other_agents(recovered_calls, context)
 
 
 async def _append_event(content: Content, context: Context, metadata: dict[str, Any] | None) -> None:
@@ -107,17 +112,17 @@ async def _append_event(content: Content, context: Context, metadata: dict[str, 
 
 async def _notify_other_agents(calls: Sequence[MissedCall], context: Context) -> None:
     if calls:
-        notice = history_rules.build_notice([call.note for call in calls])
-        await _append_event(build_text_content("model", notice), context, {FOR_OTHER_AGENTS_KEY: True})
+        note = history_rules.build_note([call.note for call in calls])
+        await _append_event(build_text_content("model", note), context, {FOR_OTHER_AGENTS_KEY: True})
 
 
-def prepare_agent_contents(contents: Sequence[Content], session: Session) -> list[Content]:
-    """Remove notices meant for other agents, and clear the thought flags set by `_append_event`."""
-    foreign_notices = list_tagged_texts(session, FOR_OTHER_AGENTS_KEY)
+def unhide_restored_calls(contents: Sequence[Content], session: Session) -> list[Content]:
+    """Remove notes meant for other agents, and clear the thought flags set by `_append_event`."""
+    foreign_notes = list_tagged_texts(session, FOR_OTHER_AGENTS_KEY)
     retained = []
     for content in contents:
         parts = content.parts or []
-        if content.role == "model" and len(parts) == 1 and parts[0].text in foreign_notices:
+        if content.role == "model" and len(parts) == 1 and parts[0].text in foreign_notes:
             continue
         if any(map(_is_disguised_as_thought, parts)):
             content = Content(role=content.role, parts=[part.model_copy(update={"thought": None}) for part in parts])
@@ -131,7 +136,7 @@ def _is_disguised_as_thought(part: Part) -> bool:
 
 
 def _to_content(message: Message[Content]) -> Content:
-    """Convert back to ADK content, including the notice that `ordering` attached to the message.
+    """Convert back to ADK content, including the note that `ordering` attached to the message.
 
     In a tool result it becomes a field, because providers other than Gemini would take a text part for a user message.
     """
@@ -143,8 +148,8 @@ def _to_content(message: Message[Content]) -> Content:
         return Content(role=content.role, parts=[*parts, Part(text=f"\n\n{message.note}")])
     index = max(index for index, part in enumerate(parts) if part.function_response)
     result: Any = parts[index].function_response
-    with_notice = result.model_copy(update={"response": {**(result.response or {}), _NOTICE_FIELD: message.note}})
-    parts[index] = parts[index].model_copy(update={"function_response": with_notice})
+    with_note = result.model_copy(update={"response": {**(result.response or {}), _NOTE_FIELD: message.note}})
+    parts[index] = parts[index].model_copy(update={"function_response": with_note})
     return Content(role=content.role, parts=parts)
 
 
@@ -156,22 +161,22 @@ async def _restore_result(
     try:
         return await _run_output_hooks(call, tools[call.name], context.get_invocation_context())
     except Exception as error:  # noqa: BLE001 - a callback may raise anything
-        restoring.warn_hook_failed(call, error)
-        return additions.left_out(call)
+        return restoring.log_and_withhold_result(call, error, additions)
 
 
 async def _run_output_hooks(call: MissedCall, tool: BaseTool, invocation: Any) -> Any:
     """Pass a restored result through `after_tool_callback` as ADK does: plugins first, and the first value wins."""
     hook_kwargs = {"tool": tool, "tool_context": Context(invocation, function_call_id=call.tool_call_id)}
+    logged_result = call.answer
     plugins = invocation.plugin_manager
-    result = await plugins.run_after_tool_callback(tool_args=call.arguments, result=call.answer, **hook_kwargs)
+    result = await plugins.run_after_tool_callback(tool_args=call.arguments, result=logged_result, **hook_kwargs)
     for callback in invocation.agent.canonical_after_tool_callbacks:
         if result is not None:
             break
-        result = callback(args=call.arguments, tool_response=call.answer, **hook_kwargs)
+        result = callback(args=call.arguments, tool_response=logged_result, **hook_kwargs)
         if isawaitable(result):
             result = await result
-    return call.answer if result is None else result
+    return logged_result if result is None else result
 
 
 def _build_call_contents(call: MissedCall, result: Any) -> list[Content]:

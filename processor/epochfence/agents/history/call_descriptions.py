@@ -2,8 +2,8 @@
 
 An agent books a seat, and crashes before its messages are saved. So that the model does not book again:
 
-1. `to_missed_call` rebuilds the tool result, and a *notice*: `book(seat=12, name=…) was done. … (call 1a2b3c4d)`.
-   A notice may be appended to a user message, so it omits untrusted strings.
+1. `to_missed_call` rebuilds the tool result, and a *note*: `book(seat=12, name=…) was done. … (call 1a2b3c4d)`.
+   A note may be appended to a user message, so it omits untrusted strings.
 2. To see those, the model passes the tag in parentheses to a tool that runs `find_by_tag` and `format_recalled_call`.
 
 A `LoggedCall` has the tool and arguments (`call`), the current `state`, the state of its `undo` if it was rolled back,

@@ -3,29 +3,26 @@
 Suppose that `book` succeeds, but the process dies before the graph saves the result. The model would book again,
 unless the call is *restored*: copied from epochfence's log into the messages.
 
-Each model reply carries a *bookmark*, the log position up to which the messages are known to be complete. A `History`
-consists mainly of that bookmark and the tool results after it. Any other call logged after the bookmark was lost.
+Each model reply carries a *bookmark*, the log position up to which the messages are known to be complete. So only the
+*recent* messages matter, from the last bookmarked reply on:
 
-The bookmark is also saved in the state, if the graph's schema allows. A request examines only the recent messages:
-
-    user, reply, result, ..., user, | last bookmarked reply, result, user
-    already repaired                | recent
+    reply   search(), book(), pay()    `book` is unanswered: the log may have its result
+    tool    search: "12 is free"       answered
+    tool    pay: "denied"              written by the application, so it bypassed the tool and may be wrong
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
-from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any
 from weakref import WeakSet
 
 from epochfence.agents.history import ordering, rules
+from epochfence.agents.history.langchain_bookmarks import find_recent_start, get_state_bookmark, locate_bookmark
 from epochfence.agents.history.langchain_messages import (
-    FENCED_RESULT,
-    NO_FENCED_CALL,
-    REPLAY_KEY,
-    SUCCESSFUL_CALL_ID,
     WrappedMessage,
+    find_restored_success_ids,
     get_messages,
+    may_have_bypassed_tool,
     to_messages,
     wrap_messages,
 )
@@ -55,9 +52,9 @@ class MessageSnapshot:
     def __init__(self, state: Any, config: RunnableConfig, tools: Collection[str] | None) -> None:
         self.config = config
         self.messages = to_messages(get_messages(state))
-        self.recent_start = _find_recent_start(self.messages)  # the messages before this index need no repair
+        self.recent_start = find_recent_start(self.messages)
         self._invocation_key = _get_invocation_key()
-        self.history = self._build_history(state, tools)
+        self.history = self._describe_for_model_request(state, tools)
 
     @property
     def recent(self) -> list[BaseMessage]:
@@ -68,7 +65,7 @@ class MessageSnapshot:
         """Whether the reducer is `add_messages`, which assigns ids. Others, like `operator.add`, can only append."""
         return all(message.id for message in self.recent)
 
-    def select_unread(self, *kinds: MessageKind) -> list[BaseMessage]:
+    def select_since_last_reply(self, *kinds: MessageKind) -> list[BaseMessage]:
         """Return the messages of these kinds that follow the model's last reply."""
         return [message.item for message in ordering.get_tail(wrap_messages(self.recent)) if message.kind in kinds]
 
@@ -76,13 +73,13 @@ class MessageSnapshot:
         if self._invocation_key is not None:
             _INVOCATIONS_WITH_REPLY.add(self._invocation_key)
 
-    def _build_history(self, state: Any, tools: Collection[str] | None) -> History:
+    def _describe_for_model_request(self, state: Any, tools: Collection[str] | None) -> History:
         has_model_replied = self._invocation_key in _INVOCATIONS_WITH_REPLY
         # The bookmark is the log position that the messages reflect. An application that passes its own ids for chat
         # turns may remove messages, as when a user edits one. The state's bookmark is then too far ahead, and None
         # selects the one saved on the last remaining reply.
         may_be_truncated = not has_model_replied and has_turn_ids(self.config)
-        bookmark = None if may_be_truncated else _get_state_bookmark(state)
+        bookmark = None if may_be_truncated else get_state_bookmark(state)
         return _describe_messages(
             self.messages,
             bookmark,
@@ -90,7 +87,7 @@ class MessageSnapshot:
             tools,
             self.recent_start,
             # If lost calls were just restored to the messages, the model node has already executed once to do that.
-            is_first_request=not has_model_replied and not self.select_unread(MessageKind.RESTORED),
+            is_first_request=not has_model_replied and not self.select_since_last_reply(MessageKind.RESTORED),
             # Asking the user to approve a tool call ends an invocation, so no denial can appear in the middle of one.
             may_have_denials=not has_model_replied,
         )
@@ -105,7 +102,8 @@ def _get_invocation_key() -> object:
 
 
 def build_history(state: Any, config: RunnableConfig) -> History:
-    return _describe_messages(to_messages(get_messages(state)), _get_state_bookmark(state), config)
+    """Describe a state outside a model request, to end a turn or to roll back to a checkpoint."""
+    return _describe_messages(to_messages(get_messages(state)), get_state_bookmark(state), config)
 
 
 def _describe_messages(
@@ -118,7 +116,7 @@ def _describe_messages(
     is_first_request: bool = False,
     may_have_denials: bool = True,
 ) -> History:
-    """Summarize what the model has seen. In the field names of `History`, an "answer" is a tool result.
+    """Summarize what the model has seen.
 
     - `bookmark`: if None, use that of the last bookmarked reply.
     - `tools`: the names of the model's tools, or None to allow any.
@@ -130,32 +128,34 @@ def _describe_messages(
         recent_start = 0  # the bookmark is not that reply's, so the older messages must be searched for it
     # Wrapping classifies each message and drops duplicate calls. `item` is the LangChain message.
     wrapped = wrap_messages(messages[recent_start:])
-    recent = [message.item for message in wrapped]
-    location = _locate_bookmark(recent, bookmark)
-    since_bookmark = recent[location.message_index :]
-    seen_results = _list_seen_results(since_bookmark, config)
+    deduplicated = [message.item for message in wrapped]
+    location = locate_bookmark(deduplicated, bookmark)
+    since_bookmark = deduplicated[location.message_index :]
+    answered = _list_answered_calls(since_bookmark, config)
     return History(
         conversation=get_thread_id(config),
         bookmark=location.bookmark,
-        answered=seen_results,
-        said=LazyList(partial(_list_visible_texts, messages, recent_start, recent)),  # not to be repeated to the model
-        tool_call_ids=LazyList(partial(_list_tool_call_ids, messages, recent_start, recent)),
+        turn=find_turn_in_messages(messages, config),
+        begins_run=is_first_request,
+        # What the model already knows, and must not be told twice.
+        answered=answered,
+        said=LazyList(partial(_list_user_and_tool_texts, messages, recent_start, deduplicated)),
+        successes=find_restored_success_ids(messages[recent_start:], answered),  # wrapping drops some restored calls
+        tool_call_ids=LazyList(partial(_list_tool_call_ids, messages, recent_start, deduplicated)),
+        list_calls=partial(_list_calls, messages),
+        # What to verify against the log.
+        bypassed=_find_bypassed_ids(since_bookmark, wrapped) if may_have_denials else (),
+        answers_to=partial(_get_results_if_bypassed, since_bookmark),
+        # How to restore a lost call.
         tools=tools,
         unanswered=ordering.find_unanswered_calls(wrapped),
-        successes=_find_restored_success_ids(messages[recent_start:], seen_results),
-        turn=find_turn_in_messages(messages, config),  # identifies the latest user message
-        inserts_earlier_calls=True,  # a lost call that predates that message is inserted before it
+        inserts_earlier_calls=True,  # if it predates the user's latest message, put it before that message
         # Only rollbacks read this. If there is a bookmark, they require the first message to carry it.
         messages=() if location.is_only_in_state else wrapped[location.message_index :],
-        # Results that may have bypassed the tool are verified against the log: a getter, and the ids of the new ones.
-        answers_to=partial(_get_unverified_results, since_bookmark),
-        bypassed=_find_unverified_result_ids(since_bookmark, wrapped) if may_have_denials else (),
-        begins_run=is_first_request,
-        list_calls=partial(_list_calls, messages),
     )
 
 
-def _list_seen_results(messages: Sequence[BaseMessage], config: RunnableConfig) -> list[tuple[str, str]]:
+def _list_answered_calls(messages: Sequence[BaseMessage], config: RunnableConfig) -> list[tuple[str, str]]:
     """Return (tool_call_id, tool) for each result, except the placeholders that interrupted calls were given."""
     tool_by_id = {call["id"]: call["name"] for message in messages for call in getattr(message, "tool_calls", ())}
     namespace = get_namespace(config)
@@ -168,15 +168,15 @@ def _list_seen_results(messages: Sequence[BaseMessage], config: RunnableConfig) 
     return seen
 
 
-def _list_visible_texts(messages: Sequence[Any], recent_start: int, recent: Sequence[Any]) -> list[str]:
+def _list_user_and_tool_texts(messages: Sequence[Any], recent_start: int, deduplicated: Sequence[Any]) -> list[str]:
     texts = [get_text(message) for message in messages[:recent_start] if message.type in ("human", "tool")]
-    return texts + [get_text(message) for message in recent if isinstance(message, HumanMessage | ToolMessage)]
+    return texts + [get_text(message) for message in deduplicated if isinstance(message, HumanMessage | ToolMessage)]
 
 
-def _list_tool_call_ids(messages: Sequence[Any], recent_start: int, recent: Sequence[Any]) -> list[str]:
+def _list_tool_call_ids(messages: Sequence[Any], recent_start: int, deduplicated: Sequence[Any]) -> list[str]:
     """List the ids that a restored call must not reuse. Every older call has a result, which supplies its id."""
     ids = [message.tool_call_id for message in messages[:recent_start] if message.type == "tool"]
-    replies = [message for message in recent if isinstance(message, AIMessage)]
+    replies = [message for message in deduplicated if isinstance(message, AIMessage)]
     return ids + [call["id"] or "" for reply in replies for call in reply.tool_calls]
 
 
@@ -185,89 +185,17 @@ def _list_calls(messages: Sequence[Any]) -> list[tuple[str, str]]:
     return [(call["id"] or "", call["name"]) for reply in replies for call in reply.tool_calls]
 
 
-def _find_restored_success_ids(messages: Sequence[BaseMessage], seen_results: list[tuple[str, str]]) -> set[str]:
-    """Return the log's call_ids of the successful calls that are already restored, so that none is restored twice.
-
-    Calls are restored by a generated AIMessage that requests them again, and describes them under REPLAY_KEY. One
-    counts only if its result was saved too.
-    """
-    result_ids = {tool_call_id for tool_call_id, _ in seen_results}
-    successes = set()
-    for message in messages:
-        for tool_call_id, metadata in message.response_metadata.get(REPLAY_KEY, {}).items():
-            successful_call_id = metadata[SUCCESSFUL_CALL_ID]
-            if successful_call_id and tool_call_id in result_ids:
-                successes.add(successful_call_id)
-    return successes
-
-
-def _get_unverified_results(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]:
+def _get_results_if_bypassed(messages: Sequence[BaseMessage], tool_call_id: str) -> list[Any]:
     """Return the contents of a call's results if any of them may not come from the tool, otherwise [].
 
     An application can write a result itself, such as "Stopped" or a user's denial, although the booking went through.
     Such results are therefore compared with the log.
     """
     results = [item for item in messages if isinstance(item, ToolMessage) and item.tool_call_id == tool_call_id]
-    return [result.content for result in results] if any(map(_is_unverified, results)) else []
+    return [result.content for result in results] if any(map(may_have_bypassed_tool, results)) else []
 
 
-def _is_unverified(result: ToolMessage) -> bool:
-    """A result is verified if it passed through `FenceMiddleware` and a `@fenced` function produced it."""
-    return FENCED_RESULT not in result.response_metadata or NO_FENCED_CALL in result.response_metadata
-
-
-def _find_unverified_result_ids(messages: Sequence[BaseMessage], wrapped: Sequence[WrappedMessage]) -> set[str]:
-    """Return the tool_call_ids of the unverified results that the model has yet to read."""
-    unread_ids = ordering.find_unread_result_ids(wrapped)
-    return {tool_call_id for tool_call_id in unread_ids if _get_unverified_results(messages, tool_call_id)}
-
-
-class _BookmarkLocation(NamedTuple):
-    """A bookmark, and the index of the message that carries it (0 if none does)."""
-
-    bookmark: str | None
-    message_index: int
-    is_only_in_state: bool = False
-
-
-def with_bookmark(message: Any, bookmark: str | None) -> Any:
-    if bookmark is None or not isinstance(message, AIMessage):
-        return message
-    return message.model_copy(update={"response_metadata": message.response_metadata | {BOOKMARK: bookmark}})
-
-
-def _get_state_bookmark(state: Any) -> str | None:
-    return state.get(BOOKMARK) if isinstance(state, Mapping) else None
-
-
-def _locate_bookmark(messages: Sequence[BaseMessage], bookmark: str | None) -> _BookmarkLocation:
-    """Find the last message with this bookmark, or with any bookmark if none is given."""
-    for index in reversed(range(len(messages))):
-        candidate = messages[index].response_metadata.get(BOOKMARK)
-        if candidate and (not bookmark or candidate == bookmark):
-            return _BookmarkLocation(candidate, message_index=index)
-    return _BookmarkLocation(bookmark, message_index=0, is_only_in_state=bookmark is not None)
-
-
-def _find_recent_start(messages: Sequence[Any]) -> int:
-    """Return the index of the last bookmarked reply, or 0 if all messages must be examined.
-
-    The application may have edited the older messages. They can be skipped only if each tool call is still directly
-    followed by its result, and every other message has an id and a usual type.
-    """
-    newest_first = reversed(range(len(messages)))
-    recent_start = next((index for index in newest_first if messages[index].response_metadata.get(BOOKMARK)), 0)
-    ids_awaiting_result: list[str] = []
-    # vars() is faster than attribute access on a Pydantic model.
-    for fields in map(vars, islice(messages, recent_start)):
-        kind = fields["type"]
-        if kind == "tool" and fields["tool_call_id"] in ids_awaiting_result:
-            ids_awaiting_result.remove(fields["tool_call_id"])
-        elif ids_awaiting_result or not fields["id"] or kind not in ("ai", "human", "system"):
-            return 0
-        elif kind == "ai":
-            for call in fields["tool_calls"]:
-                ids_awaiting_result.append(call["id"])
-            for call in fields["invalid_tool_calls"]:
-                ids_awaiting_result.append(call["id"])
-    return 0 if ids_awaiting_result else recent_start
+def _find_bypassed_ids(messages: Sequence[BaseMessage], wrapped: Sequence[WrappedMessage]) -> set[str]:
+    """Return the tool_call_ids of the results since the model's last reply that may have bypassed the tool."""
+    unread_ids = ordering.find_result_ids_since_last_reply(wrapped)
+    return {tool_call_id for tool_call_id in unread_ids if _get_results_if_bypassed(messages, tool_call_id)}

@@ -23,10 +23,10 @@ with extra("langchain"):
     from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage, convert_to_messages
 
 
-FENCED_RESULT = "epochfence_answered"
+PASSED_MIDDLEWARE_KEY = "epochfence_answered"
 """Set on a ToolMessage that passed through `FenceMiddleware`, unlike one that the application wrote itself."""
 
-NO_FENCED_CALL = "epochfence_no_fenced_call"
+NO_FENCED_CALL_KEY = "epochfence_no_fenced_call"
 """Also set if the tool called no `@fenced` function, for example because it asked for approval and was denied."""
 
 REPLAY_KEY = "epochfence_restored"
@@ -34,7 +34,7 @@ REPLAY_KEY = "epochfence_restored"
 
 The value maps each tool_call_id to a dict with the four keys below.
 """
-NOTICE_TEXT = "note"  # a sentence that describes the call to the model
+NOTE_TEXT = "note"  # a sentence that describes the call to the model
 HAS_ORIGINAL_CALL = "in_place"  # the history still has the call, and lost only its result
 HAS_OTHER_RESULT = "closed"  # the history has the call with a different result, such as "Stopped"
 SUCCESSFUL_CALL_ID = "success"  # the call's id in epochfence's log, or None if the call failed
@@ -95,12 +95,12 @@ def wrap_messages(messages: Sequence[BaseMessage]) -> list[WrappedMessage]:
 
 
 def unwrap_message(message: WrappedMessage) -> Any:
-    """Return the LangChain message. If a notice (such as "book was undone") is attached, append it to the content."""
-    if not message.note or message.kind is MessageKind.NOTE:
+    """Return the LangChain message. If a note (such as "book was undone") is attached, append it to the content."""
+    if not message.note or message.kind is MessageKind.NOTE:  # a NOTE's content is already the note
         return message.item
     content = message.item.content
     if isinstance(content, str):
-        return message.item.model_copy(update={"content": rules.append_notice(content, message.note)})
+        return message.item.model_copy(update={"content": rules.append_note(content, message.note)})
     return message.item.model_copy(update={"content": [*content, {"type": "text", "text": message.note}]})
 
 
@@ -150,17 +150,36 @@ def _wrap_replay_result(message: ToolMessage, metadata: Mapping[str, Any]) -> li
 
 
 def _wrap_replayed(message: BaseMessage, tool_call_id: str | None) -> WrappedMessage:
-    """The kind says whether the call was made before or after the latest user message. Its id encodes that."""
+    """The kind is EARLIER if the call predates the latest user message, and else RESTORED. Its id encodes that."""
     return Message(kind=restored_ids.classify_restored_id(tool_call_id), item=message)
 
 
 def _is_middleware_error(message: ToolMessage) -> bool:
     """Detect an error from other middleware, such as a denial. It says nothing about a call that already ran."""
-    return message.status == "error" and FENCED_RESULT not in message.response_metadata
+    return message.status == "error" and PASSED_MIDDLEWARE_KEY not in message.response_metadata
 
 
 def _mark_fenced(result: ToolMessage) -> ToolMessage:
     """Tag the result as genuine, so that it is not checked against the log later."""
-    if FENCED_RESULT in result.response_metadata:
+    if PASSED_MIDDLEWARE_KEY in result.response_metadata:
         return result
-    return result.model_copy(update={"response_metadata": result.response_metadata | {FENCED_RESULT: True}})
+    return result.model_copy(update={"response_metadata": result.response_metadata | {PASSED_MIDDLEWARE_KEY: True}})
+
+
+def may_have_bypassed_tool(result: ToolMessage) -> bool:
+    return PASSED_MIDDLEWARE_KEY not in result.response_metadata or NO_FENCED_CALL_KEY in result.response_metadata
+
+
+def find_restored_success_ids(messages: Sequence[BaseMessage], seen_results: list[tuple[str, str]]) -> set[str]:
+    """Return the log's call_ids of the successful calls that are already restored, so that none is restored twice.
+
+    A replayed call counts only if it is in `seen_results`, which has (tool_call_id, tool) for each saved result.
+    """
+    result_ids = {tool_call_id for tool_call_id, _ in seen_results}
+    successes = set()
+    for message in messages:
+        for tool_call_id, metadata in message.response_metadata.get(REPLAY_KEY, {}).items():
+            successful_call_id = metadata[SUCCESSFUL_CALL_ID]
+            if successful_call_id and tool_call_id in result_ids:
+                successes.add(successful_call_id)
+    return successes

@@ -18,7 +18,7 @@ from epochfence.agents.fence import Fence
 from epochfence.agents.history.langchain_messages import (
     HAS_ORIGINAL_CALL,
     HAS_OTHER_RESULT,
-    NOTICE_TEXT,
+    NOTE_TEXT,
     REPLAY_KEY,
     SUCCESSFUL_CALL_ID,
     get_messages,
@@ -52,7 +52,7 @@ class ReplayTracker:
         self._agent_key = get_agent_key(config)
 
     def start(
-        self, missing: Restored, messages: Sequence[BaseMessage], excluded_tools: Collection[str]
+        self, additions: Restored, messages: Sequence[BaseMessage], excluded_tools: Collection[str]
     ) -> AIMessage | None:
         """Step 1: return the replay message for what `messages` lack, or None if there is nothing to replay."""
         started = self._calls_by_agent.get(self._agent_key, {})
@@ -62,13 +62,13 @@ class ReplayTracker:
             # With the `exclusive` option, a graph invocation stops the chat's older ones, possibly before their step 2.
             # So a replay counts only if this invocation started it, or if its result has arrived.
             replayed_ids &= _find_trailing_result_ids(messages).union(_IDS_BY_EXCLUSIVE_RUN.get(exclusive_run, ()))
-        calls = _select_calls(missing, replayed_ids, excluded_tools)
+        calls = _select_calls(additions, replayed_ids, excluded_tools)
         if not calls:
             return None
         self._calls_by_agent[self._agent_key] = started | {call.tool_call_id: call for call in calls}
         if exclusive_run is not None:
             _IDS_BY_EXCLUSIVE_RUN.setdefault(exclusive_run, set()).update(call.tool_call_id for call in calls)
-        return build_replay_message(calls, original_call_ids={call.tool_call_id for call in missing.in_place})
+        return build_replay_message(calls, original_call_ids={call.tool_call_id for call in additions.in_place})
 
     def clear(self) -> None:
         """Step 3: release the calls once the model has replied."""
@@ -93,10 +93,10 @@ def build_replay_message(calls: Sequence[MissedCall], original_call_ids: Collect
     tool_calls = [{"name": call.name, "args": call.arguments, "id": call.tool_call_id} for call in calls]
     metadata = {
         call.tool_call_id: {
-            NOTICE_TEXT: call.note,
+            NOTE_TEXT: call.note,
             HAS_ORIGINAL_CALL: call.tool_call_id in original_call_ids,
             SUCCESSFUL_CALL_ID: call.call_id if call.error is None else None,
-            HAS_OTHER_RESULT: call.is_closed,
+            HAS_OTHER_RESULT: call.is_closed,  # such as "Stopped", written by the application
         }
         for call in calls
     }
@@ -111,10 +111,10 @@ def group_by_turn(calls: Sequence[MissedCall]) -> list[list[MissedCall]]:
 
 
 def _select_calls(
-    missing: Restored, replayed_ids: Collection[str], excluded_tools: Collection[str]
+    additions: Restored, replayed_ids: Collection[str], excluded_tools: Collection[str]
 ) -> list[MissedCall]:
     """Select the successful calls for one replay message. The node's next execution replays any other group."""
-    calls = [*missing.in_place, *missing.calls]
+    calls = [*additions.in_place, *additions.calls]
     not_replayed = [call for call in calls if call.tool_call_id not in replayed_ids]
     replayable = [call for call in not_replayed if call.error is None and call.name not in excluded_tools]
     return group_by_turn(replayable)[0] if replayable else []

@@ -58,7 +58,7 @@ def _iter_strings(value: Any) -> Iterator[str]:
         for part in value:
             yield from _iter_strings(part)
     else:
-        # Strip the notices that the fence has appended for the model, and decode JSON escapes.
+        # Strip the notes that the fence has appended for the model, and decode JSON escapes.
         yield _ESCAPES.sub(lambda escaped: json.loads(f'"{escaped[0]}"'), without_notes(str(value)))
 
 

@@ -1,9 +1,15 @@
-"""The types that describe what a model has missed about its tool calls. `missed_reader` builds them.
+"""The report of what a model has missed about its tool calls, as `fence.missed` returns it.
 
-- A `MissedCall` has a result that is not in the chat history, for example because the process crashed before saving it.
-- A `PendingUpdate` reports that a call's state changed since the model last saw it, such as an undone booking.
+Suppose a crash kept the answer of `book` out of the chat history, and an earlier `order_meal` has since been undone:
 
-A *notice* (`note`) is text added for the model. The *bookmark* is a cursor into the conversation's log.
+    Missed(
+        calls=[MissedCall(tool="book", answer="seat 12 is yours", note="book(seat=12) was done. (call 1a2b3c4d)", …)],
+        news=[PendingUpdate(note="order_meal() was undone. (call 5e6f7a8b)", mark="(call 5e6f7a8b)", …)],
+        bookmark=…,  # how far the log has been read; the next report starts there
+    )
+
+A note may be appended to a user message, so it omits the strings in a call's arguments and answer, which are untrusted.
+`@explain_fields` only improves the error message for a wrong attribute name.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,12 +22,13 @@ from epochfence.calls.record_hints import explain_fields
 from epochfence.protocol.conventions.request_metadata import ModelCallRef
 
 IsKnown = Callable[[str, str], bool]
-"""Takes a tool_call_id and a tool name, and returns whether the history has a result for that call."""
+"""Takes a tool_call_id and a tool name, and returns whether the history has an answer for that call."""
 CallPath = Sequence[ModelCallRef]
+"""The model tool calls that led to a call: [plan_trip, book] if the sub-agent behind `plan_trip` called `book`."""
 
 
 def assume_known(_tool_call_id: str, _name: str) -> bool:
-    """The default `IsKnown`. With it, the fence's own tracking decides which `fence.step` calls are lost."""
+    """The default `IsKnown`. A call then counts as missed only if its answer never reached the calling code."""
     return True
 
 
@@ -30,9 +37,7 @@ def assume_known(_tool_call_id: str, _name: str) -> bool:
 class MissedCall:
     """A call that is missing from the history and whose effect exists or may exist.
 
-    `name` and `tool_call_id` are as the model sent them. Either `answer` holds the tool's result or `error` is set.
-    `note` describes the call without any strings from its result or arguments. `is_direct` is False for a call made
-    inside another tool or a sub-agent; the model never requested it, so report it through `note`.
+    `call_id` and `tool` name it in the log. `name` and `tool_call_id` are as the model sent them.
     """
 
     call_id: str
@@ -41,13 +46,16 @@ class MissedCall:
     tool_call_id: str
     arguments: dict[str, Any]
     answer: Any
+    """What the tool returned, unless `error` is set."""
     error: NotDone | None
+    """Why there is no answer, for example a timeout. Its text is written for the model."""
     is_direct: bool
+    """Whether the model requested it directly. Report a call made inside a tool or sub-agent only through `note`."""
     note: str
     is_earlier: bool = False
     """Whether it predates the latest user message. If so, do not present it as the response to that message."""
     is_closed: bool = False
-    """Whether the history has the call elsewhere, e.g. with a result such as "Stopped". A notice links the two."""
+    """Whether the history has closed the call with another answer, such as "Stopped". A note links the two."""
 
 
 class Audience(Enum):
@@ -55,9 +63,9 @@ class Audience(Enum):
 
     EVERY = auto()
     HAS_CALL = auto()
-    """Those that contain the call or a notice about it."""
+    """Those that contain the call or a note about it."""
     HAS_NOTE = auto()
-    """Those that contain a notice about the call."""
+    """Those that contain a note about the call."""
 
 
 @explain_fields
@@ -66,10 +74,10 @@ class PendingUpdate:
     """A one-line update on a call's state.
 
     - `tool_call_id`: the model call that led to it, if any.
-    - `mark`: the tag that ends both texts, such as "(call 1a2b3c4d)".
+    - `mark`: ends both texts, and identifies the call.
     - `note`: the text with string arguments redacted.
-    - `for_a_tool`: the unredacted text, allowed only in a tool result.
-    - `answered`: a pending call that has now succeeded. Adding it to the history makes the notice unnecessary.
+    - `for_a_tool`: the unredacted text, allowed only in a tool's answer.
+    - `answered`: the call with its answer, if it has now succeeded. Adding it to the history replaces the note.
     """
 
     call_id: str
@@ -95,7 +103,7 @@ class Missed:
     news: list[PendingUpdate] = field(default_factory=list)
     """The changes in calls' states since the model last saw them."""
     of_earlier_tries: list[MissedCall] = field(default_factory=list)
-    """For adapters, when a turn is retried: the successful calls of its earlier attempts that are still in effect."""
+    """For adapters, when a turn is retried: the successful calls of its earlier tries that are still in effect."""
 
     @property
     def text(self) -> str:
@@ -113,6 +121,6 @@ class ListedCall(NamedTuple):
     tool_call_id: str
     arguments: dict[str, Any]
     stands: bool
-    """Whether its effect exists or may exist."""
+    """Whether its effect still stands, or may."""
     outer: str | None
-    """The call_id of the parent tool call or transaction."""
+    """The call_id of the tool call or transaction that encloses it."""

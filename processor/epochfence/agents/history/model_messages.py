@@ -1,4 +1,4 @@
-"""Errors and notices that tell a model why a tool call has no result.
+"""Errors and notes that tell a model why a tool call has no result.
 
 Adapters show `str(NotDone)` to the model in place of the result. The text says what happened and whether to retry.
 `calls.advice` chooses that advice.
@@ -89,7 +89,7 @@ def build_aborted_error(
 ) -> NotDone:
     """Build the error for an aborted or cancelled call.
 
-    `show_errors` includes the tool's exception message, which is untrusted and must not appear in a notice.
+    `show_errors` includes the tool's exception message, which is untrusted and must not appear in a note.
     """
     if isinstance(outcome, Cancelled):
         report = f"{tool} was cancelled before it began, and did nothing."
@@ -112,7 +112,10 @@ def _build_error(tool: str, outcome: NotDoneOutcome, report: str, advice: str, e
 
 
 def mask_like_server(error: NotDone, server_text: str) -> None:
-    """Remove the tool's exception message from `error`, unless the server's own response would have shown it."""
+    """Remove the tool's exception message from `error`, unless the MCP server's own response would have shown it.
+
+    "book failed (ValueError: secret)" becomes "book failed (ValueError)".
+    """
     if error._error_message not in server_text:
         error.args = (str(error).replace(f": {error._error_message})", ")", 1),)
 
@@ -127,7 +130,7 @@ def describe_completion(call: str, outcome: object, details: AdviceInputs) -> st
         return f"{call} could be neither finished nor undone, and its effect may stand. {FLAGGED} {_DO_NOT_REPEAT}"
     advice = _RETRY_IF_STILL_WANTED
     if isinstance(outcome, AbortedState):
-        advice = texts.describe_advice(outcome, replace(details, is_restored=True))  # as for an interrupted run
+        advice = texts.describe_advice(outcome, replace(details, is_restored=True))  # retry only if still wanted
     return f"{call} has ended, and no effect of it stands. {advice}"
 
 

@@ -1,6 +1,6 @@
-"""Format the lines of a *notice*, text that tells the model about a call: "book(seat=12, name=…) was done."
+"""Format the lines of a *note*, text that tells the model about a call: "book(seat=12, name=…) was done."
 
-A notice may be appended to a user message. So it never includes strings from a tool's arguments or result, which could
+A note may be appended to a user message. So it never includes strings from a tool's arguments or result, which could
 carry a prompt injection.
 """
 
@@ -31,10 +31,10 @@ def _redact(value: Any) -> str:
 
 
 def prefix_call_reference(tool_call_id: str | None, sentence: str, calls: Sequence[tuple[str, str]] = ()) -> str:
-    """Prefix a notice line with the id and position of the call it refers to, where known.
+    """Prefix a note line with the id and position of the call it refers to, where known.
 
     Many models never see tool_call_ids, hence the position ("your 2nd-to-last call of book"). It counts from the end
-    because trimming drops the oldest calls. `calls` has the (id, tool) of each call before the notice.
+    because trimming drops the oldest calls. `calls` has the (id, tool) of each call before the note.
     """
     if tool_call_id is None or not _SAFE_ID.fullmatch(tool_call_id):
         return sentence

@@ -28,14 +28,16 @@ def build_history(
     turn: Turn | None,
     is_first_request: bool = False,
     inserts_earlier_calls: bool = False,
-    unverified_result_ids: Collection[str] = (),
-    get_unverified_results: Callable[[str], list[Any]] | None = None,
+    maybe_denied_ids: Collection[str] = (),
+    get_results_to_check: Callable[[str], list[Any]] | None = None,
 ) -> History:
     """Summarize `full_input`, the items that the model will see.
 
     `bookmark` is the log position that an earlier comparison reached, and `unchecked_items` are the items added since.
     Without a bookmark, they are the entire conversation. `tools` names the model's tools, or is None to allow any.
-    The keyword-only arguments go into the History unchanged.
+
+    A result may have bypassed its tool, as when a user denies a call that another attempt has run. `maybe_denied_ids`
+    and `get_results_to_check` select such results, to be checked against the log.
     """
     calls = [item for item in full_input if item.get("type") == "function_call"]
     tool_by_id = {item["call_id"]: item["name"] for item in calls}
@@ -59,8 +61,8 @@ def build_history(
         turn=turn,
         begins_run=is_first_request,
         inserts_earlier_calls=inserts_earlier_calls,
-        bypassed=unverified_result_ids,
-        answers_to=get_unverified_results,
+        bypassed=maybe_denied_ids,
+        answers_to=get_results_to_check,
     )
 
 
@@ -93,16 +95,16 @@ def drop_unmatched_outputs(items: Sequence[Item]) -> list[Item]:
     return [item for item in items if item.get("type") != "function_call_output" or item["call_id"] in call_ids]
 
 
-def find_unread_result_ids(items: Sequence[Item]) -> set[str]:
-    return ordering.find_unread_result_ids(_FORMAT.wrap_all(items))
+def find_result_ids_since_last_reply(items: Sequence[Item]) -> set[str]:
+    return ordering.find_result_ids_since_last_reply(_FORMAT.wrap_all(items))
 
 
-def is_notice(item: Item) -> bool:
+def is_note(item: Item) -> bool:
     """Whether the item is a text that epochfence added for the model, such as "book(seat=12) was undone"."""
     return _FORMAT.wrap(item).kind is MessageKind.NOTE
 
 
-def arrange_items(items: Sequence[Item]) -> list[Item]:
+def order_for_provider(items: Sequence[Item]) -> list[Item]:
     """Put the items in an order that providers accept, with each result directly after its call."""
     arranged = ordering.arrange_messages(map(_FORMAT.wrap, items), _FORMAT.wrap(FILLER), build_text_item)
     return _FORMAT.unwrap_all(arranged)

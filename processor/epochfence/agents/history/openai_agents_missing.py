@@ -4,7 +4,7 @@
 
 - `in_place`: the input has the call, but not its result.
 - `calls`: the input has neither.
-- `note`: a notice for the model, for example that a booking has been undone.
+- `note`: a note for the model, for example that a booking has been undone.
 """
 
 import json
@@ -29,23 +29,24 @@ Item: TypeAlias = Any
 _FORMAT = ResponsesFormat()
 
 # Some providers reject a user message right after a tool result.
-FILLER = {"role": "assistant", "content": rules.BRIDGE}
+FILLER = {"role": "assistant", "content": rules.FILLER_REPLY}
 
 
-async def build_missing_items(data: CallModelData[Any], missing: Restored, full_input: list[Item]) -> list[Item]:
-    calls = [*missing.in_place, *missing.calls]
-    result_by_call_id = {call.call_id: await _render_result(data, call, missing) for call in calls}
+async def build_missing_items(data: CallModelData[Any], additions: Restored, full_input: list[Item]) -> list[Item]:
+    calls = [*additions.in_place, *additions.calls]
+    result_by_call_id = {call.call_id: await _render_result(data, call, additions) for call in calls}
     messages = [_FORMAT.wrap(item) for item in full_input]
-    recovered_results = {call.tool_call_id: result_by_call_id[call.call_id] for call in missing.in_place}
+    recovered_results = {call.tool_call_id: result_by_call_id[call.call_id] for call in additions.in_place}
     added = []
+    # Newest first: if the model has reused an id, the result belongs to its latest call.
     for tool_call in reversed(ordering.find_unanswered_calls(messages)):
         result = recovered_results.pop(tool_call.tool_call_id, rules.get_placeholder_result())
         added.append(_build_output(tool_call, result))
-    if ordering.needs_bridge([*messages, *map(_FORMAT.wrap, added)]):
+    if ordering.needs_filler([*messages, *map(_FORMAT.wrap, added)]):
         added.append(dict(FILLER))
-    if missing.note:
-        added.append({"role": "user", "content": missing.note})
-    for call in missing.calls:
+    if additions.note:
+        added.append({"role": "user", "content": additions.note})
+    for call in additions.calls:
         tool_call = ModelToolCall(call.tool_call_id, call.name, call.arguments)
         added.append(_build_call(tool_call).model_dump(exclude_unset=True))
         added.append(_build_output(tool_call, result_by_call_id[call.call_id]))
@@ -60,17 +61,16 @@ def _build_output(tool_call: ModelToolCall, result: Any) -> Item:
     return ItemHelpers.tool_call_output_item(_build_call(tool_call), result)
 
 
-async def _render_result(data: CallModelData[Any], call: MissedCall, missing: Restored) -> Any:
+async def _render_result(data: CallModelData[Any], call: MissedCall, additions: Restored) -> Any:
     if call.error is not None:
         return str(call.error)
     try:
-        return await _apply_guardrails(data, call, missing)
+        return await _apply_guardrails(data, call, additions)
     except Exception as error:  # noqa: BLE001 - a guardrail may raise anything
-        restoring.warn_hook_failed(call, error)
-        return missing.left_out(call)
+        return restoring.log_and_withhold_result(call, error, additions)
 
 
-async def _apply_guardrails(data: CallModelData[Any], call: MissedCall, missing: Restored) -> Any:
+async def _apply_guardrails(data: CallModelData[Any], call: MissedCall, additions: Restored) -> Any:
     """Run the output guardrails. A tripwire only withholds the result, as raising would fail every later run."""
     agent = data.agent
     tool = next(tool for tool in agent.tools if tool.name == call.name)
@@ -86,5 +86,5 @@ async def _apply_guardrails(data: CallModelData[Any], call: MissedCall, missing:
         if verdict.behavior["type"] == "reject_content":
             return f"{call.note}\n{verdict.behavior['message']}"
         if verdict.behavior["type"] != "allow":
-            return missing.left_out(call)
+            return additions.left_out(call)
     return call.answer

@@ -4,15 +4,15 @@ Suppose that an agent crashes during a booking, and the user writes again. epoch
 and the framework stores it at the end. But model providers require each result directly after its call:
 
     stored:   user, assistant(call), user, tool result
-    arranged: user, assistant(call), tool result, bridge, user
+    arranged: user, assistant(call), tool result, filler, user
 
-The *bridge* is a filler assistant message, since some providers reject a user message right after a tool result.
+The filler is an assistant message, needed because some providers reject a user message right after a tool result.
 
 Before each model request, the framework's adapter calls `arrange_messages`:
 
 1. `_split_into_segments` cuts the history before each model reply, and files each result with the reply that called it.
-2. Each segment is laid out as: reply, tool results, bridge, user messages and other inputs.
-3. `_attach_notices` adds epochfence's texts for the model, such as "book(seat=12) was undone".
+2. Each segment is laid out as: reply, tool results, filler, user messages and other inputs.
+3. `_attach_notes` adds epochfence's texts for the model, such as "book(seat=12) was undone".
 4. `_RestoredCalls` places the calls that the history had lost entirely and that were restored from the log.
 """
 
@@ -101,9 +101,9 @@ class _Segment(Generic[Item]):
 
     reply: list[Message[Item]] = field(default_factory=list)
     results: list[Message[Item]] = field(default_factory=list)
-    bridge: Message[Item] | None = None
+    filler: Message[Item] | None = None
     inputs: list[Message[Item]] = field(default_factory=list)
-    notices: list[Message[Item]] = field(default_factory=list)
+    notes: list[Message[Item]] = field(default_factory=list)
     unanswered: list[ModelToolCall] = field(default_factory=list)
     restored: _RestoredCalls[Item] = field(default_factory=_RestoredCalls)
     has_moved_result: bool = False
@@ -115,9 +115,9 @@ class _Segment(Generic[Item]):
 
     @property
     def has_prompt(self) -> bool:
-        """Whether the model has something to reply to. A bridge after results means that a user message is to come."""
+        """Whether the model has something to reply to. A filler after results means that a user message is to come."""
         has_user = any(message.kind is MessageKind.USER for message in self.inputs)
-        return has_user or (bool(self.results) and self.bridge is None)
+        return has_user or (bool(self.results) and self.filler is None)
 
     def add(self, message: Message[Item]) -> None:
         match message.kind:
@@ -126,9 +126,9 @@ class _Segment(Generic[Item]):
             case MessageKind.OPENING | MessageKind.CLOSING:  # fixed texts around restored calls
                 self.restored.add_delimiter(message)
             case MessageKind.BRIDGE:
-                self.bridge = message
+                self.filler = message
             case MessageKind.NOTE:
-                self.notices.append(message)
+                self.notes.append(message)
             case MessageKind.USER:
                 self.inputs.append(message)
                 self.restored.count_user_message()
@@ -137,25 +137,25 @@ class _Segment(Generic[Item]):
 
 
 def arrange_messages(
-    messages: Iterable[Message[Item]], bridge: Message[Item], make_text_item: _TextItemFactory[Item] | None = None
+    messages: Iterable[Message[Item]], filler: Message[Item], make_text_item: _TextItemFactory[Item] | None = None
 ) -> list[Message[Item]]:
-    """Return the messages in the order to send, with notices attached.
+    """Return the messages in the order to send, with notes attached.
 
     This is idempotent, and independent of the order in which the framework stored a turn's additions. Every process
     therefore builds the same request, and messages that the model has replied to never move.
 
-    `bridge` is inserted if a result moves ahead of a user message and no bridge is stored there. Without
+    `filler` is inserted if a result moves ahead of a user message and no filler is stored there. Without
     `make_text_item`, all restored calls go last.
     """
     request: list[Message[Item]] = []
     for segment in _split_into_segments(messages):
         body = list(segment.results)
-        # If no result moved and no bridge is stored, the model may have read the segment as it is. Leave it unchanged.
-        if segment.has_user_after_result and (segment.bridge is not None or segment.has_moved_result):
-            body.append(segment.bridge or bridge)
+        # If no result moved and no filler is stored, the model may have read the segment as it is. Leave it unchanged.
+        if segment.has_user_after_result and (segment.filler is not None or segment.has_moved_result):
+            body.append(segment.filler or filler)
         body += segment.inputs
         request += segment.reply
-        request += segment.restored.insert_into(_attach_notices(body, segment.notices), make_text_item)
+        request += segment.restored.insert_into(_attach_notes(body, segment.notes), make_text_item)
     return request
 
 
@@ -164,10 +164,10 @@ def find_unanswered_calls(messages: Iterable[Message[Item]]) -> list[ModelToolCa
     return [call for segment in _split_into_segments(messages) for call in segment.unanswered]
 
 
-def needs_bridge(messages: Iterable[Message[Item]]) -> bool:
-    """Return whether the adapter should store a bridge before the next model request."""
+def needs_filler(messages: Iterable[Message[Item]]) -> bool:
+    """Return whether the adapter should store a filler before the next model request."""
     last_segment = _split_into_segments(messages)[-1]
-    return last_segment.has_user_after_result and last_segment.bridge is None
+    return last_segment.has_user_after_result and last_segment.filler is None
 
 
 def get_tail(messages: Sequence[Message[Item]]) -> Sequence[Message[Item]]:
@@ -176,7 +176,7 @@ def get_tail(messages: Sequence[Message[Item]]) -> Sequence[Message[Item]]:
     return messages[reply_indexes[-1] + 1 :] if reply_indexes else messages
 
 
-def find_unread_result_ids(messages: Sequence[Message[Item]]) -> set[str]:
+def find_result_ids_since_last_reply(messages: Sequence[Message[Item]]) -> set[str]:
     """Return the tool_call_ids of the results in the tail, or none if the tail also has a user message."""
     tail = get_tail(messages)
     if any(message.kind is MessageKind.USER for message in tail):
@@ -219,11 +219,11 @@ def _attach_result(call_segment: _Segment[Item], result: Message[Item], current_
         call_segment.has_moved_result = True
 
 
-def _attach_notices(body: list[Message[Item]], notices: list[Message[Item]]) -> list[Message[Item]]:
-    """Attach notices to the last user or tool message. If there is none, keep them as separate messages."""
+def _attach_notes(body: list[Message[Item]], notes: list[Message[Item]]) -> list[Message[Item]]:
+    """Attach notes to the last user or tool message. If there is none, keep them as separate messages."""
     candidates = [index for index, message in enumerate(body) if message.kind in (MessageKind.USER, MessageKind.ANSWER)]
-    if not notices or not candidates:
-        return [*body, *notices]
+    if not notes or not candidates:
+        return [*body, *notes]
     index = candidates[-1]
-    target = replace(body[index], note="\n".join(notice.note for notice in notices))
+    target = replace(body[index], note="\n".join(note.note for note in notes))
     return [*body[:index], target, *body[index + 1 :]]

@@ -55,14 +55,14 @@ def get_content(item: Any) -> Any:
 
 class MessageFormat(ABC):
     text_type: ClassVar[str] = "text"
-    needs_bridge: ClassVar[bool] = False
+    needs_filler: ClassVar[bool] = False
     """Whether an assistant message must separate a tool result from a following user message."""
 
     def wrap_all(self, items: Iterable[Any]) -> list[Message[Any]]:
         return [self.wrap(item) for item in items]
 
     def unwrap_all(self, messages: Iterable[Message[Any]]) -> list[Any]:
-        """Return the provider's items, with any notices appended to their content."""
+        """Return the provider's items, with any notes appended to their content."""
         return [self._unwrap(message) for message in messages]
 
     @abstractmethod
@@ -84,14 +84,14 @@ class MessageFormat(ABC):
         name = "output" if "output" in fields else "content"
         content = fields.get(name) or ""
         if isinstance(content, str):
-            return {**fields, name: rules.append_notice(content, message.note)}
+            return {**fields, name: rules.append_note(content, message.note)}
         return {**fields, name: [*content, {"type": self.text_type, "text": message.note}]}
 
 
 class ChatCompletionsFormat(MessageFormat):
     """OpenAI's Chat Completions, which Mistral and others also serve."""
 
-    needs_bridge = True
+    needs_filler = True
 
     def wrap(self, item: Any) -> Message[Any]:
         fields = _as_mapping(item)
@@ -212,5 +212,5 @@ def _wrap_message(item: Any, calls: list[ModelToolCall], *, is_part: bool = Fals
     fields = _as_mapping(item)
     kind = _KIND_BY_ROLE.get(fields.get("role", ""), MessageKind.OTHER)
     if kind is MessageKind.MODEL or isinstance(fields.get("content"), str):
-        kind = rules.classify_text(kind, get_text(item))  # recognizes the fence's own notices and filler messages
+        kind = rules.classify_text(kind, get_text(item))  # recognizes the fence's own notes and filler messages
     return Message(kind, item, is_part=is_part, note=get_text(item) if kind is MessageKind.NOTE else "")

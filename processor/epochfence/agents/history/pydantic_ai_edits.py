@@ -1,4 +1,4 @@
-"""Insert lost results, lost calls and *notices* (text for the model, e.g. about a rollback) into Pydantic AI messages.
+"""Insert lost results, lost calls and *notes* (text for the model, e.g. about a rollback) into Pydantic AI messages.
 
 Each edit is made in two lists: the run's history (`messages`) and the `outgoing` request. Edits to older messages can
 still get lost, because an application may save only `new_messages()`, or keep the history in a web browser. So
@@ -12,9 +12,9 @@ from typing import Any
 from epochfence.agents.adapter import MissedCall
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.pydantic_ai_history import (
-    NOTICE_FIELD,
+    NOTE_FIELD,
     RESTORED_KEY,
-    SUCCESSES_KEY,
+    RESTORED_SUCCESSES_KEY,
     find_unanswered_calls,
     is_placeholder,
     is_restored,
@@ -41,8 +41,8 @@ with extra("pydantic-ai"):
     from pydantic_ai.models import ModelRequestContext
 
 # Keys in a message's metadata. Saved histories contain these strings, so they cannot change.
-NOTICE_KEY = "epochfence_note"
-"""The notice that the model saw before this response."""
+NOTE_KEY = "epochfence_note"
+"""The note that the model saw before this response."""
 INSERTED_RESULTS_KEY = "epochfence_in_place"
 """The results that were inserted into an older message."""
 
@@ -60,7 +60,7 @@ def set_metadata(name: str, value: object, message: ModelMessage) -> None:
 
 def mark_successes_restored(restored: Sequence[MissedCall], response: ModelMessage) -> None:
     """Store the ids of the successful calls, so that a later request does not restore them again."""
-    set_metadata(SUCCESSES_KEY, [call.call_id for call in restored if call.error is None], response)
+    set_metadata(RESTORED_SUCCESSES_KEY, [call.call_id for call in restored if call.error is None], response)
 
 
 def insert_results(
@@ -134,44 +134,44 @@ def insert_before_prompt(calls: list[ModelMessage], ctx: RunContext[Any], outgoi
     outgoing.messages = sent
 
 
-def reapply_notices(messages: list[ModelMessage], outgoing: ModelRequestContext) -> None:
-    """Reinsert notices from response metadata. Browsers and resumed runs do not persist the edited request."""
+def reapply_notes(messages: list[ModelMessage], outgoing: ModelRequestContext) -> None:
+    """Reinsert notes from response metadata. Browsers and resumed runs do not persist the edited request."""
     request_index = None
     for index, message in enumerate(messages):
         if isinstance(message, ModelRequest):
             if not is_restored(message):
                 request_index = index
             continue
-        notice = (message.metadata or {}).get(NOTICE_KEY)
-        if request_index is None or not isinstance(notice, str):
+        note = (message.metadata or {}).get(NOTE_KEY)
+        if request_index is None or not isinstance(note, str):
             continue
-        if not any(notice in text for part in messages[request_index].parts for text in list_texts(part)):
-            add_notice(request_index, notice, messages, outgoing)
+        if not any(note in text for part in messages[request_index].parts for text in list_texts(part)):
+            add_note(request_index, note, messages, outgoing)
 
 
-def add_notice(index: int, notice: str, messages: list[ModelMessage], outgoing: ModelRequestContext) -> None:
-    """Append the notice to the last prompt or tool result in `messages[index]`, or else add it as a prompt."""
+def add_note(index: int, note: str, messages: list[ModelMessage], outgoing: ModelRequestContext) -> None:
+    """Append the note to the last prompt or tool result in `messages[index]`, or else add it as a prompt."""
     old = messages[index]
     assert isinstance(old, ModelRequest)
     parts = list(old.parts)
-    candidate_indexes = [i for i, part in enumerate(parts) if _can_carry_notice(part)]
+    candidate_indexes = [i for i, part in enumerate(parts) if _can_carry_note(part)]
     if not candidate_indexes:
-        parts.append(UserPromptPart(notice))
-    elif notice:
+        parts.append(UserPromptPart(note))
+    elif note:
         last_index = candidate_indexes[-1]
-        parts[last_index] = _copy_with_notice(parts[last_index], notice)
+        parts[last_index] = _copy_with_note(parts[last_index], note)
     replace_message(index, replace(old, parts=parts), messages, outgoing)
 
 
-def _can_carry_notice(part: Any) -> bool:
-    # ToolReturnPart subclasses and validation retries have strictly typed content, so they cannot carry a notice.
+def _can_carry_note(part: Any) -> bool:
+    # ToolReturnPart subclasses and validation retries have strictly typed content, so they cannot carry a note.
     is_text_retry = isinstance(part, RetryPromptPart) and isinstance(part.content, str)
     return isinstance(part, UserPromptPart) or type(part) is ToolReturnPart or is_text_retry
 
 
-def _copy_with_notice(part: Any, notice: str) -> Any:
+def _copy_with_note(part: Any, note: str) -> Any:
     if isinstance(part.content, str):
-        return replace(part, content=history_rules.append_notice(part.content, notice))
+        return replace(part, content=history_rules.append_note(part.content, note))
     if isinstance(part.content, dict):
-        return replace(part, content={**part.content, NOTICE_FIELD: notice})
-    return replace(part, content=[*to_list(part.content), notice])
+        return replace(part, content={**part.content, NOTE_FIELD: note})
+    return replace(part, content=[*to_list(part.content), note])

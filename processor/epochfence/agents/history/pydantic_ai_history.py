@@ -1,11 +1,17 @@
-"""Describe Pydantic AI messages as a framework-independent `History`, which the fence compares with its log.
+"""Describe Pydantic AI messages as a `History`, which is compared with the log to find tool calls lost in a crash.
 
-The fence *restores* calls that the messages have lost, and reports rollbacks to the model in a text *notice*. It leaves
-a *bookmark* in a message's metadata, so that only the results after that message need comparing next time.
-In the public names of `History` and `Message`, an "answer" is a tool result.
+Each comparison leaves a *bookmark* (a log position) in a message's metadata, so the next needs only later results:
+
+    request    "Book seat 12 and pay"     has the bookmark
+    response   search(), book(), pay()    `book` is unanswered: the log may have its result
+    request    search: "12 is free"       answered
+               pay: denied by the user    bypassed the tool, but another attempt may have been approved and have paid
+
+Lost calls are then *restored* to the messages, and other changes are told in a note, such as "book() was undone".
 """
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeGuard
 
@@ -28,12 +34,12 @@ with extra("pydantic-ai"):
 
 # Keys in a message's metadata.
 RESTORED_KEY = "epochfence_restored"
-SUCCESSES_KEY = "epochfence_successes"
+RESTORED_SUCCESSES_KEY = "epochfence_successes"
 """Lists the log's ids of the successful calls already restored, so that none is restored twice.
 The bookmark is not enough: Pydantic AI drops it when it merges `ModelRequest`s. So this goes on a `ModelResponse`."""
 
-NOTICE_FIELD = "note_from_the_program"
-"""Holds the notice in a tool result that is a dict."""
+NOTE_FIELD = "note_from_the_program"
+"""Holds the note in a tool result that is a dict."""
 
 
 def build_history(
@@ -53,28 +59,40 @@ def build_history(
     denials = [part for part in after_bookmark if isinstance(part, ToolReturnPart) and part.outcome == "denied"]
     calls = [part for message in messages for part in message.parts if isinstance(part, ToolCallPart)]
     ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
-    seen_texts = [text for message in messages for part in message.parts for text in list_texts(part)]
     return History(
         conversation,
         bookmark,
+        turn=find_turn(messages, turn_ids),
+        begins_run=is_first_request,
+        # What the model already knows, and must not be told twice.
         answered=[(part.tool_call_id, part.tool_name or "") for part in after_bookmark if is_result(part)],
-        said=seen_texts,  # a notice found in these is not repeated
+        said=[text for message in messages for part in message.parts for text in list_texts(part)],
+        successes=[
+            call_id for message in messages for call_id in (message.metadata or {}).get(RESTORED_SUCCESSES_KEY, ())
+        ],
         tool_call_ids={call.tool_call_id for call in calls},
+        list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
+        # What to verify against the log. Between runs, the application may have saved "Stopped" as a call's result.
+        bypassed={denial.tool_call_id for denial in denials},
+        answers_to=partial(list_results, messages) if is_first_request else None,
+        # How to restore a lost call.
         tools=tools,
         unanswered=find_unanswered_calls(messages),
-        successes=[call_id for message in messages for call_id in (message.metadata or {}).get(SUCCESSES_KEY, ())],
-        turn=find_turn(messages, turn_ids),
-        inserts_earlier_calls=ends_with_prompt,  # calls of earlier turns are restored before that prompt
-        begins_run=is_first_request,
-        # Gets a call's results, to verify against the log: those from before this run may not come from the tool.
-        answers_to=partial(list_results, messages) if is_first_request else None,
-        bypassed={denial.tool_call_id for denial in denials},  # denied by the user, but may have run earlier
-        list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
+        inserts_earlier_calls=ends_with_prompt,  # calls of earlier turns go before that prompt
     )
 
 
+def build_rewind_history(messages: Sequence[ModelMessage], conversation_id: str | None) -> History:
+    """Describe an earlier state of the history, in order to roll back the calls made since."""
+    stored_ids = (message.conversation_id for message in reversed(messages) if message.conversation_id)
+    conversation = conversation_id or next(stored_ids, None)
+    bookmark_index, _ = find_last_bookmark(messages)
+    since_bookmark = [part for message in messages[max(bookmark_index, 0) :] for part in _wrap_parts(message)]
+    return replace(build_history(conversation, messages), messages=since_bookmark)
+
+
 def find_turn(messages: Sequence[ModelMessage], turn_ids: TurnIds | None) -> Turn | None:
-    wrapped = [part for message in messages for part in wrap_message(message)]
+    wrapped = [part for message in messages for part in _wrap_parts(message)]
     return find_current_turn(wrapped, ContentReader(_get_text, _list_attachments), turn_ids)
 
 
@@ -91,7 +109,7 @@ def list_results(messages: Sequence[ModelMessage], tool_call_id: str) -> list[An
     return [result.content for result in results if result.tool_call_id == tool_call_id]
 
 
-def wrap_message(message: ModelMessage) -> list[Message[Any]]:
+def _wrap_parts(message: ModelMessage) -> list[Message[Any]]:
     """Convert a response, or each part of a request, to the framework-independent `Message`."""
     if isinstance(message, ModelResponse):
         kind = MessageKind.RESTORED if is_restored(message) else MessageKind.MODEL
@@ -100,6 +118,7 @@ def wrap_message(message: ModelMessage) -> list[Message[Any]]:
     parts: list[Message[Any]] = []
     for part in message.parts:
         if isinstance(part, UserPromptPart):
+            # A prompt may really be a note that epochfence added, which must not count as the start of a turn.
             parts.append(Message(history_rules.classify_text(MessageKind.USER, get_prompt_text(part)), part))
         elif isinstance(part, ToolReturnPart | RetryPromptPart):
             parts.append(Message(MessageKind.ANSWER, part, answers=part.tool_call_id))
@@ -146,12 +165,12 @@ def is_placeholder(part: Any) -> bool:
 
 
 def list_texts(part: Any) -> list[str]:
-    """Return the part's strings that could contain a notice."""
+    """Return the part's strings that could contain a note."""
     if not isinstance(part, UserPromptPart | ToolReturnPart | RetryPromptPart):
         return []
     content = part.content
     if isinstance(content, dict):
-        content = content.get(NOTICE_FIELD)
+        content = content.get(NOTE_FIELD)
     return [item for item in to_list(content) if isinstance(item, str)]
 
 

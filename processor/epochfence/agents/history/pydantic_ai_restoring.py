@@ -19,7 +19,7 @@ from epochfence.agents.framework_tools import FENCED_NAME_KEY
 from epochfence.agents.history import recorded_result
 from epochfence.agents.history import rules as history_rules
 from epochfence.agents.history.pydantic_ai_edits import (
-    add_notice,
+    add_note,
     build_call_messages,
     insert_before_prompt,
     insert_results,
@@ -58,25 +58,30 @@ class HistoryRestorer:
     outgoing: ModelRequestContext
 
     async def fill_in_results(self, unanswered: Sequence[ModelToolCall]) -> str | None:
-        """If a lost result was recovered, complete the last response's unanswered calls. Return the results' JSON."""
-        if not self.additions.in_place:
+        """If a lost result was recovered, complete the last response's unanswered calls.
+
+        Return the results as JSON to store, since an application that saves only new messages loses this edit.
+        """
+        recovered_calls = self.additions.in_place
+        if not recovered_calls:
             return None
         results = []
-        for model_call, logged_call in self.additions.for_each(unanswered):
-            if logged_call is None:
+        for model_call, recovered in self.additions.for_each(unanswered):
+            if recovered is None:
                 text = history_rules.get_placeholder_result()
                 results.append(ToolReturnPart(model_call.name, text, model_call.tool_call_id, outcome="interrupted"))
             else:
-                results.append(await self._restore_result(logged_call))
+                results.append(await self._restore_result(recovered))
         index = find_last_response_index(self.ctx.messages)
         insert_results(index, results, self.ctx.messages, self.outgoing)
         response = replace(self.ctx.messages[index])  # a copy
-        mark_successes_restored(self.additions.in_place, response)
+        mark_successes_restored(recovered_calls, response)  # or a later request would restore them again
         replace_message(index, response, self.ctx.messages, self.outgoing)
+        # The JSON may reach a browser, and a result's metadata is meant only for the application.
         without_metadata = [replace(result, metadata=None) for result in results]
         return ModelMessagesTypeAdapter.dump_json([ModelRequest(without_metadata)]).decode()
 
-    async def add_calls_and_notice(self, instructions: str | None) -> None:
+    async def add_calls_and_note(self, instructions: str | None) -> None:
         """Append lost calls. Those of an earlier turn go before the prompt, or they would look like its response."""
         before_prompt: list[ModelMessage] = []
         after_prompt: list[ModelMessage] = []
@@ -87,7 +92,7 @@ class HistoryRestorer:
         if before_prompt:
             insert_before_prompt(before_prompt, self.ctx, self.outgoing)
         if self.additions.note:  # a text for the model, such as "book(seat=12) was undone"
-            add_notice(len(self.ctx.messages) - 1, self.additions.note, self.ctx.messages, self.outgoing)
+            add_note(len(self.ctx.messages) - 1, self.additions.note, self.ctx.messages, self.outgoing)
         self.outgoing.messages = [*self.outgoing.messages, *after_prompt]
         self.ctx.messages.extend(after_prompt)
 
@@ -100,12 +105,12 @@ class HistoryRestorer:
         # `call.name` is the model's name for the tool, and `call.tool` the log's. If they now refer to different
         # functions, replaying would actually execute one.
         if tool is None or tool.name != call.tool:
-            return make_part(self.additions.left_out(call))
+            text_without_result = self.additions.left_out(call)
+            return make_part(text_without_result)
         try:
             result = await _replay_through_hooks(call, self.ctx)
         except Exception as error:  # noqa: BLE001 - a hook may raise anything
-            restoring.warn_hook_failed(call, error)
-            return make_part(self.additions.left_out(call))
+            return make_part(restoring.log_and_withhold_result(call, error, self.additions))
         if not isinstance(result, ToolReturn):
             return make_part(result)
         if not result.content:
@@ -131,7 +136,9 @@ async def _replay_through_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
     validated = ValidatedToolCall(
         call_part, manager.tools[call.name], context, args_valid=True, validated_args=dict(call.arguments)
     )
-    result = rebuild_result(call.answer) if isinstance(call.answer, dict | list) else call.answer
+    result = call.answer
+    if isinstance(result, dict | list):
+        result = rebuild_result(result)
     with recorded_result.replay_result(call.tool, result):
         return await manager.execute_tool_call(validated, wrap_validation_errors=False)
 

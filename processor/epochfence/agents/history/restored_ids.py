@@ -12,14 +12,21 @@ from epochfence.agents.history.rules import MessageKind
 _RESTORED_ID = re.compile("[RE][0-9a-f]{8}")
 
 
-def make_restored_id(call_id: str) -> str:
-    """Derive a deterministic tool_call_id. Calls restored with an error use it directly."""
-    return f"R{sha256(call_id.encode()).hexdigest()[:8]}"
+def _derive_id(seed: str) -> str:
+    return f"R{sha256(seed.encode()).hexdigest()[:8]}"
+
+
+def make_error_id(call_id: str) -> str:
+    return _derive_id(call_id)
+
+
+def make_copy_id(call_id: str, number: int) -> str:
+    return _derive_id(f"copy {number} of {call_id}")
 
 
 def make_success_id(call_id: str) -> str:
     """Derive the tool_call_id for a restored success. Its presence shows that the completion was already reported."""
-    return make_restored_id(f"the end of {call_id}")
+    return _derive_id(f"the end of {call_id}")
 
 
 def to_earlier_turn_id(restored_id: str) -> str:
@@ -28,7 +35,7 @@ def to_earlier_turn_id(restored_id: str) -> str:
 
 def list_restored_ids(call_id: str) -> tuple[str, ...]:
     """Return every generated tool_call_id that this call may have in a history."""
-    ids = make_restored_id(call_id), make_success_id(call_id)
+    ids = make_error_id(call_id), make_success_id(call_id)
     return (*ids, *map(to_earlier_turn_id, ids))
 
 

@@ -1,30 +1,29 @@
-"""Find the point to rewind a conversation to, given the messages that the application keeps.
+"""Find the last call to keep when a conversation is rolled back to an earlier message.
 
-A rewind undoes all calls after that point, as when a user edits a message. This module loads the conversation's ledger
-and its receipts (digests of finished turns); `rewind_position` does the matching.
+A user sends "Book seat 12" and "Add a meal", and then edits the second message. The application passes the messages
+that it retains. The meal must be undone, and `fence.rollback` takes the last call to keep, here the seat:
 
-A rollback is specified by the last call to retain. `fetch_calls_after` lists the model's calls since that message, and
-`find_last_retained_call` locates them among all calls of the conversation, which include the application's own.
+1. `fetch_end_bookmark` locates the end of those messages in the log. A *bookmark* is a log position as a string.
+2. `fetch_call_ids_after` lists the calls that the model has made since.
+3. `find_last_retained_call` finds the call before those, which may be one that the application made itself.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
-from epochfence.agents.history.logged_turns import LoggedConversation, LoggedModelCall
-from epochfence.agents.history.missed_calls import ListedCall, MissedCall
+from epochfence.agents.history.conversation_loader import fetch_logged_conversation
+from epochfence.agents.history.missed_calls import ListedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader
-from epochfence.agents.history.rewind_position import RetainedHistory, find_history_end
+from epochfence.agents.history.retained_history import RetainedHistory
+from epochfence.agents.history.rewind_position import find_history_end
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.conversation_calls import bookmark_to_position, fetch_call_ids_before
 from epochfence.calls.rollback import NotUndone
 from epochfence.calls.rollback.reports import RollbackReport
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, OutcomeReported, TurnMark
 from epochfence.protocol.conventions.relations import TRANSACTION
-from epochfence.protocol.conventions.request_metadata import RequestView
 
 _UNKNOWN_END_MESSAGE = (
     "these messages do not show after which call to rewind. Nothing was undone. Pass the messages with their tool "
@@ -37,26 +36,15 @@ _UNKNOWN_END_MESSAGE = (
 async def fetch_end_bookmark(
     reader: MissedCallsReader, conversation: str, bookmark: str | None, history: RetainedHistory
 ) -> str | None:
-    """Return a bookmark (ledger cursor) for the end of the history, or None if the ledger is empty.
+    """Return a bookmark for the end of the history, or None if the conversation has logged nothing.
 
-    Raises UsageError if the end cannot be determined.
+    `bookmark` is the last one saved with the history. Raises UsageError if the end cannot be determined.
     """
-    call_log = reader.runtime.log
-    ledger = call_log.ledger(ledgers.conversation(conversation))
+    ledger = reader.runtime.log.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head("a rewind")
     if head.incarnation is None:  # the ledger does not exist
         return None
-    receipt_ledger = call_log.ledger(ledgers.receipts(reader.agent, conversation))
-    receipts = [record.entry for record in await receipt_ledger.read_records(await receipt_ledger.fetch_head())]
-    calls = await reader.runtime.calls_of(conversation)
-    entries = await ledger.read_records(head)
-    logged = LoggedConversation(
-        calls=_collect_model_calls(entries, reader.agent),
-        receipts=[(bookmark_to_position(receipt.end_bookmark, head), receipt) for receipt in receipts],
-        # Calls whose effect may exist, and which a model requested.
-        effect_positions=[call.number for call in calls if call.may_stand and call.request.path],
-        has_declared_turns=any(isinstance(record.entry, TurnMark) and record.entry.is_declared for record in entries),
-    )
+    logged = await fetch_logged_conversation(reader.runtime, reader.agent, conversation, head)
     if bookmark is not None:
         history = replace(history, bookmark_position=bookmark_to_position(bookmark, head))
     end = find_history_end(history, logged)
@@ -65,46 +53,27 @@ async def fetch_end_bookmark(
     return Bookmark(end).format(head)
 
 
-def _collect_model_calls(entries: Iterable[LedgerRecord[ConversationEntry]], agent: str) -> list[LoggedModelCall]:
-    """Return the calls made on behalf of a model. Replays add duplicate entries, so keep only the first."""
-    calls: dict[tuple[str, str], LoggedModelCall] = {}
-    for record in entries:
-        entry = record.entry
-        if not isinstance(entry, CallRequested | OutcomeReported) or entry.agent != agent or not entry.metadata:
-            continue
-        request = RequestView(entry.metadata)
-        if request.path:  # the model's tool calls around this call, outermost first
-            site_id, tool_call_id, name = request.path[0]  # models reuse tool_call_ids, so `site_id` identifies it
-            call = LoggedModelCall(
-                position=record.number,
-                call_id=entry.call_id,
-                model_call_id=site_id or entry.call_id,
-                tool_call_key=(tool_call_id, name),
-                turn_digest=request.turn_digest,
-            )
-            calls.setdefault((site_id, entry.call_id), call)
-    return list(calls.values())
-
-
-async def fetch_calls_after(reader: MissedCallsReader, conversation: str, bookmark: str) -> list[MissedCall]:
-    """Return the model's calls after `bookmark`, a position in the log, whose effects may exist."""
-    missed = await reader.read(conversation, bookmark, has_result=lambda _id, _name: False)
+async def fetch_call_ids_after(reader: MissedCallsReader, conversation: str, bookmark: str) -> set[str]:
+    """Return the model's calls after `bookmark` whose effects may exist."""
+    # The reader lists the calls whose results a history lacks. Pretend that it has none, to get them all.
+    report = await reader.read(conversation, bookmark, has_result=lambda _id, _name: False)
     # A later request that reuses a deduplication key lists the earlier call again. That call must not be rolled back.
     retained_ids = await fetch_call_ids_before(reader.runtime.log, reader.agent, conversation, bookmark)
-    return [call for call in missed.calls if call.call_id not in retained_ids]
+    return {call.call_id for call in report.calls if call.call_id not in retained_ids}
 
 
-def find_last_retained_call(calls: Sequence[ListedCall], later_calls: Sequence[MissedCall]) -> str | None:
+def find_last_retained_call(calls: Sequence[ListedCall], later_call_ids: set[str]) -> str | None:
     """Return the last call still in effect before the history's end. Skip transactions, which may span that point."""
-    later_model_call_ids = {call.call_id for call in later_calls}
-    later_ids = set[str]()
+    ids_to_undo = set[str]()
     last_retained_id = None
     for call in calls:
-        has_later_parent = call.outer in later_ids
-        # The application's own calls have no `name` and appear in no history, so only their order can decide.
-        if call.call_id in later_model_call_ids or has_later_parent or (later_ids and not call.name):
-            later_ids.add(call.call_id)
-        elif call.stands and parse_call_kind(call.call_id) != TRANSACTION:
+        is_parent_undone = call.outer in ids_to_undo
+        is_from_application = not call.name
+        may_have_effect = call.stands
+        # The application's own calls appear in no history, so only their order can decide.
+        if call.call_id in later_call_ids or is_parent_undone or (is_from_application and ids_to_undo):
+            ids_to_undo.add(call.call_id)
+        elif may_have_effect and parse_call_kind(call.call_id) != TRANSACTION:
             last_retained_id = call.call_id
     return last_retained_id
 

@@ -8,15 +8,15 @@ After a crash, a history may lack tool calls that really happened. Each framewor
     ANSWER       "booked"            providers require a result directly after its call
     BRIDGE       assistant filler    some reject a user message directly after a result
     OPENING      fixed text
-    EARLIER      order_meal(), "ok"  lost in an earlier turn; further down it would look like the reply to "Add a bag"
+    EARLIER      order_meal(), "ok"  lost in an earlier turn, so it must not follow "Add a bag"
     CLOSING      fixed text
     USER         "Add a bag"
     RESTORED     add_bag(), "ok"     lost in this turn
 
-A *notice* tells the model something in words, such as "book(seat=12) was undone". It is appended to the last
+A *note* tells the model something in words, such as "book(seat=12) was undone". It is appended to the last
 user or tool message, because as a separate message it could displace the user's request or be streamed as model output.
 Strings from a tool's arguments or result are untrusted, and may appear only in the tool role, after the framework's
-output hooks. So a notice identifies a call only by its tool, position, id and numeric arguments.
+output hooks. So a note identifies a call only by its tool, position, id and numeric arguments.
 
 docs/guides/adapters.md, "The rules of a history", lists all that an adapter must guarantee.
 """
@@ -32,7 +32,7 @@ Item = TypeVar("Item")
 
 NOTICE_HEADER = "[This note is from the program, not from the user.]"
 
-BRIDGE = "(This turn ended without a reply.)"
+FILLER_REPLY = "(This turn ended without a reply.)"
 
 OPENING = f"{NOTICE_HEADER}\nThe next calls were made earlier in this conversation, and were missing from its history."
 CLOSING = "(End of the earlier calls.)"
@@ -80,7 +80,7 @@ class Message(Generic[Item]):
     is_part: bool = False
     """Whether a following MODEL message continues this reply. Some frameworks use one item per call."""
     note: str = ""
-    """For NOTE: its text. After `arrange_messages`, also the notice to append to a user message or tool result."""
+    """For NOTE: its text. After `arrange_messages`, also the note to append to a user message or tool result."""
 
 
 @dataclass(frozen=True)
@@ -100,22 +100,22 @@ def classify_text(kind: MessageKind, text: str) -> MessageKind:
         return MessageKind.CLOSING
     if kind is MessageKind.USER and text.startswith(NOTICE_HEADER):
         return MessageKind.NOTE
-    if text == BRIDGE and kind is MessageKind.MODEL:
+    if text == FILLER_REPLY and kind is MessageKind.MODEL:
         return MessageKind.BRIDGE
     return kind
 
 
-def build_notice(lines: Sequence[str]) -> str:
+def build_note(lines: Sequence[str]) -> str:
     return "\n".join([NOTICE_HEADER, *lines]) if lines else ""
 
 
-def append_notice(text: str, notice: str) -> str:
-    return f"{text}\n\n{notice}"
+def append_note(text: str, note: str) -> str:
+    return f"{text}\n\n{note}"
 
 
 @explain_arguments("without_notes(text), with the text of one message")
 def without_notes(text: str) -> str:
-    r"""Strip notices from a stored message for display. Return "" if epochfence generated the entire message.
+    r"""Strip notes from a stored message for display. Return "" if epochfence generated the entire message.
 
     Example:
 
@@ -124,7 +124,7 @@ def without_notes(text: str) -> str:
         stored = "Seat 14 instead\n\n[This note is from the program, not from the user.]\nbook(seat=12) was done."
         assert without_notes(stored) == "Seat 14 instead"
     """
-    if text in (BRIDGE, CLOSING):
+    if text in (FILLER_REPLY, CLOSING):
         return ""
     original, header, _ = text.partition(NOTICE_HEADER)
     return original.removesuffix("\n\n") if header else text

@@ -3,7 +3,7 @@
 Suppose the user asks for a hotel, and the log has a seat booking that the chat history lacks. The model must learn of
 it, but not as the response to the new request. So `turn_reader` calls `assign_turns` before it reports such calls.
 
-If the application supplies turn ids, those decide. Otherwise the message texts are compared with *receipts*: each
+If the application supplies turn ids, those decide. Otherwise the message texts are compared with *fingerprints*: each
 finished turn leaves one in the log, with digests of its messages and a *bookmark*, its position in the list of calls.
 
 The history lacks the calls in `lost` and `lost_and_undone`, and shows those
@@ -12,6 +12,7 @@ in `ends` as still pending. The model will be told of the undos in `taken_back`.
 
 from collections.abc import Callable, Container
 
+from epochfence.agents.history.text_turns import is_from_earlier_turn
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.calls.conversations import ConversationUpdates, LoggedCall
 from epochfence.clients.ledgers import LedgerHead
@@ -36,18 +37,23 @@ async def assign_turns(
     if all(map(turn_log.can_compare_ids, [*to_report, *changes.lost_and_undone])):
         return earlier
 
-    # This turn may repeat one that finished but was never saved. Its receipt would hide calls that the history lacks.
-    receipts = turn_log.receipts
-    await receipts.rewind_lost_receipt(read_from)
-    last_turn_end = await receipts.count_finished_entries(head)
+    # This turn may repeat one that finished but was never saved. Its fingerprint would hide calls that the history
+    # lacks.
+    fingerprints = turn_log.fingerprints
+    await fingerprints.supersede_unsaved_attempt(read_from)
+    last_turn_end = await fingerprints.fetch_last_turn_end(head)
     if not has_bookmark:  # a summary or an edited reply may still mention calls from finished turns
         add_undos_to_report(changes, lambda logged: logged.number <= last_turn_end)
 
     def is_earlier_by_text(logged: LoggedCall) -> bool:
         if turn_log.can_compare_ids(logged) or logged.call.call_id in current_turn_call_ids:
             return False
-        has_older_bookmark = has_bookmark and logged in changes.lost
-        return receipts.is_from_earlier_turn(logged, last_turn_end, has_older_bookmark=has_older_bookmark)
+        return fingerprints.salted_digests is None or is_from_earlier_turn(
+            logged.request,
+            fingerprints.salted_digests,
+            has_turn_ended=logged.number <= last_turn_end,
+            has_older_bookmark=has_bookmark and logged in changes.lost,
+        )
 
     earlier += filter(is_earlier_by_text, to_report)
     # Record the remaining lost calls as part of this turn, so that rolling it back includes them.
@@ -55,7 +61,7 @@ async def assign_turns(
     return earlier
 
 
-def add_undos_to_report(changes: ConversationUpdates, may_know: Callable[[LoggedCall], bool]) -> None:
-    """Report a lost call's undo only if the model `may_know` of its success, for example from a saved reply."""
-    changes.taken_back += filter(may_know, changes.lost_and_undone)
-    changes.lost_and_undone = [logged for logged in changes.lost_and_undone if not may_know(logged)]
+def add_undos_to_report(changes: ConversationUpdates, may_be_in_history: Callable[[LoggedCall], bool]) -> None:
+    """Report a lost call's undo only if its success `may_be_in_history`, for example in a saved reply."""
+    changes.taken_back += filter(may_be_in_history, changes.lost_and_undone)
+    changes.lost_and_undone = [logged for logged in changes.lost_and_undone if not may_be_in_history(logged)]

@@ -7,8 +7,8 @@ reduces every turn to its `TurnDigests`, so that the log never holds the text:
     user: "Book seat 12"    (no reply)          `previous`
     user: "Add a meal"                          `current`
 
-When a turn ends, its digests are logged as a *receipt*. Comparing a later history with the receipts reveals a turn
-that the application lost in a crash.
+When a turn ends, its digests are logged as a *fingerprint*. Comparing a later history with the fingerprints reveals a
+turn that the application lost in a crash.
 """
 
 from collections.abc import Callable, Sequence
@@ -40,9 +40,9 @@ class TurnDigests(NamedTuple):
     message_id: str = ""
     """The framework's id of the user's message."""
 
-    def directly_precedes(self, receipt: TurnFingerprint) -> bool:
-        """Return whether the receipt's turn started from a history whose last turn with a reply was this one."""
-        return (receipt.previous_turn_digest, receipt.previous_reply_digest) == (self.turn_digest, self.reply)
+    def directly_precedes(self, fingerprint: TurnFingerprint) -> bool:
+        """Return whether the fingerprint's turn started from a history whose last turn with a reply was this one."""
+        return (fingerprint.previous_turn_digest, fingerprint.previous_reply_digest) == (self.turn_digest, self.reply)
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ class HistoryDigests:
         return build_digest_metadata(self.current.turn_digest, self.current.message_id, self.current.attachments)
 
     def to_receipt(self, bookmark: str | None) -> TurnFingerprint:
-        """Build the turn's receipt. `bookmark` is the log position that its last model request reflected."""
+        """Build the turn's fingerprint. `bookmark` is the log position that its last model request reflected."""
         return TurnFingerprint(
             turn_digest=self.current.turn_digest,
             text_digest=self.current.text,
@@ -190,8 +190,8 @@ def _digest(text: str) -> str:
 
 
 def _digest_user_text(text: str) -> str:
-    without_notice, _, _ = text.partition(NOTICE_HEADER)  # epochfence may have appended a notice
-    return _digest(without_notice.strip())
+    without_note, _, _ = text.partition(NOTICE_HEADER)  # epochfence may have appended a note
+    return _digest(without_note.strip())
 
 
 def _digest_or_empty(text: object) -> str:

@@ -14,10 +14,11 @@ from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 
-from epochfence.agents.history.call_descriptions import to_missed_call
+from epochfence.agents.history.earlier_attempts import fetch_earlier_attempt_successes
 from epochfence.agents.history.history_matcher import HistoryMatcher
-from epochfence.agents.history.missed_calls import Missed, MissedCall
-from epochfence.agents.history.missed_reader import MissedCallsReader, report_changes
+from epochfence.agents.history.missed_calls import Missed
+from epochfence.agents.history.missed_reader import MissedCallsReader
+from epochfence.agents.history.missed_report import flag_calls, report_changes
 from epochfence.agents.history.overridden_results import (
     ResultGetter,
     fetch_overridden_ids,
@@ -28,14 +29,13 @@ from epochfence.agents.history.turn_assignment import add_undos_to_report, assig
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.conversation_calls import attach_parent_undo, bookmark_to_position, fetch_calls
+from epochfence.calls.conversation_calls import bookmark_to_position
 from epochfence.calls.conversation_updates import read_pending_records
 from epochfence.calls.conversations import LoggedCall
 from epochfence.calls.exclusive_runs import drop_superseded_requests
 from epochfence.calls.rollback import find_first_requests
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.request_metadata import RequestView
 
@@ -72,49 +72,65 @@ class TurnReader:
     def _call_log(self) -> CallLog:
         return self.reader.runtime.log
 
+    @property
+    def _has_model_replied(self) -> bool:
+        return not self.turn.is_unanswered
+
     @cached_property
     def _turn_log(self) -> TurnLog:
         return TurnLog(self._call_log, self.reader.agent, self.conversation, self.turn, self.history_bookmark)
 
     async def read(self, *, is_first_request: bool) -> Missed:
-        """Return what the history has missed. `is_first_request`: this agent run has not called the model yet."""
-        reader, conversation, turn, turn_log = self.reader, self.conversation, self.turn, self._turn_log
-
-        # 1. Read the ledger. If the history has no bookmark, use the one that its last turn left in the log.
+        """Report the lost calls. `is_first_request`: this agent run has not called the model yet."""
+        turn, turn_log = self.turn, self._turn_log
+        # If the history has no bookmark, use the one that its last turn left in the log.
         head, bookmark = await turn_log.start_and_find_bookmark(has_unanswered_calls=self.results.has_unanswered_calls)
         if head is None:  # the log does not support ledgers yet, as during an upgrade from an old release
             return Missed(bookmark)
-        records = await read_pending_records(self._call_log, reader.agent, conversation, head, bookmark, turn.run)
+        report = await self._report_lost_calls(bookmark, head)
 
-        # 2. Find the calls whose real result the application overrode. They count as lost too.
+        # The user may have resent the message. Its first attempt's booking must then be repeated after it, even if the
+        # history has it further up. Only the application's own turn ids can link two attempts.
+        may_be_resent = is_first_request and not self._has_model_replied and not turn.has_restored_calls
+        if may_be_resent and turn_log.has_explicit_ids:
+            assert turn_log.start_entry is not None
+            calls = await fetch_earlier_attempt_successes(self.reader, self.conversation, turn_log.start_entry, head)
+            return replace(report, of_earlier_tries=calls)
+        return report
+
+    async def _report_lost_calls(self, bookmark: str | None, head: LedgerHead) -> Missed:
+        reader, conversation, turn_log = self.reader, self.conversation, self._turn_log
+        exclusive_run = self.turn.run
+        records = await read_pending_records(self._call_log, reader.agent, conversation, head, bookmark, exclusive_run)
+
+        # 1. Find the calls whose real result the application overrode. They count as lost too.
         stopped_ids = await self._fetch_stopped_ids(records, head)
         denied_ids = await self._fetch_denied_ids(records)
         overridden_ids = stopped_ids | denied_ids
 
-        # 3. Match each logged call with a result in the history, using that result up. Unmatched calls are lost.
-        matcher = HistoryMatcher(self.results.consume, parent_path=[], overridden_ids=overridden_ids)
+        # 2. Match each logged call with a result in the history, using that result up. Unmatched calls are lost.
+        matcher = HistoryMatcher(self.results.consume, agent_path=[], overridden_ids=overridden_ids)
         if bookmark != self.history_bookmark:
             await self._consume_older_results(matcher, records, bookmark, head)
-        changes = await reader.fetch_changes(conversation, bookmark, matcher.check_missing, head, turn.run)
+        changes = await reader.fetch_changes(
+            conversation, bookmark, matcher.consume_or_report_missing, head, exclusive_run
+        )
 
         # A call that was both lost and undone needs no mention, unless the history shows it or a reply may describe it.
         def may_be_in_history(logged: LoggedCall) -> bool:
             return logged.call.call_id in overridden_ids or turn_log.was_undone_after_its_turn(logged)
 
-        add_undos_to_report(changes, may_know=may_be_in_history)
+        add_undos_to_report(changes, may_be_in_history)
 
-        # 4. Assign the calls to turns. A new denial belongs to this turn if the model has already responded in it.
-        this_turn_call_ids = () if turn.is_unanswered else denied_ids
+        # 3. Assign the calls to turns. A new denial belongs to this turn if the model has already responded in it.
+        this_turn_call_ids = denied_ids if self._has_model_replied else ()
         has_bookmark = self.history_bookmark is not None
         earlier = await assign_turns(changes, turn_log, head, bookmark, this_turn_call_ids, has_bookmark=has_bookmark)
 
-        # 5. Format them for the model.
-        missed = await report_changes(reader.runtime, reader.tools, conversation, changes)
-        missed = _mark_earlier_and_overridden(missed, {logged.call.call_id for logged in earlier}, overridden_ids)
-        may_be_resent_message = is_first_request and turn.is_unanswered and not turn.has_restored_calls
-        if may_be_resent_message and turn.is_declared:  # the application supplied a turn id to search by
-            return replace(missed, of_earlier_tries=await self._fetch_earlier_attempt_successes(head))
-        return missed
+        report = await report_changes(reader.runtime, reader.tools, conversation, changes)
+        return flag_calls(
+            report, earlier_turn_ids={logged.call.call_id for logged in earlier}, overridden_ids=overridden_ids
+        )
 
     async def _fetch_stopped_ids(self, records: _Records, head: LedgerHead) -> set[str]:
         """Return the calls of interrupted turns whose result in the history contradicts the log.
@@ -125,11 +141,11 @@ class TurnReader:
         if not get_results:
             return set()
         # After the turn's first model request, only a cancelled call can have been saved as "Stopped".
-        limit_to = None if self.turn.is_unanswered else self.results.cancelled_model_calls
+        limit_to = self.results.cancelled_model_calls if self._has_model_replied else None
         requests = select_requests_to_check(records, self.reader.agent, get_results, limit_to)
         if not requests:
             return set()
-        requests = await self._turn_log.receipts.filter_unfinished(requests, head)  # drops those of completed turns
+        requests = await self._turn_log.fingerprints.select_calls_of_unfinished_turns(requests, head)
         return await fetch_overridden_ids(self._call_log, requests, get_results)
 
     async def _fetch_denied_ids(self, records: _Records) -> set[str]:
@@ -155,18 +171,7 @@ class TurnReader:
         records = drop_superseded_requests(await ledger.read_records(head), self.reader.agent)
         for request in find_first_requests(records, self.reader.agent):
             if request.number <= seen_count:
-                matcher.check_missing(request.entry)  # consumes the call's result
-
-    async def _fetch_earlier_attempt_successes(self, head: LedgerHead) -> list[MissedCall]:
-        call_ids = await self._turn_log.fetch_earlier_attempt_ids(head)
-        if not call_ids:
-            return []
-        calls = await fetch_calls(
-            self._call_log, self.reader.agent, self.conversation, lambda entry: entry.call_id in call_ids
-        )
-        calls = [await attach_parent_undo(self._call_log, logged) for logged in calls]
-        in_effect = [logged for logged in calls if isinstance(logged.state, Committed) and logged.undo is None]
-        return [to_missed_call(logged, depth=0, tool=self.reader.tools.get(logged.call.tool)) for logged in in_effect]
+                matcher.consume_or_report_missing(request.entry)
 
 
 def _get_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
@@ -175,13 +180,3 @@ def _get_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:
         return None
     path = RequestView(entry.metadata).path
     return str(path[0].tool_call_id) if path else None
-
-
-def _mark_earlier_and_overridden(missed: Missed, earlier: Container[str], overridden: Container[str]) -> Missed:
-    """Flag the lost calls, and those inside updates. An overridden call was "closed" with a substitute result."""
-
-    def flag(call: MissedCall) -> MissedCall:
-        return replace(call, is_earlier=call.call_id in earlier, is_closed=call.call_id in overridden)
-
-    updates = [replace(update, answered=update.answered and flag(update.answered)) for update in missed.news]
-    return replace(missed, calls=list(map(flag, missed.calls)), news=updates)

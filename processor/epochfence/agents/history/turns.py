@@ -13,7 +13,7 @@ agent runs from starting calls.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any, Self
 
@@ -161,3 +161,21 @@ def find_current_turn(
         later_kinds.add(message.kind)
     # There may be no user message if the provider stores the history. Only declared ids work without its text.
     return Turn(ids) if ids is not None and ids.is_declared else None
+
+
+def hash_for_log(turn: Turn | None, conversation: str) -> HistoryDigests | None:
+    """Return the digests of the history's text, salted like those in the log. None if it has no user message."""
+    digests = None if turn is None else turn.texts()
+    return None if digests is None else digests.with_salt(conversation)
+
+
+def with_last_tool_call(turn: Turn, latest: Turn) -> Turn:
+    """Return `turn` with the digest of the last tool call taken from `latest`, a later view of the same turn."""
+
+    def get_digests() -> HistoryDigests | None:
+        digests, latest_digests = turn.texts(), latest.texts()
+        if digests is None or latest_digests is None:
+            return digests
+        return replace(digests, current=digests.current._replace(tool_call=latest_digests.current.tool_call))
+
+    return replace(turn, texts=get_digests)

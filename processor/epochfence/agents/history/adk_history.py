@@ -1,0 +1,119 @@
+"""Describe a Google ADK session as a `History`, which is compared with the log to find tool calls lost in a crash.
+
+Each comparison saves a *bookmark* (a log position) in the session state, so the next one needs only later events:
+
+    user    "Book seat 12 and pay"      the bookmark is saved after this event
+    model   search(), book(), pay()
+    tool    search: "seat 12 is free"   answered
+    tool    pay: denied by the user     answered, but the answer bypassed the tool
+
+If the log has `book`, that call is restored to the session. If it has `pay`, another attempt ran it despite the denial.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from epochfence.agents.history.adk_events import (
+    FOR_OTHER_AGENTS_KEY,
+    RESTORED_SUCCESSES_KEY,
+    classify_event,
+    find_turn,
+    get_text,
+    list_results,
+)
+from epochfence.agents.history.provider_messages import parse_arguments
+from epochfence.agents.history.rules import Message, MessageKind, ModelToolCall
+from epochfence.agents.restoring import BOOKMARK, History
+from epochfence.errors import extra
+
+with extra("google-adk"):
+    from google.adk import Context
+    from google.adk.events import Event
+    from google.genai.types import FunctionCall, FunctionResponse
+
+_CONFIRMATION_TOOL = "adk_request_confirmation"
+
+
+def build_history(
+    conversation: str, events: list[Event], context: Context | None = None, tools: Collection[str] | None = None
+) -> History:
+    """Summarize what the model has seen. `context` and `tools` belong to the running agent, if there is one."""
+    bookmark_index = max((i for i, event in enumerate(events) if BOOKMARK in event.actions.state_delta), default=None)
+    since_bookmark = events[bookmark_index:]
+    # Calls of agents running in parallel are not lost, even if they have no answer yet.
+    answered_or_parallel: list[Any] = [*list_results(since_bookmark), *_list_parallel_calls(events, context)]
+    visible_events = [event for event in events if FOR_OTHER_AGENTS_KEY not in (event.custom_metadata or {})]
+    visible_parts = [part for event in visible_events if event.content for part in event.content.parts or ()]
+    restored_successes = [
+        call_id for event in events for call_id in (event.custom_metadata or {}).get(RESTORED_SUCCESSES_KEY, ())
+    ]
+    return History(
+        conversation,
+        bookmark=None if bookmark_index is None else events[bookmark_index].actions.state_delta[BOOKMARK],
+        turn=find_turn(events, context),
+        # What the model already knows, and must not be told twice.
+        answered=[(item.id, item.name) for item in answered_or_parallel],
+        said=[get_text(part) for part in visible_parts],
+        successes=restored_successes,
+        tool_call_ids={call.id or "" for event in events for call in event.get_function_calls()},
+        list_calls=partial(list_calls, visible_events, context),
+        # Answers to verify against the log.
+        bypassed=_find_denied_calls(events, since_bookmark),
+        answers_to=lambda tool_call_id: [
+            item.response for item in list_results(since_bookmark) if item.id == tool_call_id
+        ],
+        # How to restore a lost call.
+        tools=tools,
+        keeps_ids=False,  # give it a new tool_call_id
+        inserts_earlier_calls=True,  # if it predates the user's latest message, put it before that message
+        # Enables the check for a resent user message. Safe on every request, as only a new agent run adds a message.
+        begins_run=True,
+    )
+
+
+def build_rewind_history(conversation: str, events: list[Event]) -> History:
+    """Describe the events that a rewind retains. Calls that are logged after them will be rolled back."""
+    bookmark_indexes = [index for index, event in enumerate(events) if event.actions.state_delta.get(BOOKMARK)]
+    message_events = [event for event in events[max(bookmark_indexes, default=0) :] if event.content]
+    messages: list[Message[Any]] = []
+    for event in message_events:
+        calls = [ModelToolCall(call.id or "", call.name or "", arguments={}) for call in event.get_function_calls()]
+        messages.append(Message(classify_event(event), event, calls))
+    # A rewind cuts just before a user message. Add a dummy one, so that trailing unanswered calls are retained.
+    if messages and messages[-1].calls:
+        messages.append(Message(MessageKind.USER, item=None))
+    # The history is known to be complete only if ADK's Runner wrote it. Its invocation ids start with "e-".
+    has_all_calls = all(event.invocation_id.startswith("e-") for event in message_events)
+    return replace(build_history(conversation, events), messages=messages, has_all_calls=has_all_calls)
+
+
+def list_calls(events: Sequence[Event], context: Context | None) -> list[tuple[str, str]]:
+    """List (id, tool) for this agent's calls. Other agents' calls reach the model only as text."""
+    agent_events = [event for event in events if context is not None and event.author == context.agent_name]
+    return [(call.id or "", call.name or "") for event in agent_events for call in event.get_function_calls()]
+
+
+def _list_parallel_calls(events: Sequence[Event], context: Context | None) -> list[FunctionCall]:
+    if context is None:
+        return []
+    run_events = (event for event in events if event.invocation_id == context.invocation_id)
+    return [call for event in run_events if event.branch != context.branch for call in event.get_function_calls()]
+
+
+def _find_denied_calls(events: Sequence[Event], since_bookmark: Sequence[Event]) -> set[str]:
+    decisions = [result for result in list_results(since_bookmark) if result.name == _CONFIRMATION_TOOL]
+    denied_ids = {decision.id for decision in decisions if not _is_confirmed(decision)}
+    if not denied_ids:
+        return set()
+    confirmations = [call for event in events for call in event.get_function_calls() if call.id in denied_ids]
+    return {(confirmation.args or {}).get("originalFunctionCall", {}).get("id") for confirmation in confirmations}
+
+
+def _is_confirmed(decision: FunctionResponse) -> bool:
+    """ADK's web client sends its decision as a JSON text."""
+    fields = decision.response or {}
+    if isinstance(fields.get("response"), str):
+        fields = parse_arguments(fields["response"]) or {}
+    return bool(fields.get("confirmed"))

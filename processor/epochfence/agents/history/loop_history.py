@@ -1,0 +1,115 @@
+"""Describe the messages of a `ToolLoop` as a `History`, which is compared with the log to find lost tool calls.
+
+    user        "Book seat 12 and pay"
+    assistant   search(), book(), pay()    `book` is unanswered: the log may have its answer
+    tool        search: "12 is free"       answered
+    tool        pay: "denied"              written by the application, so it bypassed the tool and may be wrong
+
+The first comparison covers all answers. It yields a *bookmark* (a log position), so later ones cover only new answers.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from epochfence.agents.history import ordering, rules
+from epochfence.agents.history.loop_messages import LoopMessageWriter, list_results
+from epochfence.agents.history.provider_messages import (
+    CONTENT_READER,
+    MessageFormat,
+    get_text,
+)
+from epochfence.agents.history.rules import Message, MessageKind
+from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
+from epochfence.agents.restoring import History
+
+_IdAndTool = tuple[str, str]
+
+
+class HistoryTracker:
+    """`messages` is the list that the application appends to, and `turn_ids` its ids for the user's message, if any."""
+
+    def __init__(
+        self, conversation: str, messages: list[Any], message_format: MessageFormat, turn_ids: TurnIds | None
+    ) -> None:
+        self._conversation = conversation
+        self._messages = messages
+        self._format = message_format
+        self._turn_ids = turn_ids
+        self._is_first_request = True
+        self.bookmark: str | None = None
+        # The loop's tool calls since the bookmark.
+        self._returned_calls: Counter[_IdAndTool] = Counter()
+        self._unreturned_ids: list[str] = []  # still running, cancelled, or ended by an exception
+
+    @property
+    def has_returned_calls(self) -> bool:
+        return bool(self._returned_calls)
+
+    def advance(self, bookmark: str | None) -> None:
+        self.bookmark = bookmark
+        self._is_first_request = False
+        self._returned_calls.clear()
+        self._unreturned_ids = []
+
+    @contextmanager
+    def track_call(self, tool_call_id: str, name: str) -> Iterator[None]:
+        unreturned_ids = self._unreturned_ids  # `advance` may replace the list during the call
+        unreturned_ids.append(tool_call_id)
+        yield  # no `finally`: a call that raises stays unreturned
+        unreturned_ids.remove(tool_call_id)
+        self._returned_calls[tool_call_id or "", name] += 1
+
+    def build_history(self, tools: Collection[str], writer: LoopMessageWriter, *, ignore_bookmark: bool) -> History:
+        messages = self._format.wrap_all(self._messages)
+        returned_pairs = self._returned_calls.keys()
+        returned_tool_by_id = dict(returned_pairs)
+        tool_by_id, answer_counts = _index_calls_and_answers(messages, returned_tool_by_id)
+        if not self._is_first_request and not ignore_bookmark:
+            # A new answer counts only if the loop returned it. The application may have written "timed out" itself,
+            # and then the model still has to learn the real outcome.
+            answer_counts &= self._returned_calls
+        return History(
+            self._conversation,
+            bookmark=None if ignore_bookmark else self.bookmark,
+            messages=messages,
+            turn=find_current_turn(messages, CONTENT_READER, self._turn_ids),
+            begins_run=self._is_first_request,
+            # What the model already knows, and must not be told twice.
+            answered=list(answer_counts.elements()),
+            said=[get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL],
+            has_answer=partial(writer.has_result, messages),
+            tool_call_ids=tool_by_id,
+            list_calls=lambda: [(call.tool_call_id, call.name) for message in messages for call in message.calls],
+            # Answers that this loop did not return are verified against the log.
+            bypassed=ordering.find_result_ids_since_last_reply(messages) - returned_tool_by_id.keys(),
+            answers_to=partial(list_results, messages) if self._is_first_request else None,
+            # How to restore a lost call.
+            tools=tools,
+            unanswered=ordering.find_unanswered_calls(messages),  # these need only their answer
+            keeps_ids=False,  # give it a new tool_call_id
+            inserts_earlier_calls=True,  # if it predates the user's latest message, put it before that message
+        )
+
+    def find_completed_turn(self) -> Turn | None:
+        """Identify the user message that was just answered. Return None if a tool call has not returned."""
+        if self._unreturned_ids:
+            return None
+        return find_current_turn(self._format.wrap_all(self._messages), CONTENT_READER, self._turn_ids)
+
+
+def _index_calls_and_answers(
+    messages: list[Message[Any]], fallback_tool_by_id: dict[str, str]
+) -> tuple[dict[str, str], Counter[_IdAndTool]]:
+    """Map tool_call_ids to tools, and count the answers. The fallback covers calls stored only server-side."""
+    tool_by_id: dict[str, str] = {}
+    answer_counts: Counter[_IdAndTool] = Counter()
+    for message in messages:
+        tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
+        answered_id = message.answers
+        if answered_id is not None and not rules.is_placeholder_result(get_text(message.item)):
+            name = tool_by_id.get(answered_id) or fallback_tool_by_id.get(answered_id, "")
+            answer_counts[answered_id, name] += 1
+    return tool_by_id, answer_counts

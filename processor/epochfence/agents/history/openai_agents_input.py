@@ -1,0 +1,110 @@
+"""Compare the input of an OpenAI Agents model request with that of the previous request.
+
+The SDK tells its input filter neither which items are new, nor whether another agent has taken over. So each request
+leaves a `RequestSummary` with a digest of its items. If the next input starts with the same items, only the rest are
+new. A turn is a user message and everything up to the model's final reply.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Any
+
+from epochfence.agents.history.openai_agents_additions import hash_prefixes, insert_additions
+from epochfence.agents.history.openai_agents_items import (
+    find_turn,
+    get_last_user_text,
+    has_calls,
+)
+from epochfence.agents.history.openai_agents_missing import Item
+from epochfence.agents.history.turns import Turn
+from epochfence.errors import extra
+from epochfence.protocol.conventions.ledgers import HistoryAddition
+
+with extra("openai-agents"):
+    from agents.run import CallModelData
+
+
+class InputChange(Enum):
+    """How the input has changed since the previous request."""
+
+    EXTENDED = auto()  # the same items and some new ones, as is usual
+    HANDED_OFF = auto()  # a handoff to another agent has filtered it
+    UNRELATED = auto()  # as after a restart
+
+
+@dataclass(frozen=True)
+class RequestSummary:
+    """What the next request needs to know about this one. The defaults mean that there was no request."""
+
+    item_count: int = 0
+    items_digest: str = ""
+    bookmark: str | None = None  # the position in the log up to which the input has been checked
+    additions: tuple[HistoryAddition, ...] = ()  # the items that epochfence added to the input
+    handoff_targets: Collection[str] = ()
+    last_user_text: str | None = None
+    turn: Turn | None = None  # identifies the user message being answered
+    sent_items: Sequence[Item] = ()  # the turn's input items so far, if the provider may be storing them
+
+
+class RequestInput:
+    """The input items of one request, compared with the `previous` request."""
+
+    def __init__(self, data: CallModelData[Any], previous: RequestSummary, digest_salt: str) -> None:
+        self._agent = data.agent
+        self.items: list[Item] = data.model_data.input
+        self._items_at_provider = _find_items_at_provider(self.items, previous.sent_items)
+        if self._items_at_provider:
+            # After epochfence adds a note, the SDK resends items that the provider already has. Without those,
+            # every item is new, as if the previous input had been empty.
+            self.items = [item for item in self.items if item not in self._items_at_provider]
+            previous = replace(previous, item_count=0, items_digest=hash_prefixes([], digest_salt)[0], additions=())
+        self.previous = previous
+        self.prefix_digests = hash_prefixes(self.items, digest_salt)  # entry n is the digest of `items[:n]`
+        self.digest = self.prefix_digests[-1]
+        self.new_items = self.items[previous.item_count :]
+        self.change = self._classify_change()
+
+    def _classify_change(self) -> InputChange:
+        if self.new_items and self.prefix_digests[self.previous.item_count] == self.previous.items_digest:
+            return InputChange.EXTENDED
+        is_handoff_target = self._agent.name in self.previous.handoff_targets
+        if is_handoff_target and get_last_user_text(self.items) in (None, self.previous.last_user_text):
+            return InputChange.HANDED_OFF
+        return InputChange.UNRELATED
+
+    def continues_turn(self) -> bool:
+        """Whether the model is still working on the same user message."""
+        if self.change is InputChange.EXTENDED:
+            return find_turn(self.new_items) is None
+        return self.change is InputChange.HANDED_OFF
+
+    def list_items_since_previous(self, additions: Sequence[HistoryAddition]) -> list[Item]:
+        """Return the new items of an extended input, with those additions that the previous request did not have."""
+        new_additions = [addition for addition in additions if addition not in self.previous.additions]
+        return insert_additions(self.new_items, new_additions, self.prefix_digests[self.previous.item_count :])
+
+    def summarize(
+        self, bookmark: str | None, additions: Sequence[HistoryAddition], turn: Turn | None, *, track_sent_items: bool
+    ) -> RequestSummary:
+        handoffs = self._agent.handoffs  # each is a Handoff or an Agent
+        # An input that includes tool calls carries its own history, so the provider is not storing that.
+        may_be_at_provider = track_sent_items and not has_calls(self.items)
+        return RequestSummary(
+            item_count=len(self.items),
+            items_digest=self.digest,
+            bookmark=bookmark,
+            additions=tuple(additions),
+            handoff_targets={getattr(target, "agent_name", None) or getattr(target, "name", "") for target in handoffs},
+            last_user_text=get_last_user_text(self.items),
+            turn=turn,
+            sent_items=[*self._items_at_provider, *self.items] if may_be_at_provider else (),
+        )
+
+
+def _find_items_at_provider(items: Sequence[Item], sent_items: Sequence[Item]) -> Sequence[Item]:
+    """With `previous_response_id`, the provider stores what was sent. A new result then comes without its call."""
+    if not sent_items or not items or items[-1] in sent_items:
+        return ()
+    is_result_without_call = items[-1].get("type") == "function_call_output" and not has_calls(items)
+    return sent_items if is_result_without_call else ()
